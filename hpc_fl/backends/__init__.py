@@ -2,6 +2,7 @@
 
 from hpc_fl.backends.backend import Backend
 from hpc_fl.backends.choice import backend_of, cpu
+from hpc_fl.backends.device import download, on_device, upload
 from hpc_fl.backends.signature import Array
 
-__all__ = ["Array", "Backend", "backend_of", "cpu"]
+__all__ = ["Array", "Backend", "backend_of", "cpu", "download", "on_device", "upload"]

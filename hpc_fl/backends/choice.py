@@ -3,16 +3,17 @@
 import os
 from collections.abc import Callable
 from functools import cache
-from importlib import import_module
 from typing import Any, Final
 
 import numpy as np
+import torch
 
 from hpc_fl.backends import library
 from hpc_fl.backends.backend import Backend, Checked, host_array
 from hpc_fl.backends.cuda import Cuda
+from hpc_fl.backends.device import gpu_index
+from hpc_fl.backends.gpu import GpuBackend
 from hpc_fl.backends.native import Native
-from hpc_fl.backends.signature import Array
 from hpc_fl.errors import ConfigError
 
 BACKEND: Final = "HPC_FL_BACKEND"
@@ -25,8 +26,9 @@ _CPU: Final[dict[str, Callable[[], Backend]]] = {
 
 
 def backend_of(array: Any) -> Backend:
-    """The backend for arrays of this kind: NumPy's and torch's on the CPU, CuPy's and torch's on a GPU."""
-    return cpu() if isinstance(array, np.ndarray) or getattr(array, "is_cpu", False) else cuda()
+    """Return the backend for the device of a NumPy array, a CuPy array or a torch tensor."""
+    on_host = isinstance(array, np.ndarray) or getattr(array, "is_cpu", False)
+    return cpu() if on_host else cuda(gpu_index(array))
 
 
 @cache
@@ -42,23 +44,13 @@ def cpu() -> Backend:
 
 
 @cache
-def cuda() -> Backend:
-    """The kernels on CuPy arrays. Raises :class:`ConfigError` without CuPy, or without a GPU."""
-    backend = Cuda()  # says what to install where there is no CuPy
-    cupy = import_module("cupy")
+def cuda(index: int | None = None) -> Backend:
+    """Return the CUDA backend.
 
-    def take(x: Any) -> Array | None:
-        if isinstance(x, cupy.ndarray):
-            found = x
-        elif getattr(x, "is_cuda", False):
-            found = cupy.from_dlpack(x)
-        else:
-            return None
-        if found.device.id != (here := cupy.cuda.runtime.getDevice()):
-            raise ConfigError(
-                f"a buffer is on GPU {found.device.id}, but this thread computes on GPU {here}: call "
-                f"torch.cuda.set_device({found.device.id}) before the first call"
-            )
-        return found
+    Args:
+        index: The GPU on which ``empty`` allocates. None means the GPU that is current at each call.
 
-    return Checked(backend, take)
+    Raises:
+        ConfigError: If CuPy is not installed or finds no usable GPU.
+    """
+    return GpuBackend(Cuda(), torch.device("cuda") if index is None else torch.device("cuda", index))

@@ -28,6 +28,14 @@ INSTALL: Final = "pip install 'hpc_fl[gpu]', or 'hpc_fl[gpu12]' beside a torch f
 NULL: Final = np.uint64(0)
 
 
+def import_cupy() -> Any:
+    """Return the ``cupy`` module, or raise a :class:`ConfigError` that says how to install it."""
+    try:
+        return import_module("cupy")
+    except ImportError:
+        raise ConfigError(f"the kernels on a GPU need CuPy: {INSTALL}") from None
+
+
 def source(file: str) -> str:
     """The text of kernels/cuda/``file``.cu with what it includes; :class:`ConfigError` without it."""
     cuda = kernels_folder() / "cuda"
@@ -42,10 +50,7 @@ class CupyLauncher:
 
     def __init__(self) -> None:
         """Raises :class:`ConfigError` where there is no CuPy, or no GPU for it."""
-        try:
-            self._cupy = import_module("cupy")
-        except ImportError:
-            raise ConfigError(f"the kernels on a GPU need CuPy: {INSTALL}") from None
+        self._cupy = import_cupy()
         if not self._cupy.cuda.is_available():
             raise ConfigError("CuPy finds no GPU: move the buffers to the CPU, or see `nvidia-smi`")
         self._architecture()

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from hpc_fl.backends.choice import cuda
 from hpc_fl.backends.cupy_launcher import CupyLauncher
 from hpc_fl.errors import ConfigError
 
@@ -49,19 +48,6 @@ def test_subnormals_are_not_flushed(monkeypatch: pytest.MonkeyPatch, tmp_path: P
     (options,) = made_up.asked
     assert [one.lstrip("-") for one in options if "ftz" in one] == ["ftz=false"]
     assert b"sign_pack" in made_up.loaded[0] == made_up.loaded[1]
-
-
-def test_a_buffer_on_another_gpu_than_the_threads_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernels would run where the memory is not."""
-    cupy = _Compiler("90").cupy
-    cupy.ndarray = type("ndarray", (), {"device": SimpleNamespace(id=1)})
-    monkeypatch.setitem(sys.modules, "cupy", cupy)
-    cuda.cache_clear()
-    try:
-        with pytest.raises(ConfigError, match=r"on GPU 1, but .* GPU 0: call torch.cuda.set_device\(1\)"):
-            cuda().add_topk(*[cupy.ndarray()] * 6)
-    finally:
-        cuda.cache_clear()
 
 
 def test_a_gpu_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
