@@ -1,0 +1,100 @@
+"""Run the device tests on real GPUs if there are any, and otherwise on the stand-in (tests/standin).
+
+The stand-in changes torch for the whole process. If pytest was also given tests outside this folder, each
+file here therefore becomes one test that runs pytest in a child process.
+"""
+
+import os
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+
+import pytest
+import standin
+from standin.build import torch_has_gpu_backend
+from standin.runtime import library
+
+HERE = Path(__file__).resolve().parent
+MARKERS = (
+    "standin: needs the stand-in's counters or memory limits, so it is deselected on real GPUs",
+    "hardware: needs a real GPU, so it is deselected on the stand-in",
+    "gpus(count): needs this many devices",
+)
+
+
+def _only_device_tests(config):
+    paths = (config.invocation_params.dir / argument.split("::")[0] for argument in config.args)
+    return all(path.resolve().is_relative_to(HERE) for path in paths)
+
+
+@cache
+def _set_up_devices():
+    """Provide GPUs to this process and its children. Return the reason if that is impossible."""
+    if torch_has_gpu_backend():
+        import torch
+
+        if torch.cuda.is_available():
+            return None
+    try:
+        library()
+        standin.install()
+    except standin.UnavailableError as error:
+        return f"needs a GPU or the stand-in: {error}"
+    os.environ.update(standin.environment())
+    return None
+
+
+class WholeFile(pytest.File):
+    """A test file that cannot be imported in this process."""
+
+    def collect(self):
+        yield WholeFileItem.from_parent(self, name="all")
+
+
+class WholeFileItem(pytest.Item):
+    def runtest(self):
+        if _only_device_tests(self.config):
+            if os.environ.get("HPC_FL_REQUIRE") == "all":
+                pytest.fail(f"{_set_up_devices()}, and HPC_FL_REQUIRE=all is set", pytrace=False)
+            pytest.skip(_set_up_devices())
+        command = [sys.executable, "-m", "pytest", "-q", "--color=no", self.path]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
+        if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+            pytest.fail(done.stdout + done.stderr, pytrace=False)
+        summary = done.stdout.splitlines()[-2:]
+        if "passed" not in summary[-1]:
+            pytest.skip(" ".join(summary))
+
+
+def pytest_configure(config):
+    for marker in MARKERS:
+        config.addinivalue_line("markers", marker)
+    if _only_device_tests(config):
+        _set_up_devices()
+
+
+def pytest_report_header():
+    return ["devices: stand-in GPUs (tests/standin)"] if standin.installed() else []
+
+
+def pytest_pycollect_makemodule(module_path, parent):
+    if _only_device_tests(parent.config) and _set_up_devices() is None:
+        return None
+    return WholeFile.from_parent(parent, path=module_path)
+
+
+def pytest_collection_modifyitems(config, items):
+    other = "hardware" if standin.installed() else "standin"
+    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(other)])
+    items[:] = [item for item in items if not item.get_closest_marker(other)]
+
+
+@pytest.fixture(autouse=True)
+def _devices(request, need):
+    """Honour the `gpus` marker, and start every test on the first device."""
+    import torch
+
+    if marker := request.node.get_closest_marker("gpus"):
+        need(torch.cuda.device_count() >= marker.args[0], f"{marker.args[0]} GPUs")
+    torch.cuda.set_device(0)

@@ -1,0 +1,105 @@
+// Registers a CUDA backend in a CPU-only torch, and exports the C interface that runtime.py loads.
+#include <ATen/detail/CUDAHooksInterface.h>
+#include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <torch/library.h>
+
+#include "dispatch.h"
+
+namespace standin {
+
+static DeviceIndex or_current(DeviceIndex index) { return index < 0 ? current_device : index; }
+
+struct Guard final : impl::DeviceGuardImplInterface {
+    DeviceType type() const override { return kCUDA; }
+    DeviceIndex deviceCount() const noexcept override { return device_count; }
+    Device getDevice() const override { return {kCUDA, current_device}; }
+    void uncheckedSetDevice(Device device) const noexcept override { current_device = or_current(device.index()); }
+    void setDevice(Device device) const override {
+        TORCH_CHECK(device.index() < device_count, "CUDA error: invalid device ordinal");
+        uncheckedSetDevice(device);
+    }
+    Device exchangeDevice(Device device) const override {
+        const Device previous = getDevice();
+        setDevice(device);
+        return previous;
+    }
+    Stream getDefaultStream(Device device) const override {
+        return Stream(Stream::DEFAULT, {kCUDA, or_current(device.index())});
+    }
+    Stream getStream(Device device) const override {
+        const DeviceIndex index = or_current(device.index());
+        return Stream(Stream::UNSAFE, {kCUDA, index}, current_streams[index]);
+    }
+    Stream exchangeStream(Stream stream) const override {
+        const Stream previous = getStream(stream.device());
+        current_streams[stream.device_index()] = stream.id();
+        return previous;
+    }
+    // Autograd orders kernels with these, and kernels have always finished here.
+    void record(void**, const Stream&, const DeviceIndex, const EventFlag) const override {}
+    void block(void*, const Stream&) const override {}
+    bool queryEvent(void*) const override { return true; }
+    bool queryStream(const Stream&) const override { return true; }
+    void synchronizeStream(const Stream&) const override {}
+};
+
+struct Hooks : at::CUDAHooksInterface {
+    explicit Hooks(at::CUDAHooksArgs) {}
+    void init() const override {}
+    bool hasCUDA() const override { return true; }
+    bool isBuilt() const override { return true; }
+    bool isAvailable() const override { return true; }
+    bool hasPrimaryContext(DeviceIndex) const override { return true; }
+    int getNumGPUs() const override { return device_count; }
+    DeviceIndex deviceCount() const override { return device_count; }
+    DeviceIndex current_device() const override { return standin::current_device; }
+    DeviceIndex getCurrentDevice() const override { return standin::current_device; }
+    double batchnormMinEpsilonCuDNN() const override { return 0; }
+    bool isPinnedPtr(const void* pointer) const override { return is_pinned(pointer); }
+    Allocator* getPinnedMemoryAllocator() const override { return &pinned_allocator; }
+    Allocator* getCUDADeviceAllocator() const override { return &device_allocator; }
+    const at::Generator& getDefaultGenerator(DeviceIndex index) const override {
+        return default_generators[or_current(index)];
+    }
+    // The first generator of a device becomes its default: torch_cuda.py creates it for torch.cuda.default_generators.
+    at::Generator getNewGenerator(DeviceIndex index) const override {
+        auto generator = at::make_generator<DeviceGenerator>(or_current(index));
+        if (!getDefaultGenerator(index).defined()) default_generators[or_current(index)] = generator;
+        return generator;
+    }
+};
+
+C10_REGISTER_GUARD_IMPL(CUDA, Guard);
+
+extern "C" {
+void standin_initialize(int64_t devices) {
+    device_count = devices;
+    SetAllocator(kCUDA, &device_allocator);
+}
+void standin_register(const char* op, bool view) {
+    using torch::CppFunction;
+    static auto* library = new torch::Library(torch::Library::IMPL, "aten", DispatchKey::CUDA, __FILE__, __LINE__);
+    if (view) library->impl(op, CppFunction::makeFromBoxedFunction<&run_view>());
+    else if (!std::strcmp(op, "aten::copy_")) library->impl(op, CppFunction::makeFromBoxedFunction<&run_copy>());
+    else library->impl(op, CppFunction::makeFromBoxedFunction<&run_operator>());
+}
+void standin_set_listener(Listener call) { listener = call; }
+int64_t standin_get_device() { return current_device; }
+void standin_set_device(int64_t device) { current_device = device; }
+int64_t standin_get_stream(int64_t device) { return current_streams[device]; }
+void standin_set_stream(int64_t device, int64_t id) { current_streams[device] = id; }
+bool standin_complete(int64_t id) { return complete(id); }
+void standin_order_after(int64_t later, int64_t earlier) { order_after(later, earlier); }
+void standin_discard(int64_t id) { discard(id); }
+Usage* standin_usage() { return usage; }
+bool standin_charge(int64_t device, int64_t bytes) { return charge(device, bytes); }
+bool standin_is_pinned(const void* pointer) { return is_pinned(pointer); }
+int64_t standin_pinned_bytes() { return pinned_bytes; }
+}
+
+}  // namespace standin
+
+namespace at {
+using CUDAHooks = standin::Hooks;
+REGISTER_CUDA_HOOKS(CUDAHooks)
+}  // namespace at

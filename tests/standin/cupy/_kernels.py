@@ -1,0 +1,36 @@
+"""cupy.RawModule: compile CUDA source for the SIMT interpreter and launch its kernels."""
+
+import threading
+from pathlib import Path
+
+from cupy._array import operand
+from simt import interpreter
+
+from standin.activity import report
+from standin.build import cached_build
+from standin.runtime import device_index
+
+_lock = threading.Lock()  # The interpreter's state is global.
+
+
+class RawModule:
+    def __init__(self, *, path):
+        source = Path(path).read_text()
+
+        def build(folder):
+            (folder / "module.cu").write_text(source)
+            interpreter.build(folder, ("module",), sources=folder)
+
+        inputs = source, (interpreter.HERE / "simt.h").read_text(), interpreter.FLAGS, interpreter.ENTRIES
+        self._interpreter = interpreter.Interpreter(cached_build(inputs, build))
+
+    def get_function(self, name):
+        def launch(grid, block, args):
+            (blocks,), (threads,) = grid, block
+            if blocks < 1 or not 1 <= threads <= 1024:
+                raise RuntimeError(f"CUDA_ERROR_INVALID_VALUE: {name} got grid {grid} and block {block}")
+            report("launch", name, device_index())
+            with _lock:
+                self._interpreter.launch("module", name, blocks, threads, operand(args))
+
+        return launch

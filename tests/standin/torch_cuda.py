@@ -1,0 +1,103 @@
+"""Register the CUDA operators, and fill in the parts of torch.cuda that a CPU-only build lacks."""
+
+from types import SimpleNamespace
+
+import torch
+
+from standin import streams
+from standin.runtime import DEVICE_COUNT, device_index, library, usage
+
+VIEWS = {
+    "as_strided",
+    "view",
+    "_reshape_alias",
+    "unfold",
+    "view_as_real",
+    "view_as_complex",
+    "set_",
+    "is_set_to",
+}
+# These have no CPU kernel of their own, but their generic kernel branches on the device.
+DEVICE_DEPENDENT = {"aten::copy_", "aten::convolution", "aten::convolution_backward"}
+
+_python_kernels = torch.library.Library("aten", "IMPL")
+
+
+def patch_torch():
+    _register_operators()
+    torch._C._cuda_getDevice = device_index
+    torch._C._cuda_setDevice = _exchange_device
+    torch.UntypedStorage.clone = _clone_storage
+    vars(torch.cuda).update(
+        _initialized=True,
+        _exchange_device=_exchange_device,
+        _maybe_exchange_device=_exchange_device,
+        is_available=lambda: True,
+        device_count=lambda: DEVICE_COUNT,
+        get_device_properties=_properties,
+        is_current_stream_capturing=lambda: False,
+        Stream=streams.Stream,
+        ExternalStream=streams.ExternalStream,
+        Event=streams.Event,
+        current_stream=streams.current_stream,
+        default_stream=streams.default_stream,
+        set_stream=streams.set_stream,
+        synchronize=streams.synchronize,
+        # There is no caching allocator, so reserved memory equals allocated memory.
+        memory_allocated=lambda device=None: usage(device).allocated,
+        memory_reserved=lambda device=None: usage(device).allocated,
+        max_memory_allocated=lambda device=None: usage(device).peak,
+        max_memory_reserved=lambda device=None: usage(device).peak,
+        reset_peak_memory_stats=_reset_peak,
+        mem_get_info=_free_and_total,
+        empty_cache=lambda: None,
+    )
+    torch.Tensor.record_stream = _record_stream
+    torch.cuda.random.device_count = torch.cuda.device_count
+    torch.cuda.default_generators = tuple(torch.Generator(f"cuda:{i}") for i in range(DEVICE_COUNT))
+
+
+def _register_operators():
+    _python_kernels.impl("native_dropout", _dropout, "CUDA")
+    registered = torch._C._dispatch_get_registrations_for_dispatch_key
+    for operator in (set(registered("CPU")) | DEVICE_DEPENDENT) - set(registered("CUDA")):
+        namespace, name = operator.split("::")
+        if namespace == "aten":
+            library().register(operator.encode(), name.split(".")[0] in VIEWS)
+
+
+def _dropout(x, p, _train):
+    """Draw the mask from the device's generator. The CPU kernel would use the CPU's."""
+    mask = torch.empty_like(x).bernoulli_(1 - p)
+    return x * mask.div(1 - p), mask.bool()
+
+
+def _record_stream(tensor, _stream):
+    if not tensor.is_cuda:
+        raise NotImplementedError(f"Could not run 'aten::record_stream' on a tensor on {tensor.device}")
+
+
+def _clone_storage(storage):
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).clone().untyped_storage()
+
+
+def _exchange_device(index):
+    if index < 0:
+        return -1
+    previous = library().get_device()
+    library().set_device(device_index(index))
+    return previous
+
+
+def _properties(device=None):
+    total = usage(device).capacity
+    return SimpleNamespace(name="stand-in", major=8, minor=0, total_memory=total, multi_processor_count=1)
+
+
+def _reset_peak(device=None):
+    usage(device).peak = usage(device).allocated
+
+
+def _free_and_total(device=None):
+    used = usage(device)
+    return used.capacity - used.allocated, used.capacity
