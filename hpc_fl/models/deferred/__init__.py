@@ -1,0 +1,10 @@
+"""Deferred construction: build and run a model without holding all of its weights in memory.
+
+The model factory runs unchanged while its tensor operations are recorded. Operations really execute, so the
+random generators advance as usual and data-dependent initialisers work, but older results are evicted. A
+parameter keeps only the steps that produce it, which are replayed whenever its value is needed.
+"""
+
+from hpc_fl.models.deferred.build import build_deferred as build_deferred
+from hpc_fl.models.deferred.tensor import DeferredTensor as DeferredTensor
+from hpc_fl.models.deferred.tensor import materialize as materialize

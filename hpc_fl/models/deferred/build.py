@@ -1,0 +1,154 @@
+"""Call a model factory while recording its operations, with a fallback to host memory."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from hpc_fl.models.deferred.dispatch import MIN_ELEMENTS, Cache, dispatch, is_dense
+from hpc_fl.models.deferred.graph import Geometry, HostData, steps_for
+from hpc_fl.models.deferred.operators import Operator, tensors_in
+from hpc_fl.models.deferred.storage import DeferredStorage, value_of
+from hpc_fl.models.deferred.tensor import DATA, DeferredTensor, assign_data, materialize
+from hpc_fl.telemetry.units import format_bytes
+
+_SYNCHRONOUS_LOADING: Final = "HF_DEACTIVATE_ASYNC_LOAD"
+_RAW_ACCESS: Final = (Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage, Tensor.apply_)
+
+
+def build_deferred(
+    factory: Callable[[], nn.Module], device: torch.device, dtype: torch.dtype | None = None
+) -> tuple[nn.Module, str | None]:
+    """Build a module whose parameters hold no data, with about two layers in memory at a time.
+
+    The weights and the state of the random generators are bitwise those of ``factory().to(device)``. If the
+    factory raises while it is recorded, the generators are reset and the factory is called again without
+    recording. An exception from that second call propagates.
+
+    Args:
+        factory: A function that returns the module.
+        device: The device that parameters report and compute on, and that buffers are moved to.
+        dtype: The dtype for floating-point parameters and buffers, or None to keep their dtypes.
+
+    Returns:
+        The module, and the reason why its weights are in host memory (None if they are not). In both cases
+        every initialised dense parameter is a :class:`DeferredTensor`.
+    """
+    recorder, reason = _Recorder(), None
+    try:
+        with _loading_in_this_thread(), _RawAccess(), recorder:
+            module = factory()
+    except Exception as error:
+        summary = str(error).strip().partition("\n")[0]
+        reason = f"the model function cannot be recorded ({type(error).__name__}: {summary})"
+    recorder.cache.trim(size=0)
+    if reason is not None:
+        recorder.reset_generators()
+        module = factory()
+    _defer_parameters(module)
+    _materialize_other_tensors(module)
+    module._apply(lambda one: one.to(device, dtype if one.is_floating_point() else None))  # type: ignore[no-untyped-call]
+    return module, reason or _host_memory_reason(module)
+
+
+class _Recorder(TorchDispatchMode):
+    """Defers the results of all operations of the current thread."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.cache = Cache()
+        generators = (torch.default_generator, *torch.cuda.default_generators)
+        self._torch_states = {one._cdata: (one, one.get_state()) for one in generators}  # type: ignore[attr-defined]
+        self._python_state, self._numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # Otherwise torch imports its compiler, which costs every rank seconds and memory.
+
+    def __torch_dispatch__(
+        self, func: Operator, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if torch._C._current_graph_task_id() != -1:
+            raise NotImplementedError("a backward pass makes each weight depend on all the others")
+        if (generator := (kwargs or {}).get("generator")) is not None:
+            self._torch_states.setdefault(generator._cdata, (generator, generator.get_state()))
+        return dispatch(func, args, kwargs, self.cache)
+
+    def reset_generators(self) -> None:
+        """Return the random generators to their states before the recording."""
+        for generator, state in self._torch_states.values():
+            generator.set_state(state)
+        random.setstate(self._python_state)
+        np.random.set_state(self._numpy_state)  # noqa: NPY002
+
+
+class _RawAccess(TorchFunctionMode):
+    """Handles the tensor methods that reach a tensor's memory without going through an operator."""
+
+    def __torch_function__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func == DATA.__set__ and isinstance(args[1], DeferredTensor):
+            return assign_data(*args) if is_dense(args[0]) else func(args[0], args[1].expose())
+        if func in _RAW_ACCESS and isinstance(args[0], DeferredTensor):
+            args = (args[0].expose(), *args[1:])
+        return func(*args, **(kwargs or {}))
+
+
+@contextmanager
+def _loading_in_this_thread() -> Iterator[None]:
+    """Keep Hugging Face transformers from loading weights in a thread pool, which would not be recorded."""
+    unset = _SYNCHRONOUS_LOADING not in os.environ
+    os.environ.setdefault(_SYNCHRONOUS_LOADING, "1")
+    try:
+        yield
+    finally:
+        if unset:
+            os.environ.pop(_SYNCHRONOUS_LOADING, None)
+
+
+def _defer_parameters(module: nn.Module) -> None:
+    """Turn the parameters that still own data into deferred tensors backed by a file or by host memory."""
+    for parameter in module.parameters():
+        if is_lazy(parameter) or not is_dense(parameter.data):
+            continue
+        if isinstance(parameter, DeferredTensor):
+            value, nbytes = parameter.deferred_storage.snapshot(copy=False), parameter.deferred_storage.nbytes
+        else:
+            data = parameter.untyped_storage()
+            value, nbytes = value_of(data, copy=False), data.nbytes()
+        storage = DeferredStorage(value, nbytes, parameter.device)
+        assign_data(parameter, DeferredTensor.over(storage, Geometry.of(parameter)))
+
+
+def _materialize_other_tensors(module: nn.Module) -> None:
+    """Give buffers and tensor attributes their data, except those that autograd derives from parameters."""
+    parameters = {id(parameter) for parameter in module.parameters()}
+    for tensor in tensors_in([vars(layer) for layer in module.modules()]):
+        if isinstance(tensor, DeferredTensor) and id(tensor) not in parameters and tensor.is_leaf:
+            tensor.data = materialize(tensor).to(tensor.device)
+
+
+def _host_memory_reason(module: nn.Module) -> str | None:
+    """Explain why weights are in host memory if they exceed the largest parameter or half of the model."""
+    parameters = [one for one in module.parameters() if isinstance(one, DeferredTensor)]
+    steps = steps_for(one.deferred_storage.value for one in parameters)
+    sizes = {step.storage._cdata: step.storage.nbytes() for step in steps if isinstance(step, HostData)}
+    held = sum(size for size in sizes.values() if size >= MIN_ELEMENTS * torch.float64.itemsize)
+    weights = [one.nbytes for one in parameters]
+    if held <= min(max(weights, default=0), sum(weights) / 2):
+        return None
+    return (
+        f"{format_bytes(held)} of the initial weights come neither from torch's initialisers nor from a "
+        "safetensors file (for example from NumPy, torch.load or a module that already exists)"
+    )

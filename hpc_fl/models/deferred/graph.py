@@ -1,0 +1,123 @@
+"""The immutable graph of steps that reproduces the contents of a storage.
+
+Values are whole storages rather than tensors, so a write through any view is seen by every other view.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+import torch
+from torch import Tensor, UntypedStorage
+
+CPU: Final = torch.device("cpu")
+META: Final = torch.device("meta")
+
+
+class Geometry(NamedTuple):
+    """The position of a tensor's elements in its storage."""
+
+    dtype: torch.dtype
+    offset: int
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> Geometry:
+        return cls(tensor.dtype, int(tensor.storage_offset()), tuple(tensor.shape), tensor.stride())
+
+    def view(self, storage: UntypedStorage) -> Tensor:
+        """Return a tensor of this geometry that shares ``storage``."""
+        empty = torch.empty(0, dtype=self.dtype, device=storage.device)
+        return empty.set_(storage, self.offset, self.shape, self.stride)
+
+
+def allocate(nbytes: int, device: torch.device) -> UntypedStorage:
+    """Return an uninitialised storage."""
+    return torch.empty(nbytes, dtype=torch.uint8, device=device).untyped_storage()
+
+
+def moved(storage: UntypedStorage, device: torch.device, copy: bool = False) -> UntypedStorage:
+    """Return ``storage`` on ``device``, with the semantics of ``Tensor.to``."""
+    raw = Geometry(torch.uint8, 0, (storage.nbytes(),), (1,)).view(storage)
+    return raw.to(device, copy=copy).untyped_storage()
+
+
+class Value(NamedTuple):
+    """One output of a step, and the device on which the step produces that output."""
+
+    step: Step
+    output: int = 0
+    device: torch.device = CPU
+
+
+class Input(NamedTuple):
+    """A value that a step needs on ``device``, and whether the step modifies the value in place."""
+
+    value: Value
+    device: torch.device
+    written: bool = False
+
+
+class Step(ABC):
+    """A repeatable computation of storages."""
+
+    inputs: Sequence[Input] = ()
+
+    @abstractmethod
+    def run(self, storages: list[UntypedStorage]) -> list[UntypedStorage]:
+        """Compute the outputs, which the caller may modify, from one storage for each input."""
+
+
+class Uninitialized(Step):
+    """A storage whose contents are never read."""
+
+    def __init__(self, nbytes: int, device: torch.device) -> None:
+        self._nbytes, self._device = nbytes, device
+
+    def run(self, storages: list[UntypedStorage]) -> list[UntypedStorage]:
+        return [allocate(self._nbytes, self._device)]
+
+
+class HostData(Step):
+    """Data that cannot be recomputed and therefore stays in host memory."""
+
+    def __init__(self, storage: UntypedStorage) -> None:
+        self.storage = storage
+
+    def run(self, storages: list[UntypedStorage]) -> list[UntypedStorage]:
+        return [moved(self.storage, CPU, copy=True)]
+
+
+def steps_for(values: Iterable[Value]) -> list[Step]:
+    """Return the steps that produce ``values``, each after its inputs."""
+    order, seen = list[Step](), set[Step]()
+    stack = [(value.step, False) for value in values]
+    while stack:  # An initialiser that writes row by row makes a chain too long for recursion.
+        step, expanded = stack.pop()
+        if expanded:
+            order.append(step)
+        elif step not in seen:
+            seen.add(step)
+            stack.append((step, True))
+            stack += [(one.value.step, False) for one in reversed(step.inputs)]
+    return order
+
+
+def evaluate(value: Value) -> UntypedStorage:
+    """Replay the steps of ``value``, freeing each intermediate result after its last use."""
+    steps = steps_for([value])
+    uses = Counter([value[:2], *(one.value[:2] for step in steps for one in step.inputs)])
+    live: dict[tuple[Step, int], UntypedStorage] = {}
+
+    def fetch(one: Input) -> UntypedStorage:
+        return moved(live[one.value[:2]], one.device, copy=one.written and uses[one.value[:2]] > 1)
+
+    for step in steps:
+        live |= {(step, i): made for i, made in enumerate(step.run([fetch(one) for one in step.inputs]))}
+        uses.subtract(one.value[:2] for one in step.inputs)
+        live = {key: storage for key, storage in live.items() if uses[key]}
+    return live[value[:2]]

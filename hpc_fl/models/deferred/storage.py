@@ -1,0 +1,48 @@
+"""The storage that a deferred tensor and its views share."""
+
+from __future__ import annotations
+
+import torch
+from torch import UntypedStorage
+
+from hpc_fl.models.deferred.files import file_range
+from hpc_fl.models.deferred.graph import CPU, HostData, Value, evaluate, moved
+
+
+def value_of(storage: UntypedStorage, copy: bool) -> Value:
+    """Return a real storage's contents as a value. Pass ``copy`` if the storage may be modified later."""
+    return Value(file_range(storage) or HostData(moved(storage, CPU, copy)))
+
+
+class DeferredStorage:
+    """A storage that points to its current value in the graph; an in-place operation moves the pointer.
+
+    Attributes:
+        data: The real storage while it is cached or exposed, otherwise None.
+        exposed: Whether ``data`` can change without being recorded, for example through a NumPy array.
+            ``value`` is then out of date, and ``data`` is never evicted.
+    """
+
+    def __init__(self, value: Value, nbytes: int, device: torch.device) -> None:
+        self.value, self.nbytes, self.device = value, nbytes, device
+        self.data: UntypedStorage | None = None
+        self.exposed = False
+
+    def load(self) -> UntypedStorage:
+        """Return the contents on this storage's device."""
+        data = self.data
+        return moved(evaluate(self.value), self.device) if data is None else data
+
+    def expose(self) -> UntypedStorage:
+        """Load the contents and keep them in memory from now on."""
+        self.data, self.exposed = self.load(), True
+        return self.data
+
+    def evict(self) -> None:
+        """Drop the cached contents if they can be recomputed."""
+        if not self.exposed:
+            self.data = None
+
+    def snapshot(self, copy: bool = True) -> Value:
+        """Return the current contents as a value; see :func:`value_of` for ``copy``."""
+        return value_of(self.load(), copy) if self.exposed else self.value

@@ -1,0 +1,149 @@
+"""A tensor that holds no data and recomputes its value for each operation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import Any, ClassVar, Final
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.models.deferred.graph import Geometry, evaluate
+from hpc_fl.models.deferred.operators import Operator
+from hpc_fl.models.deferred.storage import DeferredStorage
+
+DATA: Final[Any] = vars(torch._C.TensorBase)["data"]
+"""The descriptor of ``Tensor.data``."""
+
+
+@contextmanager
+def unrecorded() -> Iterator[None]:
+    """Run operations on plain tensors directly, without autocast, recording or any other mode."""
+    guards: Any = torch._C
+    with guards._DisableTorchDispatch(), guards.DisableTorchFunction(), guards._DisableAutocast():
+        yield
+
+
+def _exposing(name: str) -> Callable[..., Any]:
+    """Return an override for a method of Tensor that hands out the tensor's memory."""
+
+    def method(self: DeferredTensor, *args: Any, **kwargs: Any) -> Any:
+        with unrecorded():
+            return getattr(self.expose().requires_grad_(self.requires_grad), name)(*args, **kwargs)
+
+    return method
+
+
+class DeferredTensor(Tensor):
+    """A tensor with a shape, a dtype and a device, whose data exists only during an operation.
+
+    Views and casts are deferred too, and in-place operations are recorded. Every other operation returns
+    plain tensors. Assigning a plain tensor to ``data`` turns the object into an ordinary tensor or parameter.
+    """
+
+    deferred_storage: DeferredStorage
+    handler: ClassVar[Callable[..., Any]]
+    """Applies an operator; set by the dispatch module, which builds on this class."""
+
+    __torch_function__: ClassVar[Any] = torch._C._disabled_torch_function_impl
+
+    @staticmethod
+    def over(storage: DeferredStorage, geometry: Geometry) -> DeferredTensor:
+        """Return a view of ``storage``."""
+        dtype, offset, shape, stride = geometry
+        tensor = Tensor._make_wrapper_subclass(
+            DeferredTensor, shape, stride, offset, dtype=dtype, device=storage.device
+        )
+        tensor.deferred_storage = storage
+        return tensor
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Operator, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        return cls.handler(func, args, kwargs)
+
+    @property
+    def data(self) -> Tensor:
+        detached: Tensor = DATA.__get__(self)
+        return detached
+
+    @data.setter
+    def data(self, value: Tensor) -> None:
+        assign_data(self, value)
+
+    def expose(self) -> Tensor:
+        """Return a plain tensor that shares this tensor's data, which stays in memory from now on."""
+        with unrecorded():
+            return Geometry.of(self).view(self.deferred_storage.expose())
+
+    numpy = _exposing("numpy")
+    share_memory_ = _exposing("share_memory_")
+    __dlpack__ = _exposing("__dlpack__")
+
+    def tolist(self) -> Any:
+        with unrecorded():
+            return materialize(self).tolist()
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        plain = self.expose().requires_grad_(self.requires_grad)
+        restored: Any = nn.Parameter(plain, self.requires_grad) if isinstance(self, nn.Parameter) else plain
+        return restored.__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        source = self.deferred_storage
+        with unrecorded():
+            storage = DeferredStorage(source.snapshot(), source.nbytes, source.device)
+        if isinstance(self, nn.Parameter):  # torch copies neither a parameter's aliasing nor its attributes.
+            return nn.Parameter(self.over(storage, Geometry.of(self)), self.requires_grad)
+        copied = self.over(memo.setdefault(id(source), storage), Geometry.of(self))
+        vars(copied).update(deepcopy(vars(self), memo))
+        return copied.requires_grad_(self.requires_grad)
+
+    def __repr__(self, *, tensor_contents: object = None) -> str:
+        return f"DeferredTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
+
+
+def assign_data(tensor: Tensor, value: Tensor) -> None:
+    """Implement ``tensor.data = value`` where either side is deferred.
+
+    The Python object keeps its identity, attributes and hooks, so ties and other references stay valid.
+    """
+    if isinstance(tensor, DeferredTensor) and isinstance(value, DeferredTensor):
+        with unrecorded():
+            DATA.__set__(tensor, value)
+        tensor.deferred_storage = value.deferred_storage
+        return
+    is_parameter, trainable = isinstance(tensor, nn.Parameter), tensor.requires_grad
+    other = nn.Parameter(value.data, trainable) if is_parameter else value.data.requires_grad_(trainable)
+    attributes = {
+        key: one for key, one in vars(tensor).items() if key not in ("deferred_storage", "_is_param")
+    }
+    # torch.utils.swap_tensors rejects weakly referenced tensors, such as the weights of nn.LSTM.
+    torch._C._swap_tensor_impl(tensor, other)  # type: ignore[attr-defined]
+    tensor.__class__, other.__class__ = other.__class__, tensor.__class__
+    tensor.__dict__, other.__dict__ = attributes | vars(other), vars(tensor)
+    for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):
+        if hooks := getattr(tensor, name):
+            setattr(tensor, name, hooks)  # The setter registers the hooks with the new implementation.
+
+
+def materialize(tensor: Tensor) -> Tensor:
+    """Compute the value of a deferred tensor, without using the global random generators.
+
+    Args:
+        tensor: Any tensor.
+
+    Returns:
+        A new plain CPU tensor, or ``tensor.detach()`` if the tensor is not deferred.
+
+    Raises:
+        ModelError: If the file that the tensor was loaded from has been modified since.
+    """
+    if not isinstance(tensor, DeferredTensor):
+        return tensor.detach()
+    with unrecorded():
+        storage = evaluate(tensor.deferred_storage.snapshot(copy=False))
+        return Geometry.of(tensor).view(storage).to("cpu", copy=tensor.nbytes < storage.nbytes())
