@@ -21,6 +21,7 @@ from hpc_fl.errors import ConfigError
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from hpc_fl.config import Config
     from hpc_fl.flat import FlatModel
 
 Tree = dict[str, Any]
@@ -46,6 +47,11 @@ class Step:
     @staticmethod
     def checkpoint(snapshot: Checkpoint, model: FlatModel) -> None:
         """``model``: that of the run."""
+
+    @staticmethod
+    def missing_noise(config: Config) -> str | None:  # noqa: ARG004
+        """Describe the privacy noise that runs of this format omitted under ``config``, if any."""
+        return None
 
 
 class From1(Step):
@@ -164,7 +170,24 @@ class From2(Step):
             snapshot.parties[party] = {"tower.weight": kept["weight"]} | top
 
 
-STEPS: Final[tuple[type[Step], ...]] = (From1, From2)
+class From3(Step):
+    """Format 3 has the keys and tensors of format 4, but some of its runs lacked their privacy noise."""
+
+    @staticmethod
+    def missing_noise(config: Config) -> str | None:
+        exchange = config.exchange
+        if config.training.dp is not None and config.in_real_time:
+            return "training.dp neither clipped gradients nor added noise in this synchronisation mode"
+        if exchange.noise is None or exchange.secure is None or exchange.secure.by == "masks":
+            return None
+        if exchange.noise.where == "distributed":
+            return f"distributed noise was not added under {exchange.secure.by}"
+        if any(transform.name == "adaptive_clip" for transform in exchange.transforms):
+            return f"adaptive_clip's count got no noise under {exchange.secure.by}"
+        return None
+
+
+STEPS: Final[tuple[type[Step], ...]] = (From1, From2, From3)
 FORMAT: Final = len(STEPS) + 1
 """That of the folders which this release writes."""
 
@@ -195,6 +218,11 @@ def checkpoint_of_today(snapshot: Checkpoint, model: FlatModel) -> None:
     for step in STEPS[snapshot.format - 1 :]:
         step.checkpoint(snapshot, model)
     snapshot.format = FORMAT
+
+
+def missing_noise(config: Config, first_format: int) -> str | None:
+    """Describe the privacy noise that a run begun in ``first_format`` omitted, or return None."""
+    return next(filter(None, (step.missing_noise(config) for step in STEPS[first_format - 1 :])), None)
 
 
 def unsaid_format(versions: Mapping[str, Any]) -> int:

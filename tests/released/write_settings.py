@@ -98,6 +98,9 @@ def commands() -> Iterator[str]:
     group: Any = typer.main.get_command(app)
     for name, command in sorted(group.commands.items()):
         words = [name, *("X" for one in command.params if one.param_type_name == "argument" and one.required)]
+        for option in command.params:
+            if option.param_type_name == "option" and option.required:
+                words += [option.opts[0], "1"]
         yield shlex.join(words)
         for option in command.params:
             if option.param_type_name == "option":
