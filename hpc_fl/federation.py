@@ -21,7 +21,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from hpc_fl.assemble import Site
-from hpc_fl.assemble.privacy import make_budget
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.config.pairing.parties import VERTICAL
@@ -31,6 +30,7 @@ from hpc_fl.exchange import Mixed
 from hpc_fl.flat import tensors_of
 from hpc_fl.metrics import RoundRecords
 from hpc_fl.parallel.pieces import Pieces
+from hpc_fl.privacy.budget import PrivacyBudget
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot
 from hpc_fl.rounds import Rounds, RoundState
 from hpc_fl.rounds.balance import Balance, Placement
@@ -90,7 +90,7 @@ class Federation:
         self._checkpoints, self._recorder = checkpoints, recorder
         self._names = list(site.parties.store.names)
         self._goal = Goal(site.config.stop or Stop(), site.work.loss.classifies)
-        self.privacy = make_budget(site)
+        self.privacy: PrivacyBudget | None = None
         self.audit: Audit | None = None
         self._best: float | None = None
         self._elapsed = 0.0

@@ -27,7 +27,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, dump_config, make_config
 from hpc_fl.config.load import read_yaml
 from hpc_fl.errors import ConfigError, HpcFlError
-from hpc_fl.formats import FORMAT, MEANT_BY_NULL, config_of_today, unsaid_format
+from hpc_fl.formats import FORMAT, MEANT_BY_NULL, config_of_today, missing_noise, require_known, unsaid_format
 from hpc_fl.versions import versions
 
 _FREE: Final = (
@@ -129,13 +129,34 @@ class RunDir:
             ) from error
         return dict(facts)
 
+    def missing_noise(self) -> str | None:
+        """Describe the privacy noise that the release which began this run omitted, or return None.
+
+        No epsilon holds for such a run. The answer rests on the first session's entry in versions.json,
+        which resuming never changes.
+
+        Raises:
+            ConfigError: If versions.json or config.yaml is damaged.
+        """
+        if not self.config.exists():
+            return None
+        first_format = self.facts().get("format", 3)  # recorded since format 4
+        require_known(self.versions, first_format)
+        return None if first_format == FORMAT else missing_noise(self.kept_config(), first_format)
+
     def create(self, config: Config, facts: dict[str, Any]) -> None:
-        """Makes the folder, and writes the configuration and what the numbers depend on: packages, machine
-        and ``facts``, those of later sessions under "resumed". One rank calls it. Raises :class:`HpcFlError`.
+        """Create the folder and write config.yaml and versions.json. One rank calls this.
+
+        Args:
+            config: The resolved configuration.
+            facts: Metadata to store with the package versions. A resumed run appends it under "resumed".
+
+        Raises:
+            HpcFlError: If the folder cannot be written, or the run began with other data.
         """
         from hpc_fl.resilience.files import replace_durably  # with torch, which the launcher does without
 
-        found = versions() | facts
+        found = versions() | facts | {"format": FORMAT}
         if self.versions.exists():
             first = self.facts()
             _require_same_data(self.versions, first.get(DATA), facts[DATA])

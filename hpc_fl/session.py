@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
@@ -19,10 +20,10 @@ from hpc_fl.assemble import Site, make_rounds, make_site
 from hpc_fl.assemble.before import NOTHING, known_before, may_be_away
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import make_decentralised
+from hpc_fl.assemble.privacy import make_budget
 from hpc_fl.assemble.student import Student
 from hpc_fl.comm import runtime
 from hpc_fl.comm.consortium import prove
-from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config
@@ -246,8 +247,8 @@ class Session:
         if agreed.data.local if audited is None else audited:
             account = self._folder.sent(transport.rank)
             self.federation.audit = Audit(account, what_is_sent(self.site))
-        if self.federation.privacy is not None:
-            self._count_on(self.federation.privacy, transport)
+        self._missing_noise = on_root(transport, self._folder.missing_noise) if resume else None
+        self.federation.privacy = self._open_budget(transport)
         if snapshot is not None:
             checkpoint_of_today(snapshot, self.site.model)
             self.federation.restore(snapshot)
@@ -267,13 +268,24 @@ class Session:
         """Who has which data, and the rows of this rank's parties."""
         return self.site.parties
 
-    def _count_on(self, budget: PrivacyBudget, transport: Transport) -> None:
-        """From what earlier sessions of the run have told."""
-        account, released = self._folder.releases, 0
-        if transport.rank == 0:
-            released = int(account.read_text()) if account.exists() else 0
+    def _open_budget(self, transport: Transport) -> PrivacyBudget | None:
+        """Return the accountant, continued from earlier sessions, or None where no epsilon holds."""
+        if self._missing_noise is not None:
+            warning = (
+                f"this run began with a release in which {self._missing_noise}. Noise is added from now "
+                "on, but the epsilons recorded so far are invalid, no epsilon is reported any more, and "
+                "privacy.epsilon is not enforced. Start a new run for a privacy guarantee."
+            )
+            self.note(f"warning: {warning}")
+            if transport.rank == 0 and not self.site.config.telemetry.progress:  # no sink prints notes
+                logging.getLogger(__name__).warning(warning)
+            return None
+        account = self._folder.releases
+        released = on_root(transport, lambda: int(account.read_text()) if account.exists() else 0)
+        budget = make_budget(self.site, released)
+        if budget is not None and transport.rank == 0:
             budget.keep = lambda rounds: replace_durably(account, str(rounds).encode())
-        budget.released = int(allgather_integers(transport, released)[0, 0])
+        return budget
 
     def note(self, line: str) -> None:
         """Has the line shown and recorded when the run begins."""
@@ -331,6 +343,8 @@ class Session:
                 write_model(tensors_of(self._student.model.module), self._folder.student)
         if (privacy := self.federation.privacy) is not None:
             summary["privacy"] = str(privacy)
+        elif self._missing_noise is not None:
+            summary["privacy"] = f"no guarantee: in earlier rounds, {self._missing_noise}"
         if outcome.reached is not None:
             took = f"{format_seconds(outcome.elapsed)}, {format_bytes(outcome.bytes_sent)} sent"
             summary["ended"] = f"{outcome.reached}: round {outcome.rounds_done}, {took}"

@@ -6,21 +6,22 @@ import numpy as np
 
 from hpc_fl.assemble.pace import buffer_of
 from hpc_fl.assemble.site import Site
+from hpc_fl.assemble.work import make_loop_executor
 from hpc_fl.rounds.ahead import Ahead
 from hpc_fl.rounds.aside import Aside
 from hpc_fl.rounds.live import Live
 from hpc_fl.training.executor import LocalBuffers, samples_of
-from hpc_fl.training.loop import LoopExecutor
 
 
 def make_live(site: Site) -> Live | Ahead | None:
-    """None where ranks train first, and then exchange. Every rank must call it."""
+    """Return the scheduler that trains in a background thread, if the mode has one (collective)."""
     config, parties = site.config, site.parties
     if not config.in_real_time:
         return None
     model = site.model.twin()
     own = LocalBuffers(model)
-    aside = Aside(LoopExecutor(model, parties.store, site.work, own), own, site.buffers)
+    executor = make_loop_executor(config, model, parties.store, site.work, own, site.stages)
+    aside = Aside(executor, own, site.buffers)
     hosted = parties.store.party_ids
     if config.exchange.overlap:
         return Ahead(aside, site.cohort, hosted, config.rounds)

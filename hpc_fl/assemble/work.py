@@ -31,7 +31,7 @@ from hpc_fl.training.batches import LocalSteps
 from hpc_fl.training.cocoa import Cocoa
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
-from hpc_fl.training.loop import LoopExecutor
+from hpc_fl.training.loop import Backward, LoopExecutor
 from hpc_fl.training.losses import IGNORED, LOSSES, ONE_CLASS, Balanced, CustomLoss, Loss
 from hpc_fl.training.measure import Measure, read_samples, share_of
 from hpc_fl.training.optim import OptimizerSpec
@@ -155,8 +155,9 @@ def make_executor(
     sizes: data.source.Int64Array,
     ledger: Ledger,
 ) -> tuple[Executor, auto.Choice]:
-    """The configured executor, and why it is the one; every rank must call it. Leaves torch with one thread
-    where that was found, or kept by the run that is resumed, to be enough.
+    """Return the configured executor and the reason for choosing it. Every rank must call this.
+
+    Limits torch to one thread where the measurement, or the resumed run, found that to be enough.
     """
     name: str = config.training.executor
     solver = config.training.solver
@@ -168,14 +169,12 @@ def make_executor(
         measure = Measure(model, work.loss, transport, ledger)
         dual = Cocoa(model, store, sizes, solver.options()["l2"], measure)
         return dual, auto.Choice(LoopExecutor.name, "exact solutions of the dual problem")
-    if stages is not None:
-        one_by_one = LoopExecutor(model, store, work, buffers, backward_of(model, stages, work))
-        return one_by_one, auto.Choice(LoopExecutor.name, f"{config.parallel.total} stages, batch by batch")
-    if (private := config.training.dp) is not None:
-        require_packages()
-        backward = PrivateBackward(model, work.loss, private.norm, private.multiplier)
-        one_by_one = LoopExecutor(model, store, work, buffers, backward)
-        return one_by_one, auto.Choice(LoopExecutor.name, "gradients of single samples")
+    if stages is not None or config.training.dp is not None:
+        pipelined = f"{config.parallel.total} stages, batch by batch"
+        choice = auto.Choice(
+            LoopExecutor.name, "gradients of single samples" if stages is None else pipelined
+        )
+        return make_loop_executor(config, model, store, work, buffers, stages), choice
     apart = config.in_real_time or config.streams or max(config.sends_apart.values()) > 1
     if config.partition.name == VERTICAL or apart:
         name = LoopExecutor.name  # parties take each step together, or one after the other
@@ -195,7 +194,30 @@ def make_executor(
         chosen = auto.Choice(name, "as configured", config.comm.threads)
     if chosen.threads is not None:
         torch.set_num_threads(chosen.threads)
+    if chosen.name == LoopExecutor.name:
+        return make_loop_executor(config, model, store, work, buffers, stages), chosen
     return auto.make(chosen.name, model, store, work, buffers), chosen
+
+
+def make_loop_executor(
+    config: Config,
+    model: FlatModel,
+    store: data.PartyStore,
+    work: LocalWork,
+    buffers: LocalBuffers,
+    stages: Split | None,
+) -> LoopExecutor:
+    """Build a sequential executor with the configured backward pass: DP-SGD, pipelined or plain.
+
+    Every sequential executor whose updates are sent comes from here, whichever thread runs it.
+    """
+    backward: Backward | None = None
+    if (private := config.training.dp) is not None:
+        require_packages()
+        backward = PrivateBackward(model, work.loss, private.norm, private.multiplier)
+    elif stages is not None:
+        backward = backward_of(model, stages, work)
+    return LoopExecutor(model, store, work, buffers, backward)
 
 
 def check_outputs(outputs: Tensor, loss: Loss, dataset: data.Dataset) -> None:

@@ -33,6 +33,7 @@ class PrivacyBudget:
     def __post_init__(self) -> None:
         if (
             self.epsilon is not None
+            and not self.released
             and (first := self.outside.epsilon(self.times, self.delta)) > self.epsilon
         ):
             raise ConfigError(

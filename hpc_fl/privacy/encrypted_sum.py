@@ -11,15 +11,16 @@ from typing import Final
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from numpy.typing import NDArray
 
-from hpc_fl.collectives.dense.algorithm import Floats, dense_bytes
+from hpc_fl.collectives.dense.algorithm import Floats
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import PrivacyError
-from hpc_fl.privacy.integers import Integers, exponents_of
+from hpc_fl.privacy.integers import Integers
 from hpc_fl.privacy.masks import agree
 from hpc_fl.privacy.schemes import SCHEMES, Scheme
-from hpc_fl.privacy.secure_sum import SecureSum
+from hpc_fl.privacy.secure_sum import SecureSum, add_noise
 from hpc_fl.telemetry.ledger import Ledger
 
 _NONCE: Final = bytes(12)
@@ -73,12 +74,15 @@ class EncryptedSum(SecureSum):
         if present is not None and self._adder in self.present:
             raise PrivacyError("encrypted sum: the rank that adds up has parties of its own")
 
-    def _sum(self, array: Floats) -> None:
+    def _sum_on_grid(
+        self, array: Floats, integers: Integers, exponents: NDArray[np.int8], deviation: float
+    ) -> None:
+        """Sum under encryption, after each rank has added its share of the noise on the grid."""
         transport, here = self._transport, self._transport.rank in self.present
-        exponents = exponents_of(array if here else np.zeros_like(array))
-        transport.allreduce(exponents, "max")
-        self._ledger.add("headers", dense_bytes(len(exponents), transport.size, 1))
-        integers = Integers(32, transport.size)
+        if here and deviation:
+            words = integers.encode(array, exponents, 0, self._random)
+            add_noise(words, deviation)
+            integers.decode(words, exponents, 0, 1, array)
         message = self.scheme.encrypt(array, exponents, integers) if here else b""
         total = self._added(message)
         if transport.rank != self._adder:

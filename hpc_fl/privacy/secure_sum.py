@@ -82,6 +82,7 @@ class SecureSum(Algorithm):
         return max(min(2, len(self._members)), ceil(self._threshold * len(self._members)))
 
     def _sum(self, array: Floats) -> None:
+        """Agree on a fixed-point grid and sum ``array`` in place, with the noise set by :meth:`noisy`."""
         transport, (deviation, bound) = self._transport, self._noise
         self._noise = _NO_NOISE
         if transport.size == 1:
@@ -96,6 +97,13 @@ class SecureSum(Algorithm):
             exponents = exponents_of(array if here else np.zeros_like(array))
             transport.allreduce(exponents, "max")
             self._ledger.add("headers", dense_bytes(len(exponents), transport.size, 1))
+        self._sum_on_grid(array, integers, exponents, deviation)
+
+    def _sum_on_grid(
+        self, array: Floats, integers: Integers, exponents: NDArray[np.int8], deviation: float
+    ) -> None:
+        """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
+        here = self._transport.rank in self.present
         in_place = integers.each == 1
         words = array.view(np.uint32) if in_place else np.empty(integers.words(len(array)), np.uint32)
         publics, member = self._share_secrets()
@@ -108,9 +116,7 @@ class SecureSum(Algorithm):
             first = part.start * integers.each
             numbers = array[first : part.stop * integers.each]
             words[part] = integers.encode(numbers, exponents, first, self._random)
-            if deviation:
-                noise = discrete_gaussian(deviation, part.stop - part.start)
-                words[part] += noise.astype(np.int32).view(np.uint32)
+            add_noise(words[part], deviation)
             _put_on(masks, words, part)
 
         course = self._ring.add(words, fill)
@@ -157,6 +163,12 @@ class SecureSum(Algorithm):
         self._transport.allgather(np.frombuffer(mine, np.uint8), table)
         self._ledger.add("headers", allgather_bytes_sent(len(mine), self._transport.size))
         return [row.tobytes() for row in table]
+
+
+def add_noise(words: Words, deviation: float) -> None:
+    """Add discrete Gaussian noise with this standard deviation to ``words``, in place and modulo 2^32."""
+    if deviation:
+        words += discrete_gaussian(deviation, len(words)).astype(np.int32).view(np.uint32)
 
 
 def _put_on(masks: Sequence[tuple[Stream, bool]], words: Words, part: slice) -> None:

@@ -15,6 +15,7 @@ from torch.func import functional_call, grad_and_value, vmap
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.training.losses import Loss
+from hpc_fl.training.upload import upload
 
 _AT_ONCE: Final = 1 << 24
 """Numbers of samples' gradients that are in memory at the same time: 64 MB."""
@@ -63,6 +64,7 @@ class PrivateBackward:
                 sums[name] += torch.einsum("b,b...->...", scales.to(one.dtype), one)
         for name, parameter in trained.items():
             noise = torch.from_numpy(gaussian(self._norm * self._multiplier, parameter.numel()))
-            found = (sums[name] + noise.view(parameter.shape).to(sums[name])) / len(x)
+            noise = upload(noise.view(parameter.shape).to(parameter.dtype), parameter.device)
+            found = (sums[name] + noise) / len(x)
             parameter.grad = found if parameter.grad is None else parameter.grad.add_(found)
         return total / len(x)

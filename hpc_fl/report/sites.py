@@ -47,13 +47,14 @@ def _account(path: Path) -> list[dict[str, Any]]:
 
 
 def lines(folders: list[Path]) -> tuple[list[str], bool]:
-    """A line for each site, and whether each account agrees with rank 0's record, where that is at hand."""
+    """Return a summary line for each site, and whether all audit logs agree with rank 0's metrics."""
     records = [record for folder in folders for record in _records(folder)]
     texts, found = list[str](), accounts(folders)
     ranks = max((len(by_rank) for record in records for by_rank in record["bytes_sent"].values()), default=0)
     absent = sorted({*range(ranks)} - found.keys())
     agrees = not absent
     texts += [f"{named(absent)}: no account in these folders"] * bool(absent)
+    missing_noise = next(filter(None, (RunDir(folder).missing_noise() for folder in folders)), None)
     for rank, rounds in found.items():
         total = Counter[str]()
         for one in rounds:
@@ -72,7 +73,7 @@ def lines(folders: list[Path]) -> tuple[list[str], bool]:
             )
         ]
         agrees = agrees and not differ
-        told = rounds[-1].get("epsilon")
+        told = None if missing_noise else rounds[-1].get("epsilon")
         texts.append(
             f"rank {rank}, {rounds[-1]['host']}, {rounds[-1]['parties']}: {len(rounds)} rounds, updates "
             f"{rounds[-1]['updates']}; "
@@ -80,6 +81,8 @@ def lines(folders: list[Path]) -> tuple[list[str], bool]:
             + ("" if told is None else f"; epsilon {told:.3g}")
             + (f"; rank 0's record says otherwise of round {differ[0]}" if differ else "")
         )
+    if missing_noise:
+        texts.append(f"warning: no privacy guarantee: the run began with a release in which {missing_noise}")
     return texts, agrees
 
 
