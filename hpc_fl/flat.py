@@ -9,11 +9,14 @@ Every float32 tensor of the module *is* a slice of ``values``, so nothing is pac
 loop. Tensors of another dtype (half or double weights, integer counters) keep their own storage and are
 bridged: :meth:`FlatModel.publish` writes them from ``values``, :meth:`FlatModel.collect_buffers` reads them
 back.
+
+If the module is spread over several devices, ``values`` is a ``MultiDeviceTensor`` in the same element order,
+backed by one buffer per device.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
@@ -25,7 +28,9 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.errors import ModelError
-from hpc_fl.slots import Constant, Share, Slot, Whole, running_statistics
+from hpc_fl.multidevice import DeviceLayout, MultiDeviceTensor, parts_of
+from hpc_fl.multidevice.forward import DeviceDispatcher
+from hpc_fl.slots import Constant, Share, Slot, Whole, named_tensors, replace_tensors, running_statistics
 
 STATISTICS: Final = "statistics"
 """The name under which the averaged buffers of a model travel, beside what the algorithm sends."""
@@ -70,15 +75,18 @@ class FlatModel:
     before them.
 
     ``share``: the part of the module that is trained here, which is all that ``values`` and the rules are
-    about; the rest is as the ranks that hold it have left it, and :meth:`Share.gather` brings it.
+    about; other ranks hold the rest. A share that is callable computes the forward pass.
+
+    ``layout`` says on which device each element of ``values`` is. ``device`` is the first of them, and is
+    where data and scalars belong; ``devices`` are all on which this rank has tensors of the module.
 
     ``autocast``: what torch calculates in where that is safe; the tensors stay what they are.
 
     ``matrices``: the names of the parameters that an optimiser for hidden matrices is to move, see
     :func:`hpc_fl.models.hidden_matrices`.
 
-    Raises :class:`ModelError` for a module without trainable parameters, one whose tensors are on several
-    devices or complex where they change, or for a rule that matches no buffer; later, where the module has
+    Raises :class:`ModelError` for a module without trainable parameters, one whose tensors have no data or
+    are complex where they change, or for a rule that matches no buffer; later, where the module has
     parted from ``values`` (``load_state_dict(assign=True)``, ``module.double()``) or has changed a constant.
     A pattern of ``personal`` that matches nothing is refused, too.
     """
@@ -97,7 +105,7 @@ class FlatModel:
         self.matrices = matrices
         self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices
         holds = self.share.holds
-        own = _personal(personal, module)
+        own = personal_names(personal, module)
         trained = [(k, p) for k, p in module.named_parameters() if p.requires_grad and holds(k)]
         parameters = dict(sorted(trained, key=lambda pair: pair[0] in own))
         buffers = {k: b for k, b in module.named_buffers() if holds(k)}
@@ -113,15 +121,27 @@ class FlatModel:
         self.shared = self.shared_segments[-1].stop if self.shared_segments else 0
         self.buffer_segments = _layout(averaged, self.trainable)
         self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
-        self.device = next(iter(parameters.values())).device
-        self.values = torch.empty(self.n, device=self.device)
+        parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
+        self.layout = DeviceLayout.of([(part.numel(), part.device) for part in parts])
+        self.values = self.layout.empty()
+        self.device = self.values.device
+        present = [part for tensor in named_tensors(module).values() for part in parts_of(tensor)]
+        self.devices = tuple(dict.fromkeys(part.device for part in present if not part.is_meta))
         self.params = self.values[: self.trainable]
         self._grads: Tensor | None = None
+        self._adopt(parameters | averaged)
         self._first = next(module.parameters())  # asked for once: it takes longer than a small batch
-        self._parameters = tuple(parameters.values())
+        self._forward: Callable[[Tensor], Tensor] = module
+        if callable(share):
+            self._forward = share
+        elif len(self.devices) > 1:
+            self._forward = DeviceDispatcher(module)
+        self._parameters = tuple(module.get_parameter(name) for name in parameters)
         self.has_grad = [False] * len(parameters)
-        self._adopt({**parameters, **averaged})
-        self._places = [(Slot(module, name), p, p.data_ptr()) for name, p in parameters.items()]
+        self._places = [
+            (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data_ptr())
+            for name, p in zip(parameters, self._parameters, strict=True)
+        ]
         self._statistics = [(segment, Slot(module, segment.name)) for segment in self.buffer_segments]
         self._local = {name: Slot(module, name) for name in by_rule["local"]}
         self._unchanged = [Slot(module, name) for name in by_rule["constant"]]
@@ -129,19 +149,36 @@ class FlatModel:
 
     def _adopt(self, tensors: Mapping[str, Tensor]) -> None:
         """Copies all tensors into ``values``, and makes float32 ones views of it."""
+        sharded: dict[str, Tensor] = {}
         with torch.no_grad():
             for segment in (*self.segments, *self.buffer_segments):
                 tensor, view = tensors[segment.name], segment.of(self.values)
                 view.copy_(tensor)
-                if tensor.dtype == torch.float32:
+                if tensor.dtype == torch.float32 and isinstance(view, MultiDeviceTensor):
+                    sharded[segment.name] = view
+                elif tensor.dtype == torch.float32:
                     tensor.data = view
+        if sharded:
+            replace_tensors(self.module, sharded)
+
+    def place(self, tensor: Tensor) -> Tensor:
+        """Return ``tensor`` on the devices where this model's state belongs.
+
+        If its last dimension has one element per value, trainable parameter, shared parameter or averaged
+        buffer element, it is distributed like that part of ``values``. Otherwise it goes to ``device``.
+        """
+        if isinstance(self.values, MultiDeviceTensor) and not isinstance(tensor, MultiDeviceTensor):
+            for start, stop in ((0, self.n), (0, self.trainable), (0, self.shared), (self.trainable, self.n)):
+                if stop > start and tensor.shape[-1:] == (stop - start,):
+                    return self.layout[start:stop].distribute(tensor)
+        return tensor if isinstance(tensor, MultiDeviceTensor) else tensor.to(self.device)
 
     def __call__(self, x: Tensor) -> Tensor:
         """The module's output, as float32, for ``x`` cast to the dtype of the first parameter."""
         if x.is_floating_point():
             x = x.to(self._first.dtype)
         with self.casting():
-            output: Tensor = self.module(x)
+            output = self._forward(x)
         return output.float()
 
     def casting(self) -> AbstractContextManager[object]:
@@ -171,7 +208,7 @@ class FlatModel:
     def grads(self) -> Tensor:
         """The flat gradient (trainable,), allocated at first use; see :meth:`collect_grads`."""
         if self._grads is None:
-            self._grads = torch.zeros(self.trainable, device=self.device)
+            self._grads = self.layout[: self.trainable].zeros()
         return self._grads
 
     @torch.no_grad()
@@ -230,8 +267,8 @@ class FlatModel:
 
     def require_joined(self) -> None:
         """Raises :class:`ModelError` where the module no longer computes with ``values``."""
-        for slot, parameter, address in self._places:
-            if slot.tensor is not parameter or parameter.data_ptr() != address:
+        for slot, parameter, first_part, address in self._places:
+            if slot.tensor is not parameter or first_part.data_ptr() != address:
                 raise ModelError(
                     f"parameter {slot.name} has left the flat buffer that is trained: load_state_dict("
                     "assign=True), .to() or .double() have replaced it; make a new FlatModel(module) after "
@@ -276,11 +313,21 @@ class FlatModel:
 
     @torch.no_grad()
     def release(self) -> None:
-        """Gives every tensor of the module memory of its own. After that only the module is of use."""
+        """Detach the module from the flat buffer; afterwards only the module may be used.
+
+        A module that was spread over several devices moves to the CPU, where it can be called as usual.
+        """
         self._grads = None
-        for tensor in (*self.module.parameters(), *self.module.buffers()):
+        flat = {part.untyped_storage().data_ptr() for part in parts_of(self.values)}
+        moved: dict[str, Tensor] = {}
+        for name, tensor in named_tensors(self.module).items():
             tensor.grad = None
-            tensor.data = tensor.data.clone()
+            if len(self.devices) > 1 and any(part.is_cuda for part in parts_of(tensor)):
+                moved[name] = tensor.detach().cpu()
+            elif not tensor.is_meta and tensor.untyped_storage().data_ptr() in flat:
+                tensor.data = tensor.data.clone()
+        if moved:
+            replace_tensors(self.module, moved)
 
     def frozen(self) -> dict[str, Tensor]:
         """The parameters and buffers that neither train nor travel: the tensors themselves."""
@@ -309,8 +356,8 @@ def _check_rules(rules: Mapping[str, Rule], module: nn.Module) -> None:
             raise ModelError(f"buffer rule {pattern!r} matches no buffer of the model (buffers: {there})")
 
 
-def _personal(patterns: Sequence[str], module: nn.Module) -> frozenset[str]:
-    """The names that match."""
+def personal_names(patterns: Sequence[str], module: nn.Module) -> frozenset[str]:
+    """Return the names of the tensors that match a pattern; raise ModelError if a pattern matches none."""
     names = [name for name, _ in (*module.named_parameters(), *module.named_buffers())]
     found = {pattern: [name for name in names if fnmatchcase(name, pattern)] for pattern in patterns}
     for pattern, matching in found.items():
@@ -341,12 +388,9 @@ def _check_tensors(
     if not parameters:
         raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
     tensors = {**parameters, **buffers}
-    devices = {tensor.device for tensor in tensors.values()}
-    if len(devices) > 1:
-        raise ModelError(
-            f"the model's tensors are on several devices ({', '.join(map(str, devices))}); move it to one"
-        )
     for name, tensor in tensors.items():
+        if tensor.is_meta:
+            raise ModelError(f"{name} is on the meta device and has no values; load or initialise it first")
         if tensor.layout != torch.strided or tensor.is_quantized:
             raise ModelError(
                 f"{name} is sparse or quantised, which cannot be carried; make it a dense tensor"

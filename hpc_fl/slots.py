@@ -4,7 +4,9 @@ are do.
 
 from __future__ import annotations
 
+import weakref
 import zlib
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 import torch
@@ -62,6 +64,42 @@ class Slot:
     def tensor(self) -> Tensor:
         found: Tensor = self._registry[self._key]
         return found
+
+
+def named_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the module's parameters and buffers; a tied tensor appears once, under its first name."""
+    return {**dict(module.named_parameters()), **dict(module.named_buffers())}
+
+
+def replace_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+    """Replace parameters and buffers of ``module`` without copying data, keeping tied tensors tied.
+
+    Args:
+        module: The module to change.
+        tensors: The new tensors by name. A plain tensor that replaces a parameter is wrapped in an
+            ``nn.Parameter`` with the old parameter's ``requires_grad`` and gradient hooks.
+    """
+    replacements: dict[int, Tensor] = {}
+    for name, tensor in tensors.items():
+        old = Slot(module, name).tensor
+        wrap = isinstance(old, nn.Parameter) and not isinstance(tensor, nn.Parameter)
+        replacements[id(old)] = nn.Parameter(tensor, old.requires_grad) if wrap else tensor
+        for hook in (old._backward_hooks or {}).values() if wrap and old.requires_grad else ():
+            replacements[id(old)].register_hook(hook)  # type: ignore[no-untyped-call]
+    for layer in module.modules():
+        registries: tuple[dict[str, Any], ...] = layer._parameters, layer._buffers
+        for registry in registries:
+            registry |= {key: replacements[id(t)] for key, t in registry.items() if id(t) in replacements}
+    for layer in module.modules():
+        if isinstance(layer, nn.RNNBase):
+            _refresh_weight_list(layer)
+
+
+def _refresh_weight_list(layer: nn.RNNBase) -> None:
+    """Update an RNN's cached weight list; the RNN's own refresh would let cuDNN move the weights."""
+    weights: list[Any] = [getattr(layer, name, None) for name in layer._flat_weights_names]
+    layer._flat_weights = weights
+    layer._flat_weight_refs = [None if weight is None else weakref.ref(weight) for weight in weights]
 
 
 class Constant:

@@ -7,25 +7,19 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from math import prod
 
 import torch
 from torch import nn
 
 from hpc_fl import data
 from hpc_fl.assemble.before import NOTHING, Before
+from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.pace import make_pace
 from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import (
-    make_cohort,
-    make_model,
-    make_schedule,
-    personal_of,
-    pick_device,
-    read_data,
-    takes,
-)
-from hpc_fl.assemble.stages import divide_ranks, make_stages, require_apart, require_same_rows
+from hpc_fl.assemble.parts import flatten_whole, make_cohort, make_module, make_schedule, read_data, takes
+from hpc_fl.assemble.stages import data_on, divide_ranks, is_distributed, make_stages, require_apart
 from hpc_fl.assemble.work import make_executor, make_work, steps_of_each, with_speeds
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
@@ -39,6 +33,7 @@ from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.errors import ConfigError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
+from hpc_fl.parallel.split import host_memory_warning
 from hpc_fl.resilience import require_writable
 from hpc_fl.slots import running_statistics
 from hpc_fl.telemetry.ledger import Ledger
@@ -62,7 +57,7 @@ class Site:
     ``config``: with the number of parties, the codec, the executor and the threads that were chosen, so
     that a run resumed with it computes the same bits. ``schedule``: who mixes with whom; None where all
     parties agree on one model. ``online``: brings the data that arrive. ``ledger`` counts bytes, ``counts``
-    what transforms did.
+    what transforms did. ``build_fallback``: why a split model was built whole in host memory, if it was.
     """
 
     config: Config
@@ -84,6 +79,7 @@ class Site:
     spans: Spans
     ledger: Ledger = field(default_factory=Ledger)
     counts: Ledger = field(default_factory=Ledger)
+    build_fallback: str | None = None
 
     def facts(self) -> dict[str, str]:
         """Short texts for people: what is trained on what, and how."""
@@ -99,7 +95,7 @@ class Site:
             "codec": config.exchange.codec.name + (f" ({why_codec})" if why_codec else ""),
             "executor": f"{choice.name} ({choice.reason})",
             "transport": self.transport.name,
-            "device": str(self.model.device),
+            "device": ", ".join(map(str, self.model.devices)),
             "threads": str(torch.get_num_threads()),
         }
 
@@ -119,11 +115,7 @@ class Site:
                 f"the model's parameters are {' and '.join(dtypes)}: it computes in that, and is updated and "
                 "exchanged as float32"
             )
-        if self.stages is not None and running_statistics(self.model.module):
-            yield (
-                "BatchNorm normalises each micro-batch by itself: fewer of them (parallel.microbatches) come "
-                "nearer to the model in one piece"
-            )
+        yield from self._remarks_on_split()
         if self.work.optimizer.rest is not None:
             hidden, whole = moved_by(self.work.optimizer, self.model)[0][1], self.model.trainable
             yield (
@@ -165,6 +157,17 @@ class Site:
         if idle := sum(not ids for ids in self.parties.placement) - self.config.comm.servers:
             yield f"{idle} of {ranks} ranks host no party: they only take part in exchanges"
 
+    def _remarks_on_split(self) -> Iterator[str]:
+        if self.build_fallback is not None:
+            yield f"warning: {host_memory_warning(self.build_fallback)}"
+        if reason := why_unsharded(self.config, self.world.local_rank):
+            yield f"warning: parallel.shards has no effect, because {reason}"
+        if self.config.parallel.total > 1 and running_statistics(self.model.module):
+            yield (
+                "BatchNorm normalises each micro-batch by itself: fewer of them (parallel.microbatches) come "
+                "nearer to the model in one piece"
+            )
+
 
 def make_site(
     asked: Config,
@@ -185,7 +188,7 @@ def make_site(
     Raises :class:`ConfigError` where what was found does not go with the rest of the configuration: a cohort
     larger than the number of parties, for one.
     """
-    device = pick_device(asked.device, world.local_rank)
+    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
     transport, party = divide_ranks(asked, world)
     if asked.data.online and isinstance(dataset, data.Dataset):
         raise ConfigError(
@@ -198,18 +201,18 @@ def make_site(
         return dataset or read_data(asked, round_)
 
     parties = make_parties(asked, read(0), transport, device, placement, before)
-    flat, trial = make_model(asked, parties.dataset, world, device, model)
+    built = make_module(asked, parties.dataset, device, model, deferred=is_distributed(asked, workers))
+    config, why_codec = _decided(asked, parties, built.shared_shapes, world)
+    if workers is None:
+        flat, stages = flatten_whole(config, built, world), None
+    else:
+        flat, stages = make_stages(config, built, parties, workers, world=world, peers=transport, party=party)
+        parties = data_on(parties, flat.device)
     require_writable(flat.state_dict())
-    config, why_codec = _decided(asked, parties, flat, world)
-    stages = make_stages(config, flat, parties, party, transport, world.local_rank)
-    if stages is not None and party is not None:
-        require_same_rows(parties, party)
-        rules, personal = config.training.buffers, personal_of(config)
-        flat = FlatModel(flat.module, rules, trial.changing, stages, personal, flat.autocast, flat.matrices)
     drawn = make_cohort(_with_secret(config, world), parties.sizes)
     cohort = make_pace(config, drawn, parties.sizes, transport)
     buffers = LocalBuffers(flat)
-    work = make_work(config, trial, parties, transport)
+    work = make_work(config, built.trial, parties, transport)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)
         work = replace(work, steps=replace(work.steps, each=steps_of_each(config.training)))
@@ -234,20 +237,22 @@ def make_site(
         why_codec=why_codec,
         schedule=make_schedule(config, transport, parties.placement),
         ledger=ledger,
-        online=Online(config, read, parties, transport, device),
+        online=Online(config, read, parties, transport, flat.device),
         stages=stages,
         spans=spans,
+        build_fallback=built.fallback,
     )
 
 
-def _decided(asked: Config, parties: Parties, model: FlatModel, transport: Transport) -> tuple[Config, str]:
+def _decided(
+    asked: Config, parties: Parties, shapes: tuple[tuple[int, ...], ...], transport: Transport
+) -> tuple[Config, str]:
     """``asked`` with the number of parties that there are, and with a codec in place of ``auto``; and why
     it is this codec, which a measurement of less than a second says.
     """
     tree, why = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}, ""
     if asked.exchange.codec.name == "auto":
-        shapes = tuple(segment.shape for segment in model.shared_segments)
-        found = choose_codec(measure_world(transport), model.shared, shapes)
+        found = choose_codec(measure_world(transport), sum(map(prod, shapes)), shapes)
         tree["exchange"]["codec"] = {"name": found.codec, **found.options}
         why = found.why
     config = make_config(tree)

@@ -1,25 +1,26 @@
-"""A party's model on several devices or ranks: configuration -> who is with whom, and the model in stages."""
+"""Split a party's model over devices and ranks as the configuration says."""
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from hpc_fl.assemble.devices import main_device, make_workers
 from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import make_model, pick_device, read_data
+from hpc_fl.assemble.parts import BuiltModule, flatten_whole, initial_values, make_module, read_data
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.data import Dataset
+from hpc_fl.data import Dataset, PartyStore
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.plan import Options, Plan, make_plan
-from hpc_fl.parallel.profile import whole_seconds
+from hpc_fl.parallel.profile import measure_layers
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.slots import fitting_input
 from hpc_fl.training.executor import LocalWork
@@ -44,79 +45,95 @@ def divide_ranks(config: Config, world: Transport) -> tuple[Transport, Transport
     return world.split(place, party), world.split(party, place)
 
 
+def is_distributed(config: Config, workers: Workers | None) -> bool:
+    """Return whether the model's tensors are stored on more than one device or rank."""
+    devices = set() if workers is None else {device for group in workers.groups for device in group}
+    return config.parallel.party_ranks > 1 or len(devices) > 1
+
+
 def make_stages(
     config: Config,
-    model: FlatModel,
+    built: BuiltModule,
     parties: Parties,
-    party: Transport | None,
+    workers: Workers,
+    *,
+    world: Transport,
     peers: Transport,
-    local_rank: int,
-) -> Split | None:
-    """The configured division of the model; None where it is to stay whole. Every rank of the party must call
-    it. Raises :class:`ModelError` or :class:`ConfigError` where it cannot be divided so.
+    party: Transport | None,
+) -> tuple[FlatModel, Split]:
+    """Split the module, load this rank's layers on their devices, and flatten them. Every rank must call it.
+
+    Raises:
+        ModelError: If the module cannot be traced or does not fit.
+        ConfigError: If the split leaves a rank nothing to train.
     """
-    section = config.parallel
-    if section.total == 1:
-        return None
-    workers, example = _workers(config, model.device, local_rank), _example(config, model, parties)
+    module, example = built.module.train(), _example(config, built.module, parties, workers.devices[0])
     groups = [group for group in (peers, party) if group is not None]
-    plan = make_plan(model.module.train(), example, _options(config, workers), workers, groups)
-    made = Split(model.module, plan, workers, party)
-    owners = {made.pipeline.owner.get(segment.name, 0) for segment in model.segments}
-    if idle := set(range(section.party_ranks)) - owners:
+    plan = make_plan(module, example, _options(config, workers), workers, groups)
+    stages = Split(module, plan, workers, party)
+    if not is_distributed(config, workers):
+        return flatten_whole(config, built, world), stages
+    owners = {stages.pipeline.owner[name] for name, p in module.named_parameters() if p.requires_grad}
+    if idle := set(range(config.parallel.party_ranks)) - owners:
         raise ConfigError(
             f"parallel.party_ranks: nothing is trained in the layers of rank {min(idle)} of a party: divide "
             "the model by parallel.cuts or parallel.balance: parameters, or take fewer ranks"
         )
-    return made
+    if party is not None:
+        require_same_rows(parties, party)
+    stages.place(initial_values(module, world))
+    return built.flatten(config, None if party is None else stages), stages
+
+
+def data_on(parties: Parties, device: torch.device) -> Parties:
+    """Return ``parties`` with their samples on ``device``."""
+
+    def moved(store: PartyStore) -> PartyStore:
+        read = None if store.whole else lambda ids: moved(store.of(ids))
+        x, y = store.x.to(device), store.y.to(device)
+        return PartyStore(x, y, store.party_ids, store.counts, store.names, read=read)
+
+    if parties.store.x.device == device:
+        return parties
+    store = moved(parties.store)
+    judged = store if parties.judged is parties.store else moved(parties.judged)
+    return replace(parties, store=store, judged=judged)
 
 
 def plan_stages(config: Config) -> tuple[Plan, float]:
-    """How the configured model would be divided, planned by this process alone; and the seconds that a batch
-    takes in one piece. Raises as :func:`make_stages` does.
+    """Plan the configured split in this process alone, loading one layer at a time.
+
+    Returns:
+        The plan, and the seconds that a batch would take on one device: the sum over the layers.
+
+    Raises:
+        ModelError: If the module cannot be traced or does not fit.
     """
-    alone, device = solo(), pick_device(config.device, 0)
-    parties = make_parties(config, read_data(config), alone, device)
-    model, _ = make_model(config, parties.dataset, alone, device, None)
-    workers, example = _workers(config, device, 0), _example(config, model, parties)
-    plan = make_plan(model.module.train(), example, _options(config, workers), workers)
-    return plan, whole_seconds(model.module, example)
+    device = main_device(config, 0)
+    workers = make_workers(config, 0) or Workers.on([device])
+    parties = make_parties(config, read_data(config), solo(), device)
+    module = make_module(config, parties.dataset, device, None, deferred=True).module.train()
+    example = _example(config, module, parties, device)
+    plan = make_plan(module, example, _options(config, workers), workers)
+    costs = measure_layers(plan.capture, [cost.layer for cost in plan.costs], module, example, device)
+    return plan, sum(cost.forward + cost.backward for cost in costs)
 
 
-def _example(config: Config, model: FlatModel, parties: Parties) -> tuple[Tensor]:
+def _example(config: Config, module: nn.Module, parties: Parties, device: torch.device) -> tuple[Tensor]:
     """A batch as a party trains on."""
     count = max(config.training.batch_size or int(parties.sizes.max()), config.parallel.microbatches)
     chosen = np.arange(count) % len(parties.dataset.train)
-    x = read_samples(parties.dataset.train, chosen, model.device)[0]
-    return (fitting_input(model.module, x),)
+    x = read_samples(parties.dataset.train, chosen, device)[0]
+    return (fitting_input(module, x),)
 
 
 def _options(config: Config, workers: Workers) -> Options:
     section = config.parallel
-    same = {field.name for field in fields(Options)} & type(section).model_fields.keys() - {
-        "stages",
-        "devices",
-    }
-    return Options(
-        section.total,
-        workers.devices * section.party_ranks,
-        **{name: getattr(section, name) for name in same},
-    )
-
-
-def _workers(config: Config, home: torch.device, local_rank: int) -> Workers:
-    """Those of this rank, on the configured devices or on one for each of its stages. Where the rank sees the
-    GPUs of all ranks on its machine, they are dealt out in order.
-    """
-    section = config.parallel
-    count = -(-section.total // section.party_ranks) * section.shards
-    gpus = torch.cuda.device_count()
-    if section.devices:
-        return Workers.on(map(torch.device, section.devices), section.shards)
-    if home.type == "cpu" or count == 1:
-        return Workers.on([home] * count, section.shards)
-    places = [(local_rank * count + number) % gpus for number in range(min(count, gpus))]
-    return Workers.on([torch.device("cuda", place) for place in places], section.shards)
+    names = {field.name for field in fields(Options)} & type(section).model_fields.keys()
+    given = {name: getattr(section, name) for name in names - {"stages", "devices"}}
+    if section.total == 1:  # a single stage never waits for another
+        given["microbatches"] = 1
+    return Options(section.total, workers.devices * section.party_ranks, **given)
 
 
 def require_apart(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
@@ -150,13 +167,15 @@ def backward_of(model: FlatModel, stages: Split, work: LocalWork) -> Backward:
 def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Tensor, y: Tensor) -> Tensor:
     """The loss is that of the whole batch: each micro-batch adds what its samples do."""
     count = max(1, min(stages.plan.options.microbatches, len(y) // smallest))
+    y = y.to(stages.loss_device)
     targets, weight = torch.tensor_split(y, count), batch_weight(loss, y)
     with model.casting():
-        return stages.accumulate(
+        total = stages.accumulate(
             fitting_input(model.module, x),
             count,
             lambda outputs, number: loss.per_sample(outputs.float(), targets[number]).sum() / weight,
         )
+    return total if total.is_cpu else total.to(model.device)  # a scalar on the host works with any device
 
 
 def require_same_rows(parties: Parties, party: Transport) -> None:
@@ -164,7 +183,7 @@ def require_same_rows(parties: Parties, party: Transport) -> None:
     all of them. Every rank of the party must call it.
     """
     store = parties.store
-    facts = np.array([*store.party_ids, len(store.x), store.x.double().sum(), store.y.double().sum()])
+    facts = np.array([*store.party_ids, len(store.x), *(float(t.double().sum()) for t in (store.x, store.y))])
     low, high = facts.copy(), facts
     party.allreduce(low, "min")
     party.allreduce(high, "max")

@@ -41,12 +41,10 @@ class Statistics:
     def apply(self) -> None:
         """Moves the running means and variances, as the whole batch in one piece would."""
         for (running_mean, running_variance, momentum), found in self._layers.values():
-            counts, means, variances = zip(*found, strict=True)
-            total = sum(counts)
-            shares = torch.tensor(counts, dtype=torch.float64).div(total).view(-1, 1)
-            each, spread = (torch.stack(one).double().cpu() for one in (means, variances))
-            mean = (shares * each).sum(0)
-            variance = (shares * (spread + (each - mean).square())).sum(0) * (total / max(1, total - 1))
+            total = sum(count for count, _, _ in found)
+            mean = torch.stack([m.double() * (count / total) for count, m, _ in found]).sum(0)
+            squares = [(v.double() + (m - mean).square()) * (count / total) for count, m, v in found]
+            variance = torch.stack(squares).sum(0) * (total / max(1, total - 1))
             running_mean.lerp_(mean.to(running_mean), momentum)
             running_variance.lerp_(variance.to(running_variance), momentum)
 

@@ -7,18 +7,22 @@ operations like any other value, so that an operation needs nothing but what it 
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from threading import Lock
 from typing import Any, Final
 
+import torch
 from torch import Tensor, fx, nn
 from torch.export import Dim, export
 from torch.export.graph_signature import InputKind
 from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError
+from hpc_fl.models.deferred import DeferredTensor
 from hpc_fl.parallel.samples import by_sample, divide, size_of, sizes_of
+from hpc_fl.slots import replace_tensors
 
 Arguments = tuple[Any, ...]
 """What a module is called with."""
@@ -33,7 +37,8 @@ class Capture:
     ``torch.utils._pytree`` flattens its arguments; ``tensors``: by node, the name of the parameter or buffer
     that it stands for, or a constant; ``outputs``: what the module returns, with nodes in place of tensors.
     ``lengths``: of the first dimension of each input in the example, 0 where there is none; ``samples``:
-    the names of those that have an element for each sample, where the user has said so.
+    the names of those that have an element for each sample, where the user has said so. ``device``: the
+    device on which the module was traced.
     """
 
     operations: tuple[fx.Node, ...]
@@ -43,6 +48,7 @@ class Capture:
     root: fx.GraphModule
     lengths: tuple[int, ...] = ()
     samples: tuple[str, ...] = ()
+    device: torch.device = field(default_factory=lambda: torch.device("cpu"))
 
     def path(self, node: fx.Node) -> str:
         """The name of the innermost submodule in which the operation stands; empty for the module itself."""
@@ -113,17 +119,30 @@ def capture(module: nn.Module, example: Arguments, samples: Sequence[str] = ()) 
     """
     leaves = pytree.tree_leaves(example)
     lengths = tuple(len(leaf) if isinstance(leaf, Tensor) and leaf.dim() else 0 for leaf in leaves)
+    device = next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
     reasons = []
     for way in (_exported, _followed):
         try:
-            with _ONE_AT_A_TIME:
-                return replace(way(module, example), lengths=lengths, samples=tuple(samples))
+            with _ONE_AT_A_TIME, _placeholders(module):
+                return replace(way(module, example), lengths=lengths, samples=tuple(samples), device=device)
         except Exception as error:  # whatever it says: it is for the user
             reasons.append(str(error).strip().partition("\n")[0])
     raise ModelError(
         f"the model cannot be split: torch.export says: {reasons[0]}; torch.fx says: {reasons[1]}. Put "
         "that part into a module of its own that takes and gives tensors, or train without parallel.stages"
     )
+
+
+@contextmanager
+def _placeholders(module: nn.Module) -> Iterator[None]:
+    """Replace deferred parameters with plain tensors that take no memory; a trace reads only their shapes."""
+    deferred = {name: p for name, p in module.named_parameters() if isinstance(p, DeferredTensor)}
+    zeros = {k: torch.zeros((), dtype=p.dtype, device=p.device).expand(p.shape) for k, p in deferred.items()}
+    replace_tensors(module, zeros)
+    try:
+        yield
+    finally:
+        replace_tensors(module, deferred)
 
 
 def _exported(module: nn.Module, example: Arguments) -> Capture:

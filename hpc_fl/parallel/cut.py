@@ -6,10 +6,12 @@ further on (skips, masks, rotary tables) are handed to every stage that uses the
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, replace
 from itertools import accumulate, groupby, pairwise
-from typing import Any
+from typing import Any, Self
 
+import torch
 from torch import Tensor, fx
 from torch.utils import _pytree as pytree
 
@@ -37,19 +39,42 @@ class Part:
 
     ``takes``: the names of the values that it uses of the call's and of earlier stages'; ``gives``: of its
     own that later stages or the caller use. ``tensors``: names of parameters and buffers, or constants
-    themselves.
+    themselves. ``device``: the device on which ``run`` creates new tensors.
     """
 
     name: str
-    run: Callable[..., tuple[Any, ...]]
+    run: fx.GraphModule
     takes: tuple[str, ...]
     gives: tuple[str, ...]
     tensors: tuple[str | Tensor, ...]
+    device: torch.device
+
+    def on(self, device: torch.device) -> Self:
+        """Return this part for ``device``; a trace records calls such as ``arange(n, device=x.device)``."""
+        tensors = tuple(which if isinstance(which, str) else which.to(device) for which in self.tensors)
+        run = self.run if device == self.device else _retargeted(self.run, self.device, device)
+        return replace(self, run=run, tensors=tensors, device=device)
 
     @property
     def named(self) -> frozenset[str]:
         """The names of its parameters and buffers."""
         return frozenset(which for which in self.tensors if isinstance(which, str))
+
+
+def _retargeted(module: fx.GraphModule, old: torch.device, new: torch.device) -> fx.GraphModule:
+    """Return a copy of ``module`` and its subgraphs with the device argument ``old`` replaced by ``new``."""
+    graph = deepcopy(module.graph)
+    for node in graph.nodes:
+        node.args, node.kwargs = pytree.tree_map_only(
+            torch.device, lambda device: new if device == old else device, (node.args, node.kwargs)
+        )
+        if getattr(node.target, "__name__", "") == "wrap_with_autocast" and node.args[0] == old.type:
+            node.update_arg(0, new.type)
+    copy = fx.GraphModule(module, graph)
+    for name, child in list(copy.named_children()):
+        if isinstance(child, fx.GraphModule):
+            copy.add_module(name, _retargeted(child, old, new))
+    return copy
 
 
 def layers_of(capture: Capture) -> list[Layer]:
@@ -167,4 +192,5 @@ def _part(
         tuple(node.name for node in takes),
         tuple(node.name for node in gives),
         tuple(capture.tensors[node] for node in tensors),
+        capture.device,
     )

@@ -2,15 +2,14 @@
 
 from collections.abc import Sequence
 from threading import Condition
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from hpc_fl.comm.transport import Buffer, Request, Transport
 from hpc_fl.errors import HpcFlError
-from hpc_fl.slots import as_bytes
+from hpc_fl.parallel.messages import receive_value, send_value
 
 
 class Parcel(NamedTuple):
@@ -58,8 +57,8 @@ class Links:
     def put(self, parcel: Parcel, content: Any) -> None:
         """Leaves ``content`` for the stage that the parcel goes to; returns at once."""
         to = self._devices[parcel.to]
-        if isinstance(content, Tensor) and content.is_cuda and to.type == "cuda" and content.device != to:
-            content = _Copy(content, to)
+        if isinstance(content, Tensor) and content.device != to:
+            content = _Copy(content, to) if content.is_cuda and to.type == "cuda" else content.to(to)
         with self._changed:
             self._parcels[parcel] = content
             self._changed.notify_all()
@@ -85,20 +84,9 @@ class Links:
         self._failed = False
 
 
-DTYPES: Final = (
-    *(torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64, torch.complex128),
-    *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
-)
-_MOST_DIMENSIONS: Final = 8
-_NOTHING, _NUMBER, _TENSOR = range(3)
-
-
 class RankLinks(Links):
     """Parcels between the ranks of ``transport`` as well. ``rank_of``: the rank of each stage; ``streams``:
     the values that go from one stage to another, with the two; the same on every rank.
-
-    A message is a header, int64: what it is, the dtype, the dimensions; and then the elements, if there are
-    any.
     """
 
     def __init__(
@@ -117,17 +105,7 @@ class RankLinks(Links):
         to = self._rank_of[parcel.to]
         if to == self._transport.rank:
             return super().put(parcel, content)
-        header = np.zeros(3 + _MOST_DIMENSIONS, np.int64)
-        body = content.detach().cpu().contiguous() if isinstance(content, Tensor) else None
-        if body is not None:
-            header[:3] = _TENSOR, DTYPES.index(body.dtype), body.dim()
-            header[3 : 3 + body.dim()] = body.shape
-        elif content is not None:
-            header[:2] = _NUMBER, content
-        self._send(header, to, self._tag(parcel))
-        if body is not None and body.numel():
-            self._send(as_bytes(body), to, self._tag(parcel))
-        return None
+        return send_value(content, lambda buffer: self._send(buffer, to, self._tag(parcel)))
 
     def _send(self, buffer: Buffer, to: int, tag: int) -> None:
         self._sent.append((self._transport.isend(buffer, to, tag), buffer))
@@ -136,15 +114,8 @@ class RankLinks(Links):
         source = self._rank_of[parcel.source]
         if source == self._transport.rank:
             return super().take(parcel)
-        header = np.empty(3 + _MOST_DIMENSIONS, np.int64)
-        self._transport.recv(header, source, self._tag(parcel), "no")
-        what, number, dims = header[:3].tolist()
-        if what != _TENSOR:
-            return None if what == _NOTHING else number
-        body = torch.empty(header[3 : 3 + dims].tolist(), dtype=DTYPES[number])
-        if body.numel():
-            self._transport.recv(as_bytes(body), source, self._tag(parcel), "no")
-        return body
+        tag, device = self._tag(parcel), self._devices[parcel.to]
+        return receive_value(lambda buffer: self._transport.recv(buffer, source, tag, "no"), device)
 
     def _tag(self, parcel: Parcel) -> int:
         ends = (parcel.to, parcel.source) if parcel.back else (parcel.source, parcel.to)

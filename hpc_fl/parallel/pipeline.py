@@ -7,25 +7,26 @@
 """
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.counter import key
 from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.multidevice import place_like
 from hpc_fl.parallel.links import Links, Parcel, RankLinks
 from hpc_fl.parallel.operations import add_gradient
+from hpc_fl.parallel.ownership import Ownership
 from hpc_fl.parallel.plan import Checkpointing, keeps_little
 from hpc_fl.parallel.schedule import Kind, Schedule, Task, make_schedule
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.slots import as_bytes
 
 Loss = Callable[[dict[str, Any], int], Tensor]
 """The loss of a micro-batch by its number, a scalar, given the values that the module returns, by name."""
@@ -47,7 +48,7 @@ class _Step:
 
 
 class Pipeline:
-    """``stages`` on the devices of ``workers``, worked through by the ``schedule`` of that name.
+    """The ``stages`` of ``module`` on the devices of ``workers``, run by the ``schedule`` of that name.
     ``returned``: the names of the values that the module returns; the loss takes them like one stage more.
 
     ``party``: the ranks that share the stages, each with as many devices; None: this one has them all. Every
@@ -56,6 +57,7 @@ class Pipeline:
 
     def __init__(
         self,
+        module: nn.Module,
         stages: Sequence[Stage],
         workers: Workers,
         returned: Sequence[str],
@@ -71,25 +73,21 @@ class Pipeline:
         self._takers = {name: [n for n, taken in enumerate(takes) if name in taken] for name in self._maker}
         if party is not None and len(workers.devices) > 1 and not party.concurrent:
             raise ConfigError(
-                f"parallel.devices: several a rank all send to other ranks, for which {party.name} was not "
-                "started (MPI_THREAD_MULTIPLE): use one a rank"
+                "parallel.devices: a multi-rank party with several devices per rank needs "
+                f"MPI_THREAD_MULTIPLE, but {party.name} was initialised without it. Use one device per rank."
             )
         ranks, mine = (1, 0) if party is None else (party.size, party.rank)
         self._devices, own = ranks * len(workers.devices), len(workers.devices)
-        self._first = mine * own
+        self.rank, self._first = mine, mine * own
         rank_of = [number % self._devices // own for number in range(len(stages))]
         self.here = [stage for stage, rank in zip(stages, rank_of, strict=True) if rank == mine]
         """The stages of this rank."""
-        users: dict[str, list[int]] = {}
-        for stage, rank in zip(stages, rank_of, strict=True):
-            for name in sorted(stage.part.named):
-                users.setdefault(name, []).append(rank)
-        self.owner = {name: found[0] for name, found in users.items()}
-        """By the name of a tensor, the rank that trains it: the one with the first stage that uses it."""
-        self._across = [name for name in sorted(stages[0].shared) if len(set(users[name])) > 1]
         streams = [
             (name, self._maker[name], taker) for name, takers in self._takers.items() for taker in takers
         ]
+        uses = [(rank, stage.part.named) for rank, stage in zip(rank_of, stages, strict=True)]
+        self.ownership = Ownership(module, uses, party, tag=2 * len(streams))  # the links use the tags below
+        self.owner = self.ownership.owners
         self._last = rank_of[-1]
         on = [*(stage.device for stage in stages), stages[-1].device]
         self._links = Links(on) if party is None else RankLinks(on, party, [*rank_of, self._last], streams)
@@ -107,7 +105,7 @@ class Pipeline:
         """
         step = _Step(batches, loss, differentiable, int(self._same(torch.randint(1 << 62, (1,)), 0)))
         schedule = make_schedule(self._schedule, len(self.stages), self._devices, len(batches))
-        self.spread(self._across)
+        self.ownership.send_tied_weights()
         for stage in self.here:
             stage.begin(differentiable)
         casts = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
@@ -139,24 +137,6 @@ class Pipeline:
         return number[0]
 
     @torch.no_grad()
-    def spread(self, names: Iterable[str]) -> None:
-        """Brings parameters and buffers from the ranks that train them to all of the party (collective)."""
-        if self._party is None:
-            return
-        tensors = {name: self.stages[0].tensor(name) for name in names}
-        for rank in range(self._party.size):
-            held = [tensor for name, tensor in tensors.items() if self.owner[name] == rank]
-            if not held:
-                continue
-            # So that each begins at a multiple of its elements' size.
-            held.sort(key=Tensor.element_size, reverse=True)
-            message = torch.cat([as_bytes(tensor) for tensor in held])
-            self._party.broadcast(message, rank)
-            if rank != self._party.rank:
-                for tensor, part in zip(held, torch.split(message, [t.nbytes for t in held]), strict=True):
-                    tensor.copy_(part.view(tensor.dtype).view(tensor.shape))
-
-    @torch.no_grad()
     def _end(self) -> None:
         """Adds the gradients that stages have of copies to those of the parameters. Where stages of several
         ranks use a parameter, the one that trains it gets the sum of all.
@@ -164,16 +144,9 @@ class Pipeline:
         found: dict[str, Tensor] = {}
         for stage in self.here:
             for name, its in stage.end():
-                gradient = its.to(stage.tensor(name).device)
-                found[name] = found[name] + gradient if name in found else gradient
-        for name in self._across:
-            assert self._party is not None
-            like = self.stages[0].tensor(name)
-            # Few MPI libraries add 16-bit floats.
-            sum_ = found.pop(name, torch.zeros_like(like)).to(torch.promote_types(like.dtype, torch.float32))
-            self._party.allreduce(sum_)
-            if self.owner[name] == self._party.rank:
-                found[name] = sum_.to(like.dtype)
+                gradient = place_like(its, stage.tensor(name))
+                found[name] = found[name].add_(gradient) if name in found else gradient
+        self.ownership.sum_tied_gradients(found)
         for name, gradient in found.items():
             add_gradient(self.stages[0].tensor(name), gradient)
 
@@ -239,14 +212,14 @@ class Pipeline:
         after = len(self.stages)
         values = {name: self._value(name, after, microbatch, step) for name in self._returned}
         leaves = {
-            name: value.detach().requires_grad_(name in step.differentiable)
+            name: value.detach().to(self.stages[-1].device).requires_grad_(name in step.differentiable)
             if isinstance(value, Tensor)
             else value
             for name, value in values.items()
         }
         loss = step.loss(leaves, microbatch)
         torch.autograd.backward(loss)
-        step.losses[microbatch] = loss.detach()
+        step.losses[microbatch] = loss.detach().to(self.stages[-1].device)
         for name in self._returned:
             if name in step.differentiable and name in self._maker:
                 parcel = Parcel(name, after, self._maker[name], microbatch, back=True)

@@ -1,20 +1,21 @@
 """What the layers of a model cost: seconds and memory, measured on a micro-batch."""
 
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.utils import _pytree as pytree
 
+from hpc_fl.models.deferred import materialize
 from hpc_fl.parallel.capture import Arguments, Capture
-from hpc_fl.parallel.cut import Layer, parts_of
+from hpc_fl.parallel.cut import Layer, Part, parts_of
 from hpc_fl.parallel.operations import RANDOM
 from hpc_fl.parallel.proof import require_same
 from hpc_fl.parallel.stage import Stage
+from hpc_fl.slots import named_tensors
 
 _TIMES: Final = 5
 
@@ -23,7 +24,8 @@ _TIMES: Final = 5
 class Cost:
     """Of one layer, for one micro-batch. ``forward``, ``backward``: seconds. ``weights``: bytes of the
     parameters and buffers that no layer before it uses; ``parameters``: their number; ``kept``: bytes that
-    the backward pass needs; ``given``: bytes that later layers take.
+    the backward pass needs; ``given``: bytes that later layers take. ``tensors``: the names of all
+    parameters and buffers that the layer uses.
     """
 
     layer: Layer
@@ -33,77 +35,93 @@ class Cost:
     weights: int
     kept: int
     given: int
+    tensors: frozenset[str] = frozenset()
 
 
 def profile(
     capture: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, device: torch.device
 ) -> list[Cost]:
-    """The cost of each of the ``layers`` for the micro-batch ``example`` on ``device``, with as many threads
-    as torch has here: the median of a few passes after the first. The module is as before.
-    """
-    needed = capture.differentiable(module)
-    held = dict(module.named_parameters()) | dict(module.named_buffers())
-    before = {name: buffer.clone() for name, buffer in module.named_buffers()}
+    """Check the capture against the module, then measure the layers as :func:`measure_layers` does."""
     require_same(capture, module, example)
-    values, seen, costs = dict(capture.named(example)), set[int](), []
-    memory = {tensor.untyped_storage().data_ptr() for tensor in held.values()}
-    for layer, part in zip(
-        layers, parts_of(capture, layers, range(1, len(layers) + 1), lambda _: RANDOM), strict=True
-    ):
-        # As if all were shared: gradients are added to copies, which are thrown away.
-        stage = Stage(part, module, [device], part.named)
-        taken = [values[name] for name in part.takes]
-        kept, given = _kept(stage, taken, needed, memory)
-        times = [_timed(stage, taken, needed) for _ in range(_TIMES)]
-        values.update(zip(part.gives, given, strict=True))
-        new = [held[name] for name in part.named if name in held and id(held[name]) not in seen]
-        seen |= set(map(id, new))
-        costs.append(
-            Cost(
-                layer,
-                median(forward for forward, _ in times),
-                median(backward for _, backward in times),
-                sum(tensor.numel() for tensor in new if tensor.requires_grad),
-                sum(tensor.nbytes for tensor in new),
-                kept,
-                sum(value.nbytes for value in given if isinstance(value, Tensor)),
-            )
-        )
-    with torch.no_grad():
-        for name, buffer in module.named_buffers():
-            buffer.copy_(before[name])
-    return costs
+    return measure_layers(capture, layers, module, example, device)
 
 
-def whole_seconds(module: nn.Module, example: Arguments) -> float:
-    """What a batch like ``example`` takes in one piece where the module is, forward and back."""
+def measure_layers(
+    capture: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, device: torch.device
+) -> list[Cost]:
+    """Measure each layer on ``device`` for the inputs ``example``; the module is unchanged.
 
-    def step() -> float:
-        begin = time.perf_counter()
-        outputs = pytree.tree_leaves(module(*example))
-        torch.stack([one.sum() for one in outputs if isinstance(one, Tensor)]).sum().backward()  # type: ignore[no-untyped-call]
-        _now(next(module.parameters()).device)
-        module.zero_grad()
-        return time.perf_counter() - begin
+    Only one layer's weights are loaded at a time. Layers of the same structure get the median of their times,
+    so that timing noise does not split a stack of equal blocks unevenly.
+    """
+    needed, tensors = capture.differentiable(module), named_tensors(module)
+    parts = parts_of(capture, layers, range(1, len(layers) + 1), lambda _: RANDOM)
+    last_use = {name: number for number, part in enumerate(parts) for name in part.takes}
+    values, seen = dict(capture.named(example)), set[str]()
+    similar: dict[Hashable, list[Cost]] = {}
+    costs: list[tuple[Cost, list[Cost]]] = []
+    for number, (layer, part) in enumerate(zip(layers, parts, strict=True)):
+        inputs = [values[name] for name in part.takes]
+        forward, backward, kept, outputs = _measure(part, tensors, inputs, needed, device)
+        values.update(zip(part.gives, outputs, strict=True))
+        values = {name: value for name, value in values.items() if last_use.get(name, -1) > number}
+        new = [tensors[name] for name in part.named - seen]
+        seen |= part.named
+        trainable = sum(tensor.numel() for tensor in new if tensor.requires_grad)
+        cost = Cost(layer, forward, backward, trainable, _bytes(new), kept, _bytes(outputs), part.named)
+        group = similar.setdefault(_structure(part, tensors, inputs), [])
+        group.append(cost)
+        costs.append((cost, group))
+    return [
+        replace(cost, forward=median(c.forward for c in group), backward=median(c.backward for c in group))
+        for cost, group in costs
+    ]
 
-    return median([step() for _ in range(_TIMES + 1)][1:])
+
+def _bytes(values: Sequence[Any]) -> int:
+    return sum(value.nbytes for value in values if isinstance(value, Tensor))
 
 
-def _kept(
-    stage: Stage, taken: Sequence[Any], needed: frozenset[str], weights: set[int]
-) -> tuple[int, Sequence[Any]]:
-    """The bytes that autograd keeps of a pass, apart from weights; and what the stage gives."""
-    kept: dict[int, int] = {}
+def _structure(part: Part, tensors: Mapping[str, Tensor], inputs: Sequence[Any]) -> Hashable:
+    """Describe what decides a layer's time: its operands, and its operations other than cheap ones."""
+    operands = (*inputs, *(tensors[name] for name in part.tensors if isinstance(name, str)))
+    operations = [
+        (node.target, str([one for one in node.args if isinstance(one, list)]))
+        for node in part.run.graph.nodes
+        if node.op == "call_function" and not getattr(node.target, "is_view", False)
+        if torch.Tag.pointwise not in getattr(node.target, "tags", ())
+    ]
+    return *operations, *((t.shape, t.dtype, t.requires_grad) for t in operands if isinstance(t, Tensor))
 
-    def note(tensor: Tensor) -> Tensor:
+
+def _measure(
+    part: Part,
+    tensors: Mapping[str, Tensor],
+    inputs: Sequence[Any],
+    needed: frozenset[str],
+    device: torch.device,
+) -> tuple[float, float, int, Sequence[Any]]:
+    """Return a layer's forward and backward seconds, the bytes of its saved activations, and its outputs."""
+    loaded = {}
+    for name in part.named:
+        is_buffer = not isinstance(tensors[name], nn.Parameter)
+        value = materialize(tensors[name]).to(device, copy=is_buffer)
+        loaded[name] = value.requires_grad_(tensors[name].requires_grad)
+    stage = Stage(part, loaded.__getitem__, [device], part.named)
+    weights = {tensor.untyped_storage().data_ptr() for tensor in loaded.values()}
+    saved: dict[int, int] = {}
+
+    def record(tensor: Tensor) -> Tensor:
         storage = tensor.untyped_storage()
-        kept[storage.data_ptr()] = storage.nbytes()
-        return tensor
+        saved[storage.data_ptr()] = storage.nbytes()
+        return tensor.detach()  # an output that referred to its own graph would never be freed
 
     stage.begin(needed)
-    with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
-        given = stage.forward(0, taken, 0)
-    return sum(size for address, size in kept.items() if address not in weights), given
+    with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
+        outputs = stage.forward(0, inputs, 0)
+    forward, backward = zip(*(_timed(stage, inputs, needed) for _ in range(_TIMES)), strict=True)
+    kept = sum(size for address, size in saved.items() if address not in weights)
+    return median(forward), median(backward), kept, outputs
 
 
 def _timed(stage: Stage, taken: Sequence[Any], needed: frozenset[str]) -> tuple[float, float]:

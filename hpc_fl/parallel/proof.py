@@ -1,10 +1,12 @@
-"""Whether what was captured computes what the module does, gradients included.
+"""Check that a captured graph gives the same gradients as the module.
 
-``torch.export`` looks through a custom ``autograd.Function`` at its forward pass and forgets its backward
-pass: a straight-through estimator would no longer learn, without a word.
+``torch.export`` traces the forward pass of a custom ``autograd.Function`` and drops its backward pass, so a
+straight-through estimator would silently stop learning.
 """
 
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -20,8 +22,10 @@ _ROUNDING: Final = 1e-3
 
 
 def require_same(capture: Capture, module: nn.Module, example: Arguments) -> None:
-    """Runs both on ``example`` with the same random numbers. Raises :class:`ModelError`, naming the parameter
-    whose gradients differ most. The module is as before.
+    """Run the graph and the module on ``example`` with the same random numbers; the module is unchanged.
+
+    Raises:
+        ModelError: If the gradients differ. The message names the parameter where they differ most.
     """
     (part,) = parts_of(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
     # Detached, so that buffers which the captured operations change do not keep their history.
@@ -33,36 +37,70 @@ def require_same(capture: Capture, module: nn.Module, example: Arguments) -> Non
         values = part.run(None, *(named[name] for name in part.takes), *tensors)
         return capture.outputs_of({**named, **dict(zip(part.gives, values, strict=True))})
 
-    ours, theirs = (_slopes(run, module) for run in (captured, lambda: module(*example)))
-    whole = torch.stack([slope.norm().double() for slope in theirs.values()]).norm()
-    off = {  # beside a gradient that is 0 but for rounding, as of a bias before BatchNorm, all are far off
-        name: float((ours[name] - slope).norm() / (slope.norm() + _ROUNDING * whole))
-        for name, slope in theirs.items()
-        if slope.isfinite().all() and whole > 0
+    actual, expected = (_gradient_sketches(run, module) for run in (captured, lambda: module(*example)))
+    total = torch.stack([sketch.norm().double() for sketch in expected.values()]).norm()
+    # The second term tolerates gradients that are zero up to rounding, such as a bias before BatchNorm has.
+    errors = {
+        name: float((actual[name] - sketch).norm() / (sketch.norm() + _ROUNDING * total))
+        for name, sketch in expected.items()
+        if sketch.isfinite().all() and total > 0
     }
-    worst = max(off, key=off.__getitem__, default="")
-    if worst and off[worst] > _TOLERANCE:
+    worst = max(errors, key=errors.__getitem__, default="")
+    if worst and errors[worst] > _TOLERANCE:
         raise ModelError(
             f"the model cannot be split: the gradients of {worst} would be others. The backward pass of a "
             "custom autograd.Function is lost, and no_grad() may be: use torch's own operations and detach()"
         )
 
 
-def _slopes(run: Callable[[], Any], module: nn.Module) -> dict[str, Tensor]:
-    """By parameter that is trained, the gradient of all outputs, each weighted by a number of its own."""
+def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, Tensor]:
+    """Return a small projection of each trainable parameter's gradient, holding one gradient at a time."""
     trained = {name: one for name, one in module.named_parameters() if one.requires_grad}
-    before = {name: buffer.clone() for name, buffer in module.named_buffers()}
-    first = next(iter(trained.values()))
-    with torch.random.fork_rng(devices=[first.device] if first.is_cuda else []):
-        torch.manual_seed(0)
-        outputs = [one for one in pytree.tree_leaves(run()) if isinstance(one, Tensor) and one.requires_grad]
+    buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
+    outputs = _seeded_outputs(run, next(iter(trained.values())).device)
     if not outputs:
         raise ModelError("the model cannot be split: nothing that it returns depends on its parameters")
+    sketches = dict.fromkeys(trained, torch.zeros(()))
+
+    def keep_sketch(name: str, gradient: Tensor | None) -> Tensor | None:
+        if gradient is None:
+            return None
+        sketches[name] = _sketch(gradient.to_dense())
+        return gradient if gradient.is_sparse else gradient.new_zeros(()).expand(gradient.shape)
+
     weights = [torch.linspace(0.5, 1.5, one.numel()).view(one.shape).to(one) for one in outputs]
-    found = torch.autograd.grad(
-        outputs, list(trained.values()), weights, allow_unused=True, materialize_grads=True
-    )
+    with ExitStack() as hooks:
+        for name, parameter in trained.items():
+            hooks.enter_context(parameter.register_hook(partial(keep_sketch, name)))  # type: ignore[no-untyped-call]
+        torch.autograd.grad(outputs, list(trained.values()), weights, allow_unused=True)
     with torch.no_grad():
         for name, buffer in module.named_buffers():
-            buffer.copy_(before[name])
-    return dict(zip(trained, found, strict=True))
+            buffer.copy_(buffers[name])
+    return sketches
+
+
+def _seeded_outputs(run: Callable[[], Any], device: torch.device) -> list[Tensor]:
+    """Return the differentiable outputs of ``run``; the activations it saves wait in host memory."""
+    gpus = [device.index] if device.type == "cuda" else []
+
+    def offload(tensor: Tensor) -> tuple[Tensor, torch.device]:
+        # A deferred weight holds no data, so it stays as it is.
+        return (tensor.detach().cpu() if type(tensor) is Tensor else tensor.detach()), tensor.device
+
+    with (
+        torch.random.fork_rng(devices=gpus),
+        torch.autograd.graph.saved_tensors_hooks(offload, lambda saved: saved[0].to(saved[1])),
+    ):
+        for generator in (torch.default_generator, *(torch.cuda.default_generators[gpu] for gpu in gpus)):
+            generator.manual_seed(0)
+        return [one for one in pytree.tree_leaves(run()) if isinstance(one, Tensor) and one.requires_grad]
+
+
+def _sketch(gradient: Tensor) -> Tensor:
+    """Project each row on one fixed random direction, which preserves norms in expectation."""
+    gradient = gradient.to(torch.promote_types(gradient.dtype, torch.float32))
+    if gradient.dim() < 2:
+        return gradient.cpu()
+    rows = gradient.flatten(1)
+    direction = torch.randn(rows.shape[1], generator=torch.Generator().manual_seed(0))
+    return (rows @ direction.to(rows)).cpu()

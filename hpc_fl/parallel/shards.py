@@ -6,17 +6,21 @@
         '-- W1[b]^T -- gelu -- W2[:, b]^T --'
 
 Shoeybi et al.: Megatron-LM: Training Multi-Billion Parameter Language Models Using Model Parallelism, 2019.
-The parameters stay in one piece on the first device; in each pass every device is sent its share.
+
+A weight that is stored over several devices is always split by output features, which keeps each shard
+contiguous in the flat buffer. The hidden units are then gathered before W2, and no weight is ever copied.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate
 from typing import Any, Final
 
 import torch
-from torch import Tensor, fx
+from torch import Tensor, fx, nn
 from torch.nn import functional
 
+from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.multidevice.layers import column_parallel, join_on, scatter, vocabulary_parallel
+from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.operations import Context, Replacements, attention
 
 aten: Final = torch.ops.aten
@@ -64,29 +68,36 @@ def _stays(node: fx.Node, apart: set[fx.Node]) -> bool:
     return made and used and bool(node.users)
 
 
-def _shares(tensor: Tensor, dim: int, devices: Sequence[torch.device]) -> list[Tensor]:
-    parts = torch.tensor_split(tensor, len(devices), dim)
-    return [part.to(device, non_blocking=True) for part, device in zip(parts, devices, strict=True)]
+def shardable(capture: Capture, module: nn.Module, shards: int = 2) -> frozenset[str]:
+    """Return the names of the parameters that can be stored split by rows over ``shards`` devices."""
+    usable: dict[str, bool] = {}
+    for node, name in capture.tensors.items():
+        if isinstance(name, str) and node.users:
+            usable[name] = usable.get(name, True) and all(_takes_shards(user, node) for user in node.users)
+    parameters = module.named_parameters()
+    return frozenset(name for name, p in parameters if usable.get(name) and p.dim() and len(p) >= shards)
+
+
+def _takes_shards(operation: fx.Node, parameter: fx.Node) -> bool:
+    if operation.target == aten.embedding.default:
+        return not any(operation.args[3:])
+    return operation.target == aten.linear.default and operation.args[0] is not parameter
 
 
 def _columns(context: Context, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Apart:
-    """Each device computes its share of the outputs."""
-    weights = _shares(weight, 0, context.devices)
-    biases = [None] * len(weights) if bias is None else _shares(bias, 0, context.devices)
-    return Apart(
-        functional.linear(x.to(own.device, non_blocking=True), own, its)
-        for own, its in zip(weights, biases, strict=True)
-    )
+    return Apart(column_parallel(context.devices, x, weight, bias))
 
 
 def _linear(
-    context: Context, number: int, x: Tensor | Apart, weight: Tensor, bias: Tensor | None = None
+    context: Context, _: int, x: Tensor | Apart, weight: Tensor, bias: Tensor | None = None
 ) -> Tensor:
-    """By rows, the sum of what devices make of their shares of inputs; by columns where ``x`` is whole."""
+    """Compute a linear layer whose output is needed whole on the first device."""
     home = context.devices[0]
+    if isinstance(x, Apart) and any(isinstance(one, MultiDeviceTensor) for one in (weight, bias)):
+        x = join_on(x, -1, home)
     if isinstance(x, Tensor):
-        return torch.cat([part.to(home) for part in _columns(context, number, x, weight, bias)], -1)
-    pairs = zip(x, _shares(weight, 1, context.devices), strict=True)
+        return join_on(column_parallel(context.devices, x, weight, bias), -1, home)
+    pairs = zip(x, scatter(weight, 1, context.devices), strict=True)
     found = sum(
         (functional.linear(part, own).to(home) for part, own in pairs), start=torch.zeros((), device=home)
     )
@@ -96,18 +107,9 @@ def _linear(
 def _embedding(
     context: Context, _: int, weight: Tensor, ids: Tensor, padding: int = -1, *options: bool
 ) -> Tensor:
-    """Each device looks up the rows that it has."""
-    if padding >= 0 or any(options):
+    if any(options) or len(weight) < len(context.devices):
         return aten.embedding(weight, ids, padding, *options)  # type: ignore[no-any-return]
-    rows, home = _shares(weight, 0, context.devices), context.devices[0]
-    begins = accumulate((len(own) for own in rows[:-1]), initial=0)
-    found = torch.zeros((), device=home)
-    for own, begin in zip(rows, begins, strict=True):
-        place = ids.to(own.device) - begin
-        inside = (place >= 0) & (place < len(own))
-        looked_up = functional.embedding(place.clamp(0, len(own) - 1), own)
-        found = found + torch.where(inside.unsqueeze(-1), looked_up, 0.0).to(home)
-    return found
+    return vocabulary_parallel(context.devices, weight, ids, padding)
 
 
 def _heads(
@@ -131,14 +133,14 @@ def _heads(
         or not one_mask
     ):
         return attention(context, number, query, key, value, mask, *more, **options)
-    heads = zip(*(_shares(one, -3, context.devices) for one in (query, key, value)), strict=True)
+    heads = zip(*(scatter(one, -3, context.devices) for one in (query, key, value)), strict=True)
     found = [
         functional.scaled_dot_product_attention(
             q, k, v, None if mask is None else mask.to(q.device), *more, **options
         )
         for q, k, v in heads
     ]
-    return torch.cat([one.to(context.devices[0]) for one in found], -3)
+    return join_on(found, -3, context.devices[0])
 
 
 def _each(target: Callable[..., Tensor]) -> Callable[..., Apart]:

@@ -1,7 +1,8 @@
 """A module whose layers are divided over devices, and which otherwise behaves as before."""
 
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -9,23 +10,33 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.models.deferred import build_deferred
+from hpc_fl.multidevice.forward import DeviceDispatcher
 from hpc_fl.parallel.cut import parts_of
 from hpc_fl.parallel.operations import RANDOM, WEIGHTS_LATER, WHOLE_BATCHES
 from hpc_fl.parallel.pipeline import Pipeline
+from hpc_fl.parallel.placement import place_tensors
 from hpc_fl.parallel.plan import Checkpointing, Options, Plan, make_plan
+from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.samples import divide
-from hpc_fl.parallel.shards import sharded
+from hpc_fl.parallel.shards import shardable, sharded
 from hpc_fl.parallel.shares import BatchLoss
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.workers import Workers
+from hpc_fl.slots import Slot, named_tensors
 
 
 class Split:
-    """``module`` in the stages of ``plan``. Its parameters and buffers stay where and what they are: an
-    optimiser over ``parameters()`` and a ``state_dict()`` know nothing of the stages.
+    """A module that is trained in pipeline stages; :func:`split` makes one.
 
-    ``party``: the ranks that share the stages. Each has the whole module; gradients come to the parameters
-    that it :meth:`holds`, and :meth:`gather` brings all up to date.
+    Parameter names and ``state_dict()`` do not depend on the stages. Until :meth:`place` is called, the
+    parameters stay where they are, and stages on other devices copy them in each step.
+
+    Args:
+        module: The module to train.
+        plan: The layers of each stage.
+        workers: This rank's devices.
+        party: The ranks that share the stages. Each gets gradients for the parameters that it :meth:`holds`.
     """
 
     def __init__(
@@ -47,15 +58,39 @@ class Split:
         trained = {name for name, _ in module.named_parameters()}
         shared = frozenset(name for name in trained if sum(name in part.named for part in parts) > 1)
         on = itertools.cycle(workers.groups)
-        self._still = {name for name, parameter in module.named_parameters() if not parameter.requires_grad}
+        self._placed = False
         self.pipeline = Pipeline(
-            [Stage(part, module, devices, shared) for part, devices in zip(parts, on, strict=False)],
+            module,
+            [
+                Stage(part, lambda name: Slot(module, name).tensor, devices, shared)
+                for part, devices in zip(parts, on, strict=False)
+            ],
             workers,
             capture.returned,
             schedule=options.schedule,
             checkpointing=options.checkpointing,
             party=party,
         )
+
+    def place(self, values: Iterable[tuple[str, Tensor]] | None = None) -> None:
+        """Move each parameter to the device of its stage or shard, and drop those of other ranks.
+
+        Sharded parameters become new objects, so create the optimiser afterwards. From then on, call this
+        object instead of the module.
+
+        Args:
+            values: The name and initial value of every parameter and buffer; by default the module's own.
+        """
+        workers = self.pipeline.workers
+        by_rows = shardable(self.plan.capture, self.module, workers.shards) if workers.sharded else ()
+        values = named_tensors(self.module).items() if values is None else values
+        place_tensors(self.module, self.pipeline, values, by_rows)
+        self._placed = True
+
+    @property
+    def loss_device(self) -> torch.device:
+        """The device of the last stage, on which the loss is computed."""
+        return self.pipeline.stages[-1].device
 
     def backward(self, x: Any, y: Any, loss: Callable[[Any, Any], Tensor]) -> Tensor:
         """The loss of a batch, a scalar; its gradients are added to those of the parameters.
@@ -67,6 +102,7 @@ class Split:
         """
         capture, arguments = self.plan.capture, _arguments(x)
         sizes, batches = capture.divide(arguments, self.plan.options.microbatches)
+        y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
         targets = divide(y, [True] * len(pytree.tree_leaves(y)), sizes) if len(sizes) > 1 else [y]
         return self._step(batches, BatchLoss(loss, targets, sizes, capture.rows))
 
@@ -83,16 +119,24 @@ class Split:
         )
 
     def parameters(self) -> Iterator[nn.Parameter]:
-        """Those of the module."""
-        return self.module.parameters()
+        """Return the module's parameters, without those that :meth:`place` left to other ranks."""
+        return (parameter for parameter in self.module.parameters() if not parameter.is_meta)
 
     def state_dict(self) -> Mapping[str, Tensor]:
         """That of the module."""
         return self.module.state_dict()
 
     def forward(self, *arguments: Any) -> Any:
-        """What the module gives, computed by the module itself where its parameters are."""
-        return self.module(*arguments)
+        """Return the module's outputs, computing each layer where its parameters are.
+
+        Once a module is placed over several ranks, all of them must call this with the same arguments, and
+        the outputs have no gradients.
+        """
+        if not self._placed:
+            return self.module(*arguments)
+        if self.party is not None and self.party.size > 1:
+            return RankDispatcher(self.module, self.party, self.pipeline.owner)(*arguments)
+        return DeviceDispatcher(self.module)(*arguments)
 
     __call__ = forward
 
@@ -113,8 +157,24 @@ class Split:
         return x
 
     def gather(self) -> None:
-        """Brings what the stages have learned to all ranks of the party, each of which must call it."""
-        self.pipeline.spread(name for name in self.pipeline.owner if name not in self._still)
+        """Update this rank's copies of what other ranks train; every rank of the party must call it.
+
+        A placed module has such copies only of buffers and tied weights.
+        """
+        ownership = self.pipeline.ownership
+        ownership.broadcast(name for name, _ in self.module.named_buffers())
+        if self._placed:
+            ownership.send_tied_weights()
+        else:
+            ownership.broadcast(name for name, p in self.module.named_parameters() if p.requires_grad)
+
+
+def host_memory_warning(reason: str) -> str:
+    """Return the warning for a model factory that could not be built layer by layer."""
+    return (
+        f"the model could not be built layer by layer ({reason}), so each rank built all of it in host "
+        "memory before splitting it"
+    )
 
 
 def _arguments(x: Any) -> tuple[Any, ...]:
@@ -122,7 +182,7 @@ def _arguments(x: Any) -> tuple[Any, ...]:
 
 
 def split(
-    module: nn.Module,
+    module: nn.Module | Callable[[], nn.Module],
     example: Any,
     *,
     stages: int = 2,
@@ -138,17 +198,32 @@ def split(
     party: Transport | None = None,
     peers: Transport | None = None,
 ) -> Split:
-    """Divides ``module``, in training mode, into so many ``stages``.
+    """Split a model into pipeline stages, and put it in training mode.
 
-    ``example``: a batch like those to come, a tensor (b, ...) or a tuple of arguments. ``devices``: of this
-    rank; one may be named several times; by default a CPU thread for each stage that the rank has.
-    ``shards``: so many devices, one after the other, share each layer of a stage. ``party``: the ranks that
-    share the stages, each of which must call this with equal arguments. ``peers``: the ranks of other parties
-    that are to have the same stages as this one, likewise. See :class:`hpc_fl.parallel.plan.Options` for the
-    rest.
+    Args:
+        module: A function that builds the model: it is built layer by layer and each parameter is stored only
+            on the device of its stage, so the model need not fit anywhere whole. Or the module itself, whose
+            parameters stay where they are until :meth:`Split.place` is called.
+        example: A typical batch: a tensor (b, ...) or a tuple of arguments.
+        stages: The number of stages.
+        devices: This rank's devices, which may repeat; by default one CPU thread per stage.
+        shards: The number of consecutive devices that share each layer (tensor parallelism).
+        microbatches: The number of micro-batches per batch.
+        schedule: ``fill_drain``, ``1f1b`` or ``zero_bubble``.
+        checkpointing: The micro-batches whose activations are recomputed in the backward pass.
+        balance: The quantity to divide evenly: ``time``, ``parameters``, ``memory`` or ``layers``.
+        cuts: The names of the modules that begin the stages after the first, instead of ``balance``.
+        deferred_batchnorm: Update running statistics once per batch instead of once per micro-batch.
+        samples: The names of the arguments that have a batch dimension, if tracing cannot tell.
+        party: The ranks that share the stages. Each must call this with equal arguments and seed.
+        peers: The ranks of other parties that must get the same stages as this one; each must call this too.
 
-    Raises :class:`ModelError` for a module that cannot be divided, :class:`ConfigError` for options that do
-    not go together.
+    Returns:
+        The split model. Its ``backward(x, y, loss)`` replaces the forward pass and ``loss.backward()``.
+
+    Raises:
+        ModelError: If the model cannot be traced or does not fit.
+        ConfigError: If the options contradict each other.
     """
     ranks = 1 if party is None else party.size
     on = map(torch.device, devices or ["cpu"] * (-(-stages // ranks) * shards))
@@ -165,5 +240,13 @@ def split(
         tuple(samples),
     )
     groups = [group for group in (peers, party) if group is not None]
-    plan = make_plan(module.train(), _arguments(example), options, workers, groups)
-    return Split(module, plan, workers, party)
+    arguments = _arguments(example)
+    if isinstance(module, nn.Module):
+        return Split(module, make_plan(module.train(), arguments, options, workers, groups), workers, party)
+    built, reason = build_deferred(module, workers.devices[0])
+    if reason is not None:
+        warnings.warn(host_memory_warning(reason), RuntimeWarning, stacklevel=2)
+    arguments = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(workers.devices[0]), arguments)
+    model = Split(built, make_plan(built.train(), arguments, options, workers, groups), workers, party)
+    model.place()
+    return model

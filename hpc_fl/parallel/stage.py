@@ -1,16 +1,17 @@
 """One stage at work: micro-batches go forward through it, and their gradients back."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
+from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.multidevice.layers import split_rows
 from hpc_fl.parallel.batchnorm import Statistics
 from hpc_fl.parallel.cut import Part
 from hpc_fl.parallel.operations import Context
-from hpc_fl.slots import Slot
 
 Values = Sequence[Any]
 """Tensors, or numbers that follow from the number of samples."""
@@ -28,17 +29,25 @@ class _Pass:
 
 
 class Stage:
-    """``part`` on the first of ``devices``, which share its layers, with the tensors of ``module``.
+    """A pipeline stage: a part of the model on its devices.
 
-    ``shared``: names of parameters that other stages use as well. The stage works with those, and with
-    tensors that live on another device, as copies of its own for a step; see :meth:`end`.
+    Args:
+        part: The operations of the stage.
+        tensor: Returns the module's parameter or buffer of a given name.
+        devices: The devices that share each layer; activations are on the first.
+        shared: The names of the parameters that other stages use too. For these, and for tensors on another
+            device, the stage works with its own copy during a step; see :meth:`end`.
     """
 
     def __init__(
-        self, part: Part, module: nn.Module, devices: Sequence[torch.device], shared: frozenset[str]
+        self,
+        part: Part,
+        tensor: Callable[[str], Tensor],
+        devices: Sequence[torch.device],
+        shared: frozenset[str],
     ) -> None:
-        self.part, self.device, self._devices = part, devices[0], devices
-        self._module, self.shared = module, shared
+        self.part, self.device, self.devices = part.on(devices[0]), devices[0], devices
+        self.tensor, self.shared = tensor, shared
         self._passes: dict[int, _Pass] = {}
         self._tensors: list[Tensor] = []
 
@@ -56,11 +65,9 @@ class Stage:
         home = self.tensor(which) if isinstance(which, str) else which
         if which not in self.shared and home.device == self.device:
             return home
-        return home.detach().to(self.device).requires_grad_(home.requires_grad)
-
-    def tensor(self, name: str) -> Tensor:
-        """The module's parameter or buffer of that name."""
-        return Slot(self._module, name).tensor
+        sharded = isinstance(home, MultiDeviceTensor)
+        copy = split_rows(home, self.devices) if sharded else home.detach().to(self.device)
+        return copy.requires_grad_(home.requires_grad)
 
     def end(self) -> Iterator[tuple[str, Tensor]]:
         """Ends a step: writes back the buffers that have changed in copies, and gives the names of parameters
@@ -81,7 +88,7 @@ class Stage:
         else it is computed again then.
         """
         taken = [_leaf(value, self.device, needed) for value, needed in zip(values, self._needs, strict=True)]
-        context = Context(seed, self._statistics, self._devices)
+        context = Context(seed, self._statistics, self.devices)
         with torch.set_grad_enabled(keep and torch.is_grad_enabled()):
             given = self.part.run(context, *map(_alias, taken), *self._tensors)
         self._passes[microbatch] = _Pass(context, taken, given if keep else None)
@@ -108,11 +115,14 @@ class Stage:
     def _again(self, kept: _Pass) -> Values:
         """The forward pass once more, with the same random numbers; statistics have counted it already."""
         tensors = [
-            tensor if tensor.requires_grad or not isinstance(which, str) else tensor.clone()
+            tensor.clone() if isinstance(which, str) and self._is_buffer(which) else tensor
             for which, tensor in zip(self.part.tensors, self._tensors, strict=True)
         ]
-        kept.context = Context(kept.context.seed, None, self._devices)
+        kept.context = Context(kept.context.seed, None, self.devices)
         return self.part.run(kept.context, *map(_alias, kept.taken), *tensors)
+
+    def _is_buffer(self, name: str) -> bool:
+        return not isinstance(self.tensor(name), torch.nn.Parameter)
 
     @torch.no_grad()
     def weights(self, microbatch: int) -> None:
@@ -126,7 +136,8 @@ def _leaf(value: Any, device: torch.device, needed: bool) -> Any:
     """The value on this device, where an autograd graph of its own begins."""
     if not isinstance(value, Tensor):
         return value
-    return value.detach().to(device, non_blocking=True).requires_grad_(needed)
+    # A copy to the host must block, because no stream orders it before the operations that read it.
+    return value.detach().to(device, non_blocking=device.type == "cuda").requires_grad_(needed)
 
 
 def _alias(value: Any) -> Any:

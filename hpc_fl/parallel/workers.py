@@ -36,6 +36,8 @@ class Workers:
         gpus = torch.cuda.device_count()
         if missing := [str(one) for one in here if one.type == "cuda" and (one.index or 0) >= gpus]:
             raise ConfigError(f"parallel.devices: {missing[0]} is not there; torch finds {gpus} GPUs")
+        current = torch.device("cuda")  # unequal to every tensor's device until it has an index
+        here = tuple(torch.device("cuda", torch.cuda.current_device()) if d == current else d for d in here)
         return cls(tuple(here[at : at + shards] for at in range(0, len(here), shards)))
 
     @property
@@ -47,6 +49,11 @@ class Workers:
     def shards(self) -> int:
         """How many devices share the layers of a stage."""
         return len(self.groups[0])
+
+    @property
+    def sharded(self) -> bool:
+        """Whether each group consists of several different devices, over which weights can be stored."""
+        return self.shards > 1 and all(len(set(group)) == self.shards for group in self.groups)
 
     @cached_property
     def _pool(self) -> ThreadPoolExecutor:

@@ -192,13 +192,13 @@ class ConsensusEvaluator(Evaluator):
         """The consensus model (n,) float32 on the model's device, the same bits on every rank; every rank
         must call it with its ``rows`` (B, n).
         """
-        total = torch.zeros(self.model.n, dtype=torch.float64, device=rows.device)
+        total = self.model.layout.zeros(dtype=torch.float64)
         for row in rows:
             total += row
-        # Through the host: not every transport takes memory of a GPU.
-        mean = (total / self.parties).float().cpu()
+        mean = total.div_(self.parties).float()
+        del total
         self._measure.reduce(mean, "measuring")
-        return mean.to(self.model.device)
+        return mean
 
     def _own_models(self, rows: Tensor) -> tuple[Values, list[Values]]:
         """Of the parties hosted here: for each with samples the sum and the number of its hits on them, for

@@ -129,7 +129,7 @@ def _widest(model: FlatModel, x: Tensor) -> int:
         )
         for layer in model.module.modules()
     ]
-    with torch.random.fork_rng(devices=[x.device] if x.is_cuda else []):
+    with torch.random.fork_rng(devices=[device for device in model.devices if device.type == "cuda"]):
         model(x)
     for handle in handles:
         handle.remove()

@@ -14,6 +14,7 @@ import pytest
 
 PACKAGE: Final = Path(__file__).resolve().parents[2] / "hpc_fl"
 HOUSE: Final = (
+    ("multidevice",),
     ("counter", "limits", "slots", "state", "telemetry", "versions"),
     ("flat",),
     ("backends", "data", "formats", "launch", "models", "topology"),

@@ -1,0 +1,90 @@
+"""Track which rank of a party trains each tensor, and keep the other ranks' copies up to date."""
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.comm.transport import Transport
+from hpc_fl.multidevice import place_like
+from hpc_fl.parallel.messages import receive_value, send_value
+from hpc_fl.slots import Slot, as_bytes, named_tensors
+
+
+class Ownership:
+    """The owners of a module's tensors. Every rank of the party must make the same calls.
+
+    A tensor belongs to the rank of the first stage that uses it, and to rank 0 if no stage does.
+
+    Args:
+        module: The module that is split.
+        stages: For each stage, its rank and the names of the tensors that it uses.
+        party: The ranks that share the module, or None if this rank has all stages.
+        tag: A message tag that nothing else uses on ``party``.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        stages: Sequence[tuple[int, frozenset[str]]],
+        party: Transport | None,
+        tag: int,
+    ) -> None:
+        self._module, self._party, self._tag = module, party, tag
+        users = {
+            name: list(dict.fromkeys(rank for rank, names in stages if name in names)) or [0]
+            for name in named_tensors(module)
+        }
+        self.owners = {name: ranks[0] for name, ranks in users.items()}
+        self._tied = {name: users[name] for name, _ in module.named_parameters() if len(users[name]) > 1}
+
+    def _tensor(self, name: str) -> Tensor:
+        return Slot(self._module, name).tensor
+
+    def _tied_here(self, party: Transport) -> list[tuple[str, list[int]]]:
+        """Return the trainable parameters that this rank shares with others, with their ranks."""
+        tied = self._tied.items()
+        return [(n, ranks) for n, ranks in tied if party.rank in ranks and self._tensor(n).requires_grad]
+
+    @torch.no_grad()
+    def send_tied_weights(self) -> None:
+        """Copy each tied parameter from its owner to the other ranks that use it."""
+        if (party := self._party) is None:
+            return
+        for name, (owner, *others) in self._tied_here(party):
+            weight = self._tensor(name)
+            if party.rank != owner:
+                weight.copy_(self._receive(party, owner, weight))
+                continue
+            for other in others:
+                send_value(weight, partial(party.send, dest=other, tag=self._tag))
+
+    def sum_tied_gradients(self, gradients: dict[str, Tensor]) -> None:
+        """Add the gradients of each tied parameter on its owner, and remove them on the other ranks."""
+        if (party := self._party) is None:
+            return
+        for name, (owner, *others) in self._tied_here(party):
+            if party.rank != owner:
+                send_value(gradients.pop(name, None), partial(party.send, dest=owner, tag=self._tag))
+                continue
+            for other in others:
+                if (gradient := self._receive(party, other, self._tensor(name))) is not None:
+                    gradients[name] = gradients[name].add_(gradient) if name in gradients else gradient
+
+    def _receive(self, party: Transport, source: int, like: Tensor) -> Tensor:
+        receive = partial(party.recv, source=source, tag=self._tag, shorter="no")
+        value = receive_value(receive, torch.device("cpu"))
+        return value if value is None else place_like(value, like)
+
+    @torch.no_grad()
+    def broadcast(self, names: Iterable[str]) -> None:
+        """Copy tensors from their owners to all ranks, each of which must have memory for them."""
+        if (party := self._party) is None:
+            return
+        for name in names:
+            tensor = self._tensor(name)
+            message = as_bytes(tensor).cpu()
+            party.broadcast(message, self.owners[name])
+            if party.rank != self.owners[name]:
+                tensor.copy_(message.view(tensor.dtype).view(tensor.shape))

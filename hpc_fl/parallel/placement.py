@@ -1,0 +1,39 @@
+"""Put each parameter and buffer of a split module on the device of the stage or shard that uses it."""
+
+from collections.abc import Collection, Iterable
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.models.deferred import materialize
+from hpc_fl.multidevice.layers import split_rows
+from hpc_fl.parallel.pipeline import Pipeline
+from hpc_fl.slots import Slot, replace_tensors
+
+
+def place_tensors(
+    module: nn.Module, pipeline: Pipeline, values: Iterable[tuple[str, Tensor]], sharded: Collection[str]
+) -> None:
+    """Move the module's tensors to their devices, loading one at a time.
+
+    A tensor goes to this rank's first stage that uses it. Parameters of other ranks become meta tensors and
+    are never loaded. Every rank keeps all buffers.
+
+    Args:
+        module: The module to change.
+        pipeline: Its stages.
+        values: The name and the value, possibly deferred, of each parameter and buffer.
+        sharded: The names of the parameters to split by rows over the devices of their stage.
+    """
+    stage_of = {name: stage for stage in reversed(pipeline.here) for name in stage.part.named}
+    parameters = {name for name, _ in module.named_parameters()}
+    replaced: dict[str, Tensor] = {}
+    for name, value in values:
+        stage, tensor = stage_of.get(name, pipeline.here[0]), Slot(module, name).tensor
+        if name in parameters and name not in stage_of and pipeline.owner[name] != pipeline.rank:
+            replaced[name] = torch.empty(value.shape, dtype=value.dtype, device="meta")
+        elif name in sharded:
+            replaced[name] = split_rows(materialize(value), stage.devices)
+        else:
+            tensor.grad, tensor.data = None, materialize(value).to(stage.device)
+    replace_tensors(module, replaced)
