@@ -78,7 +78,7 @@ def choose(
     if progress and transport.rank == 0:
         say("measuring which executor is faster here: some seconds, minutes for a large model; once")
     threads, received = _Threads(transport, torch.get_num_threads(), sparing), model.values.clone()
-    choice = _measure(model, store, work, threads, cohort, rounds)
+    choice = _measure(model, received, store, work, threads, cohort, rounds)
     model.load(received)
     kept.keep(asdict(choice))
     return choice
@@ -126,10 +126,16 @@ class _Threads:
 
 
 def _measure(
-    model: FlatModel, store: PartyStore, work: LocalWork, threads: _Threads, cohort: int, rounds: int
+    model: FlatModel,
+    received: Tensor,
+    store: PartyStore,
+    work: LocalWork,
+    threads: _Threads,
+    cohort: int,
+    rounds: int,
 ) -> Choice:
-    """Changes the model's values."""
-    received, parties = model.values.clone(), store.party_ids[: max(1, cohort)]
+    """Time the executors, training from ``received``. This overwrites the model's values."""
+    parties = store.party_ids[: max(1, cohort)]
     per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
     trial = _trial(work, min(_TRIAL_STEPS, round(per_party)))
     steps = rounds * cohort * per_party
@@ -183,9 +189,11 @@ def _try(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[
 
 
 def _run(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[float, int]:
-    """Seconds and local steps of one run."""
+    """Return the seconds and the local steps of one trial, including the work that it queued on a GPU."""
     start = time.perf_counter()
     steps = sum(int(trained.steps.sum()) for trained in executor.train(parties, received, 0))
+    if received.is_cuda:
+        torch.cuda.synchronize(received.device)
     return time.perf_counter() - start, steps
 
 

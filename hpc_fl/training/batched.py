@@ -18,6 +18,7 @@ from hpc_fl.training.batches import LocalSteps, plan_batches
 from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, rows_of, samples_of, step_count
 from hpc_fl.training.graph import PartySteps, check_batchable
 from hpc_fl.training.group import GroupBatches, Losses, RowGroup, SgdGroup, width_of
+from hpc_fl.training.upload import upload
 
 MAX_PARTIES: Final = 128
 MAX_BYTES: Final = 32 << 20
@@ -107,7 +108,7 @@ class VmapExecutor:
                     group.narrow(batch.width)
                 losses.add(group.step(batch))
             losses.add_up()
-        steps = torch.from_numpy(np.maximum(plan.steps, 1)).to(received.device)
+        steps = upload(torch.from_numpy(np.maximum(plan.steps, 1)), received.device)
         loss = (losses.sums[: len(ids)] / steps).float()
         samples = samples_of(store, self._work.loss, ids)
         return Trained(tuple(ids), group.update(len(ids)), loss, samples, plan.steps)

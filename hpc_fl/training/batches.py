@@ -1,15 +1,18 @@
 """Which samples a party sees in which local step: one plan for both executors."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Self
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from hpc_fl.counter import columns_of, extend_keys, key
 from hpc_fl.training.seeding import Stream, permutations
+from hpc_fl.training.upload import upload
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +91,17 @@ class BatchPlan:
     weights: NDArray[np.float32]
     steps: NDArray[np.int64]
     active: tuple[int, ...]
+
+    def rows_on(self, device: torch.device) -> Callable[[int], Tensor]:
+        """Return a function from a step to its sample indices on ``device``, for the plan of one party.
+
+        The indices of all steps go to a GPU in one asynchronous copy, so that no step waits for an upload.
+        """
+        rows, sizes = self.rows[:, 0], self.sizes[:, 0].tolist()
+        if device.type == "cpu":  # NumPy slices faster than PyTorch, which matters for tiny models.
+            return lambda step: torch.from_numpy(rows[step, : sizes[step]])
+        uploaded = upload(torch.from_numpy(rows), device)
+        return lambda step: uploaded[step, : sizes[step]]
 
 
 def plan_batches(

@@ -24,7 +24,7 @@ def seed_generators(seed: int, devices: Iterable[torch.device]) -> None:
 
     Args:
         seed: An unsigned 64-bit seed.
-        devices: The distinct devices of the model's tensors, usually ``model.layout.devices``.
+        devices: The distinct devices of the model's tensors, usually ``model.devices``.
     """
     for position, generator in enumerate(default_generators(devices)):
         generator.manual_seed(key(seed, position) if position else seed)

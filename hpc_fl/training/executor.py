@@ -14,6 +14,7 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
+from hpc_fl.multidevice import place_like
 from hpc_fl.state import PartyStates
 from hpc_fl.training.batches import LocalSteps
 from hpc_fl.training.losses import Loss
@@ -122,21 +123,29 @@ class LocalBuffers:
             self._model.load_local_state(self._kept.get(party_id, self._initial))
 
     def leave(self, party_id: int) -> bool:
-        """Keeps the module's buffers as the party's. False: one that was finite is not any more."""
+        """Save the module's local state as the party's. Return False if a finite tensor became non-finite."""
         if not self._initial:
             return True
         before, now = self._kept.get(party_id, self._initial), self._model.local_state()
         self._kept[party_id] = now
-        return all(bool(now[k].isfinite().all() or not before[k].isfinite().all()) for k in now)
+        valid = [
+            (tensor.isfinite().all() | ~before[name].isfinite().all()).to(self._model.device)
+            for name, tensor in now.items()
+            if tensor.is_floating_point()
+        ]
+        return not valid or bool(torch.stack(valid).all())
 
     def enter_mean(self, transport: Transport) -> None:
-        """Puts the mean over all parties that have trained into the module, integers rounded (collective)."""
+        """Load the mean local state of all parties that have trained, with integers rounded.
+
+        Every rank must call it.
+        """
         if not self._initial:
             return
-        template = torch.cat([t.double().flatten().cpu() for t in self._initial.values()])
+        template = self._flatten_on_host(self._initial)
         total = torch.zeros(len(template) + 1, dtype=torch.float64)
         for state in self._kept.values():
-            total[:-1] += torch.cat([t.double().flatten().cpu() for t in state.values()])
+            total[:-1] += self._flatten_on_host(state)
         total[-1] = len(self._kept)
         transport.allreduce(total)
         mean = total[:-1] / total[-1] if total[-1] > 0 else template
@@ -147,6 +156,17 @@ class LocalBuffers:
                 (part if like.is_floating_point() else part.round()).reshape(like.shape).to(like.dtype)
             )
         self._model.load_local_state(merged)
+
+    def _flatten_on_host(self, state: Mapping[str, Tensor]) -> Tensor:
+        """Concatenate a party's tensors in the model's order, which a checkpoint does not preserve."""
+        return torch.cat([state[name].cpu().double().flatten() for name in self._initial])
+
+    def place(self, name: str, tensor: Tensor) -> Tensor:
+        """Return a restored tensor on the device of the parameter or buffer ``name``.
+
+        A tensor of a layer that another rank of the party holds is returned unchanged.
+        """
+        return place_like(tensor, self._initial[name]) if name in self._initial else tensor
 
     def state(self) -> PartyStates:
         """By party id, for a checkpoint: the dictionary itself."""

@@ -19,6 +19,7 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
+from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.losses import Loss, batch_loss
 from hpc_fl.training.rewrite import Descent, replayable, simplify
 
@@ -183,9 +184,9 @@ def _step_of_loop(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
     """
     model.module.train()
     model(x)  # what modules make at their first use is there then
-    drawn, kept = _drawn(), [dict(vars(module)) for module in model.module.modules()]
+    drawn, kept = _drawn(model.device), [dict(vars(module)) for module in model.module.modules()]
     value = batch_loss(loss, model(x), y)
-    if _drawn() != drawn:
+    if _drawn(model.device) != drawn:
         raise _refusal("the model draws random numbers in training (dropout), and parties draw their own")
     for (name, module), before in zip(model.module.named_modules(), kept, strict=True):
         for attribute, now in vars(module).items():
@@ -197,9 +198,10 @@ def _step_of_loop(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
     return torch.cat([value.detach().reshape(1), *(g.flatten() for g in gradients)])
 
 
-def _drawn() -> tuple[Any, ...]:
-    """Where the random generators stand that a module may use."""
-    return random.getstate(), repr(np.random.get_state()), torch.get_rng_state().tolist()  # noqa: NPY002
+def _drawn(device: torch.device) -> tuple[Any, ...]:
+    """Return the states of all random generators that a module on ``device`` may draw from."""
+    states = [generator.get_state().tolist() for generator in default_generators([device])]
+    return random.getstate(), repr(np.random.get_state()), states  # noqa: NPY002
 
 
 def _refusal(reason: str) -> ModelError:

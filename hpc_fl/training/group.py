@@ -17,6 +17,7 @@ from hpc_fl.training.executor import LocalWork, StepHook
 from hpc_fl.training.graph import PartySteps, flattened
 from hpc_fl.training.loop import clip_rows_
 from hpc_fl.training.optim import unmoved
+from hpc_fl.training.upload import upload
 
 KEEP_BYTES: Final = 8 << 20
 """What the steps keep for their losses up to this size becomes losses in one go."""
@@ -47,7 +48,7 @@ class GroupBatches:
         self._active = plan.active
         # A party without samples that stands last begins behind the last row.
         first = np.minimum(starts, len(store.x) - 1)[:, None]
-        rows, weights = (torch.from_numpy(a).to(store.x.device) for a in _padded(first, plan, width))
+        rows, weights = (upload(torch.from_numpy(a), store.x.device) for a in _padded(first, plan, width))
         y = store.y.index_select(0, rows.flatten()).view(*rows.shape, *store.y.shape[1:])
         self._targets = steps.targets(y, weights)
         self._by_step = list(zip(*(target.unbind(0) for target in self._targets), strict=True))
@@ -188,14 +189,20 @@ class RowGroup:
         if self.work.clip_norm is not None:
             clip_rows_(grads[:active], self.work.clip_norm)
         if self._optimizer is not None:
-            # Rows that have finished have no gradient, nor has what the model does not use, unless the
-            # algorithm has written one there.
+            # Momentum and weight decay must not move finished rows, nor an unused parameter unless the hook
+            # gave it a gradient. The device decides that, so the host does not wait for the answer.
             parts = zip(self.model.segments, found, strict=True)
-            unused = [s for s, gradient in parts if gradient is None and not s.of(grads).any()]
+            unused = [
+                (s.of(self.values), s.of(self.values).clone(), s.of(grads).any())
+                for s, gradient in parts
+                if gradient is None
+            ]
             self.work.optimizer.set_rate(self._optimizer, self.round_, self._taken)
             self._taken += 1
-            with unmoved([self.values[active : batch.width], *(s.of(self.values) for s in unused)]):
+            with unmoved([self.values[active : batch.width]]):
                 self._optimizer.step()
+            for values, before, has_gradient in unused:
+                values.copy_(torch.where(has_gradient, values, before))
         return kept
 
     def update(self, parties: int) -> Tensor:

@@ -11,11 +11,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.counter import key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.training.batches import plan_batches
+from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import StepHook, Trained, samples_of, step_count
 from hpc_fl.training.loop import LoopExecutor
 from hpc_fl.training.losses import batch_loss
+from hpc_fl.training.seeding import Stream
 
 
 class HogwildExecutor(LoopExecutor):
@@ -29,6 +32,7 @@ class HogwildExecutor(LoopExecutor):
         self, store: PartyStore, party_id: int, received: Tensor, round_: int, hook: StepHook | None
     ) -> Trained:
         model, work = self._model, self._work
+        seed_generators(key(work.seed, Stream.LOCAL, round_, party_id), model.devices)
         counts = np.array([store.samples(party_id)])
         plan = plan_batches(step_count(work, round_), counts, [party_id], work.seed, round_)
         model.load(received)
@@ -36,42 +40,52 @@ class HogwildExecutor(LoopExecutor):
         x, y = store[party_id]
         steps = iter(range(int(plan.steps[0])))
         rates = [work.optimizer.learning_rate(round_, step) for step in range(int(plan.steps[0]))]
+        batch_rows = plan.rows_on(x.device)
+        stream = torch.cuda.current_stream(x.device) if x.is_cuda else None
 
-        def take_steps(_: int) -> float:
-            total = 0.0
+        def take_steps(_: int) -> Tensor:
+            if stream is not None:  # A new thread starts on the default stream of GPU 0.
+                torch.cuda.set_stream(stream)
+            total = torch.zeros(1, dtype=torch.float64, device=model.device)
             for step in steps:  # each thread gets the next one
-                rows = torch.from_numpy(plan.rows[step, 0, : plan.sizes[step, 0]]).to(x.device)
+                rows = batch_rows(step)
                 outputs = model(x.index_select(0, rows))
                 loss = batch_loss(work.loss, outputs, y.index_select(0, rows))
                 found = torch.autograd.grad(loss, model.parameters, allow_unused=True)
                 self._add(found, rates[step])
-                total += float(loss.detach())
+                total += loss.detach()
             return total
 
         threads = torch.get_num_threads()
         torch.set_num_threads(1)
         try:
             with ThreadPoolExecutor(threads, "hpc_fl hogwild") as pool:
-                total = sum(pool.map(take_steps, range(threads)))
+                total = torch.stack(list(pool.map(take_steps, range(threads)))).sum(0)
         finally:
             torch.set_num_threads(threads)
         sound = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         update = model.values.sub_(received)
-        mean = total / max(1, int(plan.steps[0])) if sound else torch.nan
-        loss = torch.tensor([mean], dtype=torch.float32, device=model.device)
+        loss = (total / max(1, int(plan.steps[0]))).float()
+        if not sound:
+            loss.fill_(torch.nan)
         samples = samples_of(store, work.loss, [party_id])
         return Trained((party_id,), update.unsqueeze(0), loss, samples, plan.steps)
 
     @torch.no_grad()
     def _add(self, gradients: tuple[Tensor | None, ...], rate: float) -> None:
-        """A step along the gradients of all parameters, through the flat buffer: autograd would refuse that a
-        parameter changes between another thread's forward and backward pass.
+        """Take an SGD step through the flat buffer.
+
+        Autograd would reject an in-place change of a parameter between another thread's two passes.
         """
         model = self._model
         if self._work.clip_norm is not None:
             norms = torch.stack([torch.linalg.vector_norm(part) for part in gradients if part is not None])
-            rate *= min(1.0, self._work.clip_norm / max(float(norms.norm()), 1e-30))
+            if norms.is_cpu:
+                rate *= min(1.0, self._work.clip_norm / max(float(norms.norm()), 1e-30))
+            else:  # Reading the norm would stall the device, so the gradients are scaled there.
+                scale = (self._work.clip_norm / norms.norm()).clamp(max=1.0)
+                gradients = tuple(None if part is None else part * scale for part in gradients)
         for segment, part in zip(model.segments, gradients, strict=True):
             if part is not None:
                 segment.of(model.params).add_(part, alpha=-rate)

@@ -12,9 +12,11 @@ from torch import Tensor
 from hpc_fl.counter import key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
+from hpc_fl.multidevice import parts_of
 from hpc_fl.slots import Share
 from hpc_fl.state import PartyStates, State
 from hpc_fl.training.batches import plan_batches
+from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import (
     LocalBuffers,
     LocalWork,
@@ -34,10 +36,10 @@ Backward = Callable[[Tensor, Tensor], Tensor]
 
 
 class LoopExecutor:
-    """One party at a time in the one model of the rank; memory does not grow with the number of parties.
+    """Trains one party at a time in the rank's model, so memory does not grow with the number of parties.
 
-    The torch generator is seeded per party and round, so that dropout masks do not depend on which rank hosts
-    the party.
+    The generators of the CPU and of the model's GPUs are seeded for each party and round, so dropout masks
+    depend neither on the rank that hosts a party nor on whether the run was resumed.
     """
 
     name = "loop"
@@ -78,7 +80,7 @@ class LoopExecutor:
         model, work = self._model, self._work
         seed = key(work.seed, self.leg) if self.leg else work.seed
         part = [self.part.start] if self.part.start else []
-        torch.default_generator.manual_seed(key(seed, Stream.LOCAL, round_, party_id, *part))
+        seed_generators(key(seed, Stream.LOCAL, round_, party_id, *part), model.devices)
         counts = np.array([store.samples(party_id)])
         plan = plan_batches(step_count(work, round_), counts, [party_id], seed, round_)
         model.load(received)
@@ -92,9 +94,10 @@ class LoopExecutor:
             model, work, party_id, received, round_, hook, self.optimizers.get(party_id, {}), steps.start
         )
         total = torch.zeros((), device=model.device)
+        batch_rows = plan.rows_on(x.device)
         for step in steps:
             self.before_step()
-            rows = torch.from_numpy(plan.rows[step, 0, : plan.sizes[step, 0]]).to(x.device)
+            rows = batch_rows(step)
             batch = x.index_select(0, rows), y.index_select(0, rows)
             loss = backward(*batch)
             total += loss
@@ -106,12 +109,18 @@ class LoopExecutor:
             self.optimizers[party_id] = stepper.remembered()
         update = stepper.update()
         if model.share.ranks > 1:  # a party counts whole or not at all, whatever ranks its layers are on
-            spoilt = (~update.isfinite()).any() | (not sound)
+            spoilt = ~_is_finite(update) | (not sound)
             sound = model.share.together(spoilt.float()).item() == 0
         if not sound:
             total.fill_(nan)
         loss, samples = (total / max(1, len(steps))).reshape(1), samples_of(store, work.loss, [party_id])
         return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
+
+
+def _is_finite(values: Tensor) -> Tensor:
+    """Return whether all values are finite. Testing only the extremes needs no temporary of their size."""
+    extremes = [extreme.to(values.device) for part in parts_of(values) for extreme in torch.aminmax(part)]
+    return torch.stack(extremes).isfinite().all()
 
 
 def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor:
@@ -183,7 +192,7 @@ class _Stepper:
             self.model.clear_grads()
 
     def _take_gradients(self) -> None:
-        """Where they lie flat: what the algorithm and clipping make of them, for the optimiser."""
+        """Apply the hook and clipping to the flat gradient, if one is used, and pass it to the optimiser."""
         if not self._gathers:
             return
         model, work = self.model, self.work
@@ -193,9 +202,18 @@ class _Stepper:
             self.hook.gradient((self.party,), *rows)
         if work.clip_norm is not None:
             clip_rows_(grads.unsqueeze(0), work.clip_norm, model.share)
-        found = [grads] if self._whole else model.grads_by_parameter()
-        for leaf, grad in zip(self._leaves, found, strict=True):
+        for leaf, grad in zip(self._leaves, self._leaf_gradients(grads), strict=True):
             leaf.grad = grad
+
+    def _leaf_gradients(self, grads: Tensor) -> Sequence[Tensor | None]:
+        """Return a view of the flat gradient for each leaf, or None for a leaf that must not move."""
+        model = self.model
+        if self._whole:
+            return [grads]
+        if self.hook is not None:  # A hook may have written a gradient for a parameter that had none.
+            return model.grads_by_parameter()
+        pairs = zip(model.segments, model.has_grad, strict=True)
+        return [segment.of(grads) if has_grad else None for segment, has_grad in pairs]
 
     def _closure(self, loss: Tensor, again: Callable[[], Tensor]) -> Callable[[], Tensor] | None:
         """For an optimiser that looks at several points in a step."""

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn import functional as F  # noqa: N812 - torch's own idiom
 
 from hpc_fl.errors import ModelError
+from hpc_fl.training.upload import upload
 
 IGNORED: Final = -100
 """The label of a position that does not count (padding), as in torch."""
@@ -125,10 +126,13 @@ class Balanced(CrossEntropy):
     def __init__(self, counts: Tensor) -> None:
         there = counts > 0
         self._weights = torch.where(there, counts.sum() / (there.sum() * counts.clamp(min=1)), 0.0).float()
+        self._weights_on = {self._weights.device: self._weights}
         self.plain = LOSSES["cross_entropy"]
 
     def _of(self, targets: Tensor) -> Tensor:
-        return self._weights.to(targets.device)[targets]
+        if targets.device not in self._weights_on:
+            self._weights_on[targets.device] = upload(self._weights.cpu(), targets.device)
+        return self._weights_on[targets.device][targets]
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return super().per_sample(outputs, targets) * self._of(targets)

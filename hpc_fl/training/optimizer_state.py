@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from hpc_fl.errors import ConfigError
 from hpc_fl.flat import FlatModel
+from hpc_fl.state import part_of
 from hpc_fl.training.optim import OptimizerSpec, Stepper
 
 _SIDE: Final = 4
@@ -31,19 +32,35 @@ def remind(stepper: Stepper, leaves: Sequence[Tensor], state: Mapping[str, Tenso
 
 
 def numbers_kept(optimizer: OptimizerSpec) -> int:
-    """How many numbers it remembers for each parameter that it moves itself. Raises :class:`ConfigError` for
-    one that has nothing to go on with.
+    """Return the number of state elements that the optimiser keeps for each element that it updates.
+
+    Raises:
+        ConfigError: If the optimiser's state is only valid for one batch (L-BFGS).
     """
     if optimizer.searches:
         raise ConfigError(
             f"training.keep_optimizer: {optimizer.name} remembers the way of one batch; expected false"
         )
-    leaf = nn.Parameter(torch.zeros(_SIDE, _SIDE))
+    state = _state_after_one_step(optimizer, torch.device("cpu"))
+    return sum(value.numel() for value in state.values()) // _SIDE**2
+
+
+def host_state_names(optimizer: OptimizerSpec, device: torch.device) -> set[str]:
+    """Return the names of the state that PyTorch keeps on the host for a parameter on ``device``.
+
+    The answer depends on the optimiser and its options: Adam counts its steps on the host unless it is fused
+    or capturable, while ASGD counts on the device. A trial step on a small matrix finds it.
+    """
+    names = {name for name, value in _state_after_one_step(optimizer, device).items() if value.is_cpu}
+    return names if optimizer.rest is None else names | host_state_names(optimizer.rest, device)
+
+
+def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dict[str, Tensor]:
+    leaf = nn.Parameter(torch.zeros(_SIDE, _SIDE, device=device))
     leaf.grad = torch.ones_like(leaf)
     stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), [True])
     stepper.step()
-    found = remembered(stepper, [leaf])
-    return sum(value.numel() for value in found.values()) // leaf.numel()
+    return part_of(remembered(stepper, [leaf]), "0")
 
 
 def moved_by(optimizer: OptimizerSpec, model: FlatModel) -> list[tuple[OptimizerSpec, int]]:
