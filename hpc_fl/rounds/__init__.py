@@ -3,7 +3,7 @@
 from hpc_fl.rounds.agreed import AgreedRounds as AgreedRounds
 from hpc_fl.rounds.clock import Clock as Clock
 from hpc_fl.rounds.gossip import GossipRounds as GossipRounds
+from hpc_fl.rounds.registry import RoundState as RoundState
 from hpc_fl.rounds.rounds import Rounds as Rounds
-from hpc_fl.rounds.rounds import RoundState as RoundState
 from hpc_fl.rounds.streaming import StreamingRounds as StreamingRounds
 from hpc_fl.rounds.vertical import VerticalRounds as VerticalRounds

@@ -18,14 +18,16 @@ from torch import Tensor, nn
 from hpc_fl.exchange import Exchange, Mixed, Updates
 from hpc_fl.exchange.elements import OwnElements
 from hpc_fl.flat import STATISTICS
+from hpc_fl.multidevice import concatenate
 from hpc_fl.rounds.clock import Clock
 from hpc_fl.rounds.distil import Distiller
-from hpc_fl.rounds.kept import Kept
 from hpc_fl.rounds.pace import Pace
+from hpc_fl.rounds.placement import exchange_placement, model_placement
 from hpc_fl.rounds.prune import Pruning
-from hpc_fl.rounds.rounds import Rounds, RoundState
+from hpc_fl.rounds.registry import RoundState
+from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.rounds.selection import Selection
-from hpc_fl.state import PartyStates, part_of, part_of_parties, parties_together, together
+from hpc_fl.state import PartyStates
 from hpc_fl.strategies import earlier
 from hpc_fl.strategies.dual import Dual
 from hpc_fl.strategies.strategy import Strategy
@@ -63,9 +65,9 @@ class AgreedRounds(Rounds):
         super().__post_init__()
         self._here = self.hosted if isinstance(self.hosted, range) else frozenset(self.hosted)
         self.strategy = earlier.agreed(self.strategy)
-        self._state = self.strategy.init(self.model.shared, self.model.device)
+        self._state = self._initial_server_state()
         self._parties: PartyStates = {}
-        self._kept = Kept(self.buffers.state(), self._parties, self.executor.optimizers)
+        self._kept = self.registry.rollback
         self._own = self.strategy.own_hook(self.params) is not None
         self.evaluator.own = self._parties if self._own or type(self.elements) is OwnElements else {}
         if self.elements is not None:
@@ -76,6 +78,34 @@ class AgreedRounds(Rounds):
         self._ages: dict[int, int] = {}
         self._version = -1
         self.renew(self.cohort)
+        self._register_state()
+
+    def _initial_server_state(self) -> dict[str, Tensor]:
+        """Call ``strategy.init``. It takes one device, so a multi-device model's state starts on the host."""
+        model, strategy = self.model, self.strategy
+        if len(model.layout.devices) == 1:
+            return strategy.init(model.shared, model.device)
+        state = strategy.init(model.shared, torch.device("cpu"))
+        return model_placement(model, strategy.host_state).apply(state)
+
+    def _register_state(self) -> None:
+        registry, model, exchange = self.registry, self.model, self.exchange
+        registry.add_tensor("params", lambda: self.params)
+        placement = model_placement(model, self.strategy.host_state)
+        registry.add_shared_dict("server", self._state, placement)
+        registry.add_party_dict("strategy", self._parties, placement, rollback=True)
+        self._register_local_training(self.work.optimizer)
+        self._register_transforms(exchange.transforms)
+        registry.add_parties("exchange", exchange.state, exchange.restore, exchange_placement(model))
+        if (pruning := self.pruning) is not None:
+            registry.add_tensor("mask", lambda: pruning.mask)
+            registry.add_tensor("rewound", lambda: pruning.rewound)
+        if self.pace is not None:
+            registry.add_shared("version", self.pace.state, self.pace.restore, model_placement(model))
+        if self.selection is not None:
+            placement = model_placement(model, self.selection.host_state)
+            registry.add_shared_dict("selection", self.selection.shared, placement)
+            registry.add_party_dict("selection", self.selection.parties, placement)
 
     def renew(self, cohort: Cohort) -> None:
         super().renew(cohort)
@@ -255,11 +285,11 @@ class AgreedRounds(Rounds):
         return {**travelling, STATISTICS: statistics + self.params[self.model.trainable :]}
 
     def _cause(self, travelling: Mapping[str, Tensor], place: int) -> str:
-        """Why the party in this row was left out."""
+        """Explain why the party in row ``place`` was excluded."""
         rows = {name: buffer[place] for name, buffer in travelling.items()}
         personal = torch.zeros_like(self.params[self.model.shared : self.model.trainable])
-        rest = torch.cat([personal, rows.pop(STATISTICS, self.params[:0])])
-        return self.model.why_left_out(*(torch.cat([row, rest]) for row in rows.values()))
+        rest = concatenate([personal, rows.pop(STATISTICS, self.params[:0])])
+        return self.model.why_left_out(*(concatenate([row, rest]) for row in rows.values()))
 
     def measured(self) -> Mapping[str, Any]:
         left = {} if self.pruning is None else {"weights_left": self.pruning.left}
@@ -286,21 +316,13 @@ class AgreedRounds(Rounds):
         return self.evaluator()
 
     def state(self) -> RoundState:
-        shared = {"params": self.params, **together({"server": self._state})}
-        if self.pruning is not None:
-            shared |= {"mask": self.pruning.mask, "rewound": self.pruning.rewound}
-        older = {} if self.pace is None else self.pace.older
-        shared |= together({"version": {str(number): values for number, values in older.items()}})
-        shared |= together({"selection": self.selection.shared}) if self.selection else {}
-        shared |= together({"transforms": self.exchange.transforms.state()})
-        kept = {
-            "selection": self.selection.parties if self.selection else {},
-            "buffer": self.buffers.state(),
-            "optimizer": self.executor.optimizers,
-            "strategy": self._parties,
-            "exchange": self.exchange.state(),
-        }
-        return RoundState(shared, {party: {} for party in self._seen} | parties_together(kept))
+        """Return the registered state, listing every party that has trained even if it is stateless."""
+        state = super().state()
+        return RoundState(state.shared, {party: {} for party in self._seen} | state.parties)
+
+    def restore(self, state: RoundState) -> None:
+        super().restore(state)
+        self._seen.update(state.parties)
 
     def halt(self) -> None:
         if self.pace is not None:
@@ -309,23 +331,3 @@ class AgreedRounds(Rounds):
     def close(self) -> None:
         self.halt()
         self.clock.close()
-
-    def restore(self, state: RoundState) -> None:
-        self.params.copy_(state.shared["params"])
-        if self.pruning is not None:
-            self.pruning.mask.copy_(state.shared["mask"])
-            self.pruning.rewound.copy_(state.shared["rewound"])
-        for name, tensor in part_of(state.shared, "server").items():
-            self._state[name].copy_(tensor)
-        if self.pace is not None:
-            versions = part_of(state.shared, "version")
-            self.pace.older = {int(number): values.to(self.params) for number, values in versions.items()}
-        if self.selection is not None:
-            self.selection.shared.update(part_of(state.shared, "selection"))
-            self.selection.parties.update(part_of_parties(state.parties, "selection"))
-        self.exchange.transforms.restore(part_of(state.shared, "transforms"))
-        self._seen.update(state.parties)
-        self.buffers.restore(part_of_parties(state.parties, "buffer"))
-        self.executor.optimizers.update(part_of_parties(state.parties, "optimizer"))
-        self._parties.update(part_of_parties(state.parties, "strategy"))
-        self.exchange.restore(part_of_parties(state.parties, "exchange"))

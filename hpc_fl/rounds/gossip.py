@@ -18,9 +18,9 @@ from torch import Tensor
 from hpc_fl.exchange import GossipExchange, Mixed, Transforms
 from hpc_fl.exchange.outbox import all_finite, finite_rows
 from hpc_fl.flat import STATISTICS
-from hpc_fl.rounds.kept import Kept
-from hpc_fl.rounds.rounds import Rounds, RoundState
-from hpc_fl.state import part_of_parties, parties_together
+from hpc_fl.multidevice import concatenate
+from hpc_fl.rounds.placement import exchange_placement, model_placement
+from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.strategies import earlier
 from hpc_fl.strategies.decentralised import MODEL, Decentralised, Local, Own, rows_of
 from hpc_fl.training.context import round_of, serving
@@ -59,10 +59,28 @@ class GossipRounds(Rounds):
         }
         for own in self._own.values():
             self.strategy.init(own)
-        kept = {party: own.kept for party, own in self._own.items()}
-        self._kept = Kept(self.buffers.state(), kept, self.executor.optimizers)
+        self._kept = self.registry.rollback
         self.exchange.agree({MODEL: model.values[: model.shared]})
         self._gone: frozenset[int] = frozenset()
+        self._register_state()
+
+    def _register_state(self) -> None:
+        registry, model, exchange = self.registry, self.model, self.exchange
+        registry.add_tensor("params", lambda: self.evaluator.mean(self._models()), self.params.copy_)
+        registry.add_tensor(
+            "gone", lambda: torch.tensor(sorted(self._gone), dtype=torch.int64), self._restore_gone
+        )
+        self._register_local_training(self.work.optimizer)
+        self._register_transforms(self.transforms)
+        mixed = {party: dict(own.mixed) for party, own in self._own.items()}
+        registry.add_party_dict("own", mixed, in_place=True)
+        kept = {party: own.kept for party, own in self._own.items()}
+        placement = model_placement(model, self.strategy.host_state)
+        registry.add_party_dict("strategy", kept, placement, in_place=True, rollback=True)
+        registry.add_parties("exchange", exchange.state, exchange.restore, exchange_placement(model))
+
+    def _restore_gone(self, parties: Tensor) -> None:
+        self._gone = frozenset(parties.tolist())
 
     def remove(self, parties: Iterable[int]) -> None:
         """Goes on without ``parties`` from the next round: weights are those of the graph without them. Every
@@ -122,12 +140,10 @@ class GossipRounds(Rounds):
         return self.spans.each("train", self.executor.train(mine, models, round_, hook))
 
     def _models(self) -> Tensor:
-        """The models of the parties hosted here (B, n), statistics included; without what is personal, which
-        ``buffers`` has.
-        """
+        """Return the hosted parties' models (B, n). Their personal parameters are kept in ``buffers``."""
         rows, model = self.rows[MODEL], self.model
         personal = self.params[model.shared : model.trainable].expand(len(rows), -1)
-        return torch.cat([rows, personal, *self._statistics.values()], 1) if model.n > model.shared else rows
+        return concatenate([rows, personal, *self._statistics.values()]) if model.n > model.shared else rows
 
     def _take_in(
         self, strategy: Decentralised, trained: Trained, rate: float
@@ -153,33 +169,8 @@ class GossipRounds(Rounds):
 
     def evaluate(self) -> Scores:
         scores = self.evaluator(self._models())
-        self.params = self.model.values.clone()
+        self.params.copy_(self.model.values)
         return scores
-
-    def state(self) -> RoundState:
-        """``params`` is the consensus model as it is now."""
-        kept = {
-            "buffer": self.buffers.state(),
-            "optimizer": self.executor.optimizers,
-            "own": {party: dict(own.mixed) for party, own in self._own.items()},
-            "strategy": {party: own.kept for party, own in self._own.items()},
-            "exchange": self.exchange.state(),
-        }
-        gone = torch.tensor(sorted(self._gone), dtype=torch.int64)
-        shared = {"params": self.evaluator.mean(self._models()), "gone": gone}
-        return RoundState(shared, parties_together(kept))
 
     def close(self) -> None:
         self.exchange.close()
-
-    def restore(self, state: RoundState) -> None:
-        self.params.copy_(state.shared["params"])
-        self._gone = frozenset(state.shared["gone"].tolist())
-        self.buffers.restore(part_of_parties(state.parties, "buffer"))
-        self.executor.optimizers.update(part_of_parties(state.parties, "optimizer"))
-        mixed, kept = (part_of_parties(state.parties, part) for part in ("own", "strategy"))
-        for party, own in self._own.items():
-            for tensors, found in ((own.mixed, mixed), (own.kept, kept)):
-                for name, tensor in tensors.items():
-                    tensor.copy_(found[party][name])
-        self.exchange.restore(part_of_parties(state.parties, "exchange"))

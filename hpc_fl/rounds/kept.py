@@ -1,4 +1,4 @@
-"""What parties keep from round to round: written while they train, for good once their update counts."""
+"""Rollback of the state that a party changed in a round in which its update did not count."""
 
 from __future__ import annotations
 
@@ -12,16 +12,19 @@ from hpc_fl.training.executor import StepHook
 
 
 class Kept:
-    """The one place where the new state of a party hosted here is taken or dropped, whatever it is: its own
-    buffers, its control variates. ``kinds``: where others write it.
+    """Commits or reverts the state of hosted parties, such as local buffers and control variates.
 
-    Each round calls :meth:`begin` before the parties train, :meth:`writes` before an algorithm may change
-    their tensors in place, and :meth:`end` when it is known whose updates count. Where nothing is kept,
-    nothing is copied; else what was stays in memory until the end.
+    A round calls :meth:`begin` before the parties train, :meth:`writes` before a strategy may change their
+    tensors in place, and :meth:`end` once it knows whose updates count. The previous tensors stay in memory
+    until then. Nothing is copied for stateless parties.
     """
 
-    def __init__(self, *kinds: PartyStates) -> None:
-        self._kinds: list[tuple[PartyStates, PartyStates]] = [(states, {}) for states in kinds]
+    def __init__(self) -> None:
+        self._kinds: list[tuple[PartyStates, PartyStates]] = []
+
+    def track(self, states: PartyStates) -> None:
+        """Include a live dictionary of party states in the rollback. The state registry calls this."""
+        self._kinds.append((states, {}))
 
     def begin(self, parties: Sequence[int]) -> None:
         """Remembers what these parties keep now."""

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.counter import extend_keys, key
+from hpc_fl.state import State
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.executor import StepHook
 from hpc_fl.training.seeding import Stream
@@ -127,6 +128,14 @@ class Pace(ABC):
     def start(self, party: int, number: int) -> Tensor | None:
         """What a party hosted here, which now arrives, began with; None: version ``number``."""
         return self.older.get(self.version(number).began[party])
+
+    def state(self) -> State:
+        """Return the stale model versions that parties are still training from, named by their numbers."""
+        return {str(number): values for number, values in self.older.items()}
+
+    def restore(self, state: State) -> None:
+        """Load a result of :meth:`state`."""
+        self.older = {int(number): values for number, values in state.items()}
 
     def close(self) -> None:  # noqa: B027 - virtual time holds nothing
         """Ends what is under way here."""

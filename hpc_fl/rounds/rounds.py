@@ -2,38 +2,32 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import Mixed, Transforms
 from hpc_fl.flat import FlatModel
-from hpc_fl.state import PartyStates
+from hpc_fl.rounds.placement import model_placement, optimizer_placement
+from hpc_fl.rounds.registry import Placement, RoundState, StateRegistry
 from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.evaluate import Scores
 from hpc_fl.training.executor import Executor, LocalBuffers
-
-
-@dataclass(frozen=True)
-class RoundState:
-    """What the next round depends on: ``shared`` by name, the same on every rank, with ``params`` (n,) the
-    values that a user of the model wants; ``parties``: of those hosted here.
-    """
-
-    shared: Mapping[str, Tensor]
-    parties: PartyStates = field(default_factory=dict)
+from hpc_fl.training.optim import OptimizerSpec
 
 
 @dataclass(kw_only=True, eq=False)
 class Rounds(ABC):
-    """Made on every rank from equal parts; every rank must make the same calls.
+    """The base class of all training modes. Every rank builds one and must make the same calls.
 
-    ``hosted``: ids of the parties whose data this rank holds, ascending. ``params`` (n,): the values that
-    were evaluated last, the same bits on every rank; ``causes``: why parties hosted here were left out of the
-    last round.
+    Attributes:
+        hosted: The ids of the parties whose data this rank holds, in ascending order.
+        params: The global model (n,) that was evaluated last, bitwise identical on every rank.
+        causes: The reason for each hosted party that was excluded from the last round.
+        registry: All state that outlives a round. A subclass registers its components when it is built.
     """
 
     model: FlatModel
@@ -46,6 +40,17 @@ class Rounds(ABC):
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()
         self.causes: dict[int, str] = {}
+        self.registry = StateRegistry()
+
+    def _register_local_training(self, optimizer: OptimizerSpec) -> None:
+        """Register the parties' local buffers, personal parameters and optimiser state."""
+        add = self.registry.add_party_dict
+        add("buffer", self.buffers.state(), Placement(self.buffers.place), rollback=True)
+        add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer), rollback=True)
+
+    def _register_transforms(self, transforms: Transforms, prefix: str = "transforms") -> None:
+        placement = model_placement(self.model, transforms.host_state)
+        self.registry.add_shared(prefix, transforms.state, transforms.restore, placement)
 
     def renew(self, cohort: Cohort) -> None:
         """Goes on with other samples of the same parties, of whom ``cohort`` chooses by them."""
@@ -74,13 +79,20 @@ class Rounds(ABC):
     def evaluate(self) -> Scores:
         """Measures what the rounds so far have made."""
 
-    @abstractmethod
     def state(self) -> RoundState:
-        """For a checkpoint; the tensors are good until the next round."""
+        """Return the state for a checkpoint, valid until the next round. Every rank must call it."""
+        return self.registry.state()
 
-    @abstractmethod
     def restore(self, state: RoundState) -> None:
-        """The inverse of :meth:`state`, with the parties hosted here now."""
+        """Continue from a saved state, moving each tensor to its device. Every rank must call it.
+
+        Args:
+            state: A result of :meth:`state` on any device, with the parties that this rank hosts now.
+
+        Raises:
+            CheckpointError: If the state does not belong to this run.
+        """
+        self.registry.restore(state)
 
     def finish(self, folder: Path) -> Mapping[str, str]:
         """At the end of a run: what else to say of it, by name. May leave files in the run's ``folder``.

@@ -17,8 +17,9 @@ from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange import Exchange, Mixed
 from hpc_fl.exchange.outbox import names_everywhere, share_facts
-from hpc_fl.rounds.rounds import Rounds, RoundState
-from hpc_fl.state import PartyStates, part_of, part_of_parties, parties_together, together
+from hpc_fl.rounds.placement import exchange_placement, model_placement
+from hpc_fl.rounds.rounds import Rounds
+from hpc_fl.state import PartyStates
 from hpc_fl.strategies.streams import Local, Streams
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round, round_of
@@ -48,6 +49,25 @@ class StreamingRounds(Rounds):
         self.params = self.streams.agreed
         self.streams.left_out = self._left_out
         self._own: dict[int, Local] = {}
+        self._register_state()
+
+    def _register_state(self) -> None:
+        registry, model = self.registry, self.model
+        registry.add_tensor("params", lambda: self.params)
+        # Saving the streams waits for the fragments in flight, so it must precede saving their exchanges.
+        registry.add_shared("streams", self.streams.shared_state, self.streams.restore_shared)
+        registry.add_parties("own", self._local_models, self._restore_local_models, model_placement(model))
+        self._register_local_training(self.work.optimizer)
+        for number, fragment in enumerate(self.streams.fragments):
+            exchange, placement = fragment.exchange, exchange_placement(model, fragment.place)
+            registry.add_parties(f"exchange.{number}", exchange.state, exchange.restore, placement)
+            self._register_transforms(exchange.transforms, f"transforms.{number}")
+
+    def _local_models(self) -> PartyStates:
+        return {party: {"model": own.model} for party, own in self._own.items()}
+
+    def _restore_local_models(self, states: PartyStates) -> None:
+        self._own = {party: Local(state["model"]) for party, state in states.items()}
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
         cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
@@ -115,25 +135,6 @@ class StreamingRounds(Rounds):
     def evaluate(self) -> Scores:
         self.model.load(self.params)
         return self.evaluator()
-
-    def state(self) -> RoundState:
-        """Waits for what is under way."""
-        shared, exchange = self.streams.state()
-        kept: dict[str, PartyStates] = {
-            "own": {party: {"model": own.model} for party, own in self._own.items()},
-            "buffer": self.buffers.state(),
-            "optimizer": self.executor.optimizers,
-            "exchange": exchange,
-        }
-        return RoundState({"params": self.params, **together({"streams": shared})}, parties_together(kept))
-
-    def restore(self, state: RoundState) -> None:
-        exchange = part_of_parties(state.parties, "exchange")
-        self.streams.restore({"params": state.shared["params"], **part_of(state.shared, "streams")}, exchange)
-        own = part_of_parties(state.parties, "own")
-        self._own = {party: Local(kept["model"].to(self.params.device)) for party, kept in own.items()}
-        self.buffers.restore(part_of_parties(state.parties, "buffer"))
-        self.executor.optimizers.update(part_of_parties(state.parties, "optimizer"))
 
     def close(self) -> None:
         """Nothing is held."""

@@ -33,11 +33,12 @@ from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import Mixed, Transforms
 from hpc_fl.exchange.activations import Activations
 from hpc_fl.models.towers import as_towers
-from hpc_fl.rounds.rounds import Rounds, RoundState
+from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.slots import fitting_input
-from hpc_fl.state import part_of, together
+from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.batches import plan_batches
+from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.evaluate import Scores
 from hpc_fl.training.executor import LocalWork, step_count
 from hpc_fl.training.losses import Loss, batch_loss
@@ -100,6 +101,10 @@ class VerticalRounds(Rounds):
         self._x = [self._own(self.store[party][0], place) for place, party in enumerate(self.hosted)]
         x, self._test_y = read_samples(self.test, np.arange(len(self.test)), device)
         self._test_x = [self._own(x, place) for place in range(len(self.hosted))]
+        self.registry.add_tensor("params", self._gather_params, self.params.copy_)
+        self.registry.add_parties(_TOWER, self._tower_states, self._restore_towers)
+        self.registry.add_parties(_TOP, self._top_state, self._restore_top)
+        self._register_transforms(self.transforms)
 
     def _own(self, x: Tensor, place: int) -> Tensor:
         """The features of the ``place``-th party here, as its tower takes them."""
@@ -112,7 +117,10 @@ class VerticalRounds(Rounds):
         return [*self._towers.values(), *([] if self._top is None else [self._top])]
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
-        before = [{name: one.clone() for name, one in part.state_dict().items()} for part in self._parts]
+        before = {
+            party: {name: tensor.clone() for name, tensor in state.items()}
+            for party, state in self.registry.party_state().items()
+        }
         with self.spans("train"):
             loss = self._train(round_) if self.hosted else 0.0
         sound = np.isfinite(loss) and all(
@@ -125,8 +133,7 @@ class VerticalRounds(Rounds):
         self.transport.allreduce(facts)
         stop, unsound, loss, samples = facts.tolist()
         if unsound:
-            for part, values in zip(self._parts, before, strict=True):
-                part.load_state_dict(values)
+            self.registry.restore_parties(before)
         cohort = self.cohort(round_)
         mixed = Mixed(
             buffers={},
@@ -141,51 +148,49 @@ class VerticalRounds(Rounds):
         return cohort, mixed
 
     def _train(self, round_: int) -> float:
-        """The steps of a round; at the judge their mean loss, else 0."""
-        work, total = self.work, 0.0
+        """Train for one round. Return the mean loss on the label owner's rank, and 0 on the others."""
+        work, total = self.work, torch.zeros((), dtype=torch.float64, device=self.model.device)
         samples = len(self._x[0])
         plan = plan_batches(step_count(work), np.array([samples]), [0], work.seed, round_)
         leaves = [one for part in self._parts for one in part.parameters() if one.requires_grad]
         optimizer = work.optimizer.stepper(leaves, work.optimizer.learning_rate(round_)) if leaves else None
         for part in self._parts:
             part.train()
-        for step, (rows, size) in enumerate(zip(plan.rows[:, 0], plan.sizes[:, 0], strict=True)):
-            chosen = torch.from_numpy(rows[:size]).to(self.model.device)
-            total += self._learn(
-                chosen, key(work.seed, Stream.LOCAL, round_, step), round_ * len(plan.rows) + step
-            )
+        batch_rows = plan.rows_on(self.model.device)
+        for step in range(len(plan.rows)):
+            stream = key(work.seed, Stream.LOCAL, round_, step)
+            total += self._learn(batch_rows(step), stream, round_ * len(plan.rows) + step)
             if optimizer is not None:
                 work.optimizer.set_rate(optimizer, round_, step)
                 optimizer.step()
             for leaf in leaves:
                 leaf.grad = None
-        return total / max(1, len(plan.rows))
+        return total.item() / max(1, len(plan.rows))
 
-    def _learn(self, rows: Tensor, stream: int, number: int) -> float:
-        """Leaves the gradients of a batch in the layers here; at the judge its loss, else 0. ``stream``: by
-        which dropout draws; ``number``: of the batch.
-        """
-        own, loss = self._made([x[rows] for x in self._x], stream), 0.0
+    def _learn(self, rows: Tensor, stream: int, number: int) -> Tensor | float:
+        """Backpropagate batch ``number`` with dropout seeded by ``stream``. Return the label owner's loss."""
+        own = self._made([x[rows] for x in self._x], stream)
+        loss: Tensor | float = 0.0
         sums = self._link.add_up(own, number)
         slopes = torch.empty_like(own)
         if sums is not None:
             assert self._top is not None
-            torch.default_generator.manual_seed(key(stream, self.parties))
+            seed_generators(key(stream, self.parties), [self.model.device])
             found = batch_loss(
                 self.work.loss, self._top(sums.requires_grad_()), self.store[self.hosted[0]][1][rows]
             )
             found.backward()  # type: ignore[no-untyped-call]
-            loss, slopes = float(found.detach()), slopes if sums.grad is None else sums.grad
+            loss, slopes = found.detach(), slopes if sums.grad is None else sums.grad
         slopes = self._link.hand_back(slopes, number)
         if own.requires_grad:
             own.backward(slopes)  # type: ignore[no-untyped-call]
         return loss
 
     def _made(self, x: Sequence[Tensor], stream: int = 0) -> Tensor:
-        """What the parties here make of samples (b, width)."""
+        """Return the summed tower outputs (b, width) of the hosted parties."""
         found = []
         for (party, tower), own in zip(self._towers.items(), x, strict=True):
-            torch.default_generator.manual_seed(key(stream, party))
+            seed_generators(key(stream, party), [self.model.device])
             found.append(tower(own))
         made = torch.stack(found).sum(0)
         return made if made.dtype == torch.float64 else made.float()
@@ -232,31 +237,34 @@ class VerticalRounds(Rounds):
     def whole(self) -> bool:
         return self.apart is None
 
-    def state(self) -> RoundState:
-        """Each party keeps its own layers as they are, and the judge's first one the top."""
-        if self.apart is None:
-            self._put()
-            self.transport.allreduce(self.model.values)
-            self.params = self.model.values.clone()
-        else:
-            self.params = torch.zeros_like(self.model.values)
-        kept = {party: together({_TOWER: tower.state_dict()}) for party, tower in self._towers.items()}
-        if self._top is not None:
-            kept[self.hosted[0]] |= together({_TOP: self._top.state_dict()})
-        return RoundState({"params": self.params}, kept)
+    def _gather_params(self) -> Tensor:
+        """Assemble the model from all ranks' layers, or return zeros if parties keep theirs private."""
+        if self.apart is not None:
+            return self.params.zero_()
+        self._put()
+        self.transport.allreduce(self.model.values)
+        return self.params.copy_(self.model.values)
 
-    def restore(self, state: RoundState) -> None:
-        """Raises :class:`CheckpointError` where another party had the targets."""
+    def _tower_states(self) -> PartyStates:
+        return {party: tower.state_dict() for party, tower in self._towers.items()}
+
+    def _restore_towers(self, states: PartyStates) -> None:
         for party, tower in self._towers.items():
-            tower.load_state_dict(part_of(state.parties[party], _TOWER))
-        if self._top is not None:
-            top = part_of(state.parties[self.hosted[0]], _TOP)
-            if top.keys() != self._top.state_dict().keys():
-                raise CheckpointError(
-                    "the targets were with another party when the run began: go on with the same"
-                )
-            self._top.load_state_dict(top)
-        self.params = state.shared["params"].to(self.params)
+            tower.load_state_dict(states.get(party, {}))
+
+    def _top_state(self) -> PartyStates:
+        """Return the layers after the sum as state of the label owner's first party."""
+        return {} if self._top is None else {self.hosted[0]: self._top.state_dict()}
+
+    def _restore_top(self, states: PartyStates) -> None:
+        if self._top is None:
+            return
+        top = states.get(self.hosted[0], {})
+        if top.keys() != self._top.state_dict().keys():
+            raise CheckpointError(
+                "the targets were with another party when the run began: go on with the same"
+            )
+        self._top.load_state_dict(top)
 
     def close(self) -> None:
         return

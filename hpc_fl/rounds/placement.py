@@ -1,0 +1,72 @@
+"""The device placement of each kind of restored state, for models on one device or on several."""
+
+from collections.abc import Sequence
+from functools import cache, partial
+
+import torch
+from torch import Tensor
+
+from hpc_fl.flat import FlatModel
+from hpc_fl.multidevice import place_like
+from hpc_fl.rounds.registry import UNMOVED, Placement
+from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.optimizer_state import host_state_names
+
+
+def model_placement(model: FlatModel, host: Sequence[str] = ()) -> Placement:
+    """Lay out model-sized tensors like the model, and put all others on the model's first device.
+
+    Args:
+        model: The model that the state belongs to.
+        host: Patterns of the names that stay in host memory.
+
+    Returns:
+        The placement for strategies and transforms, including a user's own.
+    """
+    return Placement(lambda _, tensor: model.place(tensor), host, detect_host=model.device.type != "cpu")
+
+
+def exchange_placement(model: FlatModel, fragment: slice | None = None) -> Placement:
+    """Put an exchange's float32 state, such as residuals, with the model, and its bookkeeping on the host.
+
+    Args:
+        model: The model whose updates are exchanged.
+        fragment: The part of the flat vector that the exchange carries, if it does not carry all of it.
+
+    Returns:
+        The placement for the exchange.
+    """
+
+    def move(_: str, tensor: Tensor) -> Tensor:
+        if tensor.dtype != torch.float32:
+            return tensor.cpu()
+        if fragment is not None and tensor.shape == (fragment.stop - fragment.start,):
+            return place_like(tensor, model.values[fragment])
+        return model.place(tensor)
+
+    return Placement(move)
+
+
+def optimizer_placement(model: FlatModel, optimizer: OptimizerSpec) -> Placement:
+    """Put local optimiser state on the device of its parameter, except what PyTorch keeps on the host.
+
+    Args:
+        model: The model that the optimiser updates.
+        optimizer: The local optimiser.
+
+    Returns:
+        The placement for ``Executor.optimizers``. Entries that belong to no single parameter, such as CoCoA's
+        dual variables, are placed by ``model.place``.
+    """
+    if all(device.type == "cpu" for device in model.layout.devices):
+        return UNMOVED
+    on_host = cache(partial(host_state_names, optimizer))
+
+    def move(key: str, tensor: Tensor) -> Tensor:
+        index, _, name = key.partition(".")
+        if not index.isdigit():
+            return model.place(tensor)
+        parameter = model.segments[int(index)].of(model.values)
+        return tensor.cpu() if name in on_host(parameter.device) else place_like(tensor, parameter)
+
+    return Placement(move)

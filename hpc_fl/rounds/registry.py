@@ -1,0 +1,254 @@
+"""The state registry: the single list of everything that a run carries from one round to the next.
+
+Each stateful component registers once, under the prefix of its tensor names in a checkpoint. Saving,
+restoring onto the right devices, and the rollback of parties whose update did not count all read this list.
+
+State is either *shared* (identical on every rank) or belongs to a *party* hosted on this rank. A tensor that
+exists before the first round is restored in place and so keeps its device. Any other tensor goes where its
+component's :class:`Placement` puts it. On the CPU such a tensor is adopted without a copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+import torch
+from torch import Tensor
+
+from hpc_fl.errors import CheckpointError
+from hpc_fl.rounds.kept import Kept
+from hpc_fl.state import PartyStates, State, part_of, part_of_parties, parties_together, together
+
+T = TypeVar("T")
+
+_ON_HOST: Final = "_on_host."
+
+
+@dataclass(frozen=True)
+class RoundState:
+    """The tensors that the next round depends on.
+
+    Attributes:
+        shared: Tensors by name that are identical on every rank. ``params`` (n,) is the global model.
+        parties: Tensors by party id and name, for the parties hosted on this rank.
+    """
+
+    shared: Mapping[str, Tensor]
+    parties: PartyStates = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The rule that assigns a device to each restored tensor of one component.
+
+    Attributes:
+        move: Takes a tensor's name within the component and the tensor, and returns the tensor on its device.
+            The default leaves tensors unchanged, for components that copy them into their own memory.
+        host: :mod:`fnmatch` patterns of the names that stay in host memory.
+        detect_host: Whether a checkpoint marks the other tensors that are found in host memory, so that they
+            stay there too. This serves user code on a GPU that does not declare its host state.
+    """
+
+    move: Callable[[str, Tensor], Tensor] = lambda _, tensor: tensor
+    host: Sequence[str] = ()
+    detect_host: bool = False
+
+    def mark(self, state: State) -> dict[str, Tensor]:
+        """Return ``state`` for saving, with a scalar marker for each undeclared host tensor."""
+        marked = dict(state)
+        if self.detect_host:
+            names = [name for name, tensor in state.items() if tensor.is_cpu and not self._declares(name)]
+            marked |= {_ON_HOST + name: torch.ones((), dtype=torch.uint8) for name in names}
+        return marked
+
+    def apply(self, state: State, existing: State | None = None) -> dict[str, Tensor]:
+        """Return the tensors of ``state`` on their devices, reusing the memory of those in ``existing``."""
+        placed = {}
+        for name, tensor in state.items():
+            if existing is not None and name in existing:
+                placed[name] = existing[name].copy_(tensor)
+            elif self._declares(name) or _ON_HOST + name in state:
+                placed[name] = tensor.cpu()
+            elif not name.startswith(_ON_HOST):
+                placed[name] = self.move(name, tensor)
+        return placed
+
+    def _declares(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self.host)
+
+
+UNMOVED: Final = Placement()
+
+
+@dataclass(frozen=True)
+class _Entry(Generic[T]):
+    save: Callable[[], T]
+    load: Callable[[T], object]
+
+
+class StateRegistry:
+    """The stateful components of one rank.
+
+    Components are saved and restored in a fixed order, so a component may communicate while it does so if
+    every rank registers the same components. Registering a name twice raises ValueError.
+
+    Attributes:
+        rollback: Reverts the state registered with ``rollback=True`` for parties whose update did not count.
+    """
+
+    def __init__(self) -> None:
+        self._tensors: dict[str, _Entry[Tensor]] = {}
+        self._shared: dict[str, _Entry[State]] = {}
+        self._parties: dict[str, _Entry[PartyStates]] = {}
+        self.rollback = Kept()
+
+    def add_tensor(
+        self, name: str, save: Callable[[], Tensor], load: Callable[[Tensor], object] | None = None
+    ) -> None:
+        """Register a single shared tensor.
+
+        Args:
+            name: The tensor's name in a checkpoint.
+            save: Returns the current tensor.
+            load: Receives the restored tensor. By default its values are copied into ``save()``.
+        """
+        _add(self._tensors, name, _Entry(save, load or (lambda tensor: save().copy_(tensor))))
+
+    def add_shared(
+        self,
+        prefix: str,
+        save: Callable[[], State],
+        load: Callable[[State], object],
+        placement: Placement = UNMOVED,
+    ) -> None:
+        """Register a component whose state is identical on every rank.
+
+        Args:
+            prefix: The prefix of the component's tensor names in a checkpoint.
+            save: Returns the current tensors by name.
+            load: Receives the restored tensors.
+            placement: Assigns the restored tensors their devices.
+        """
+        entry = _Entry[State](lambda: placement.mark(save()), lambda state: load(placement.apply(state)))
+        _add(self._shared, prefix, entry)
+
+    def add_shared_dict(self, prefix: str, tensors: dict[str, Tensor], placement: Placement) -> None:
+        """Register a dictionary of shared tensors. Entries that already exist are restored in place.
+
+        Args:
+            prefix: The prefix of the tensor names in a checkpoint.
+            tensors: The live dictionary, to which its owner may add entries in any round.
+            placement: Assigns devices to the restored entries that do not exist yet.
+        """
+
+        def load(state: State) -> None:
+            tensors.update(placement.apply(state, tensors))
+
+        _add(self._shared, prefix, _Entry[State](partial(placement.mark, tensors), load))
+
+    def add_parties(
+        self,
+        prefix: str,
+        save: Callable[[], PartyStates],
+        load: Callable[[PartyStates], object],
+        placement: Placement = UNMOVED,
+    ) -> None:
+        """Register a component that keeps state for each hosted party.
+
+        Args:
+            prefix: The prefix of the component's tensor names in a checkpoint.
+            save: Returns the current tensors by party id and name.
+            load: Receives the restored tensors of the parties that are now hosted on this rank.
+            placement: Assigns the restored tensors their devices.
+        """
+        entry = _Entry[PartyStates](
+            lambda: {party: placement.mark(state) for party, state in save().items()},
+            lambda states: load({party: placement.apply(state) for party, state in states.items()}),
+        )
+        _add(self._parties, prefix, entry)
+
+    def add_party_dict(
+        self,
+        prefix: str,
+        states: PartyStates,
+        placement: Placement = UNMOVED,
+        *,
+        in_place: bool = False,
+        rollback: bool = False,
+    ) -> None:
+        """Register a dictionary of tensors by party id and name.
+
+        Args:
+            prefix: The prefix of the tensor names in a checkpoint.
+            states: The live dictionary.
+            placement: Assigns devices to the restored tensors that are not restored in place.
+            in_place: Whether restoring writes into the existing tensors, all of which the checkpoint must
+                hold. Otherwise it replaces the contents of ``states``.
+            rollback: Whether a party's changes in a round are reverted unless its update counts.
+        """
+
+        def replace(restored: PartyStates) -> None:
+            states.clear()
+            states.update(restored)
+
+        def overwrite(restored: PartyStates) -> None:
+            for party, existing in states.items():
+                state = restored.get(party, {})
+                if missing := existing.keys() - state.keys():
+                    raise _missing(f"{prefix}.{min(missing)} of party {party}")
+                existing.update(placement.apply(state, existing))
+
+        if in_place:
+            self.add_parties(prefix, lambda: states, overwrite)
+        else:
+            self.add_parties(prefix, lambda: states, replace, placement)
+        if rollback:
+            self.rollback.track(states)
+
+    def state(self) -> RoundState:
+        """Return all registered state. The tensors are not copies, and are valid until the next round."""
+        shared = {name: entry.save() for name, entry in self._tensors.items()}
+        shared |= together({prefix: entry.save() for prefix, entry in self._shared.items()})
+        return RoundState(shared, self.party_state())
+
+    def party_state(self) -> PartyStates:
+        """Return only the parties' part of :meth:`state`."""
+        return parties_together({prefix: entry.save() for prefix, entry in self._parties.items()})
+
+    def restore(self, state: RoundState) -> None:
+        """Load every component from ``state``.
+
+        Args:
+            state: The result of :meth:`state`, on any device. Components may take ownership of its tensors.
+
+        Raises:
+            CheckpointError: If ``state`` lacks a tensor that the run needs.
+        """
+        for name, tensor in self._tensors.items():
+            if name not in state.shared:
+                raise _missing(name)
+            tensor.load(state.shared[name])
+        for prefix, entry in self._shared.items():
+            entry.load(part_of(state.shared, prefix))
+        self.restore_parties(state.parties)
+
+    def restore_parties(self, states: PartyStates) -> None:
+        """Load only the parties' state, from a result of :meth:`party_state`."""
+        for prefix, entry in self._parties.items():
+            entry.load(part_of_parties(states, prefix))
+
+
+def _add(entries: dict[str, _Entry[T]], name: str, entry: _Entry[T]) -> None:
+    if name in entries:
+        raise ValueError(f"state {name!r} is already registered. Give each component a name of its own.")
+    entries[name] = entry
+
+
+def _missing(name: str) -> CheckpointError:
+    return CheckpointError(
+        f"the checkpoint has no tensor {name}. Resume with the configuration and the code that wrote it."
+    )
