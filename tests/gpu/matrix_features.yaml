@@ -1,0 +1,54 @@
+# Modes and options that no registry lists, as changes to BASE in matrix_cases.py.
+
+mode-overlap: {exchange: {overlap: true, codec: onebit}}
+mode-push-pull:
+  strategy: {name: fedbuff, buffer: 2}
+  pace: {name: asynchronous, pull: 2}
+  simulate: {periods: [1, 9, 1, 9]}
+mode-late-updates: {cohort: {name: all, first: 2, late: next}, simulate: {periods: [1, 2, 1, 3]}}
+mode-streaming:
+  strategy: {name: diloco, fragments: 2, delay: 1}
+  training: {steps: 2, optimizer: {name: AdamW, lr: 0.01}}
+  exchange: {codec: {name: topk, ratio: 0.1}}
+mode-servers: {ranks: 3, comm: {servers: 1}, exchange: {codec: onebit}}
+mode-dp-sgd: {ranks: 1, training: {dp: {norm: 1, multiplier: 1}}, deterministic: false}
+mode-secure-sparse:
+  ranks: 3
+  parties: 3
+  exchange: {codec: {name: randomk, ratio: 0.1}, secure: {elements: norms}, transforms: [{name: clip, norm: 1}]}
+
+vertical-logistic: {parties: 3, partition: vertical, model: logistic}
+vertical-qsgd: {parties: 3, partition: vertical, model: towers, exchange: {codec: qsgd}}
+vertical-adam: {parties: 3, partition: vertical, model: towers, training: {optimizer: {name: Adam, lr: 0.01}}}
+
+gossip-overlap: {strategy: {name: dpsgd, overlap: true}, exchange: {topology: ring}}
+gossip-clipped: {exchange: {topology: ring, gossip: {radius: 0.03}}}
+gossip-hierarchical: {exchange: {topology: {name: hierarchical, group: rank}, codec: {name: topk, ratio: 0.1}}}
+gossip-adam: {exchange: {topology: ring}, training: {keep_optimizer: true, optimizer: {name: Adam, lr: 0.01}}}
+
+exchange-momentum: {exchange: {codec: {name: topk, ratio: 0.1}, error_feedback: {momentum: 0.9}}}
+exchange-unsent: {exchange: {codec: {name: topk, ratio: 0.1}, error_feedback: {local: true}}}
+exchange-personal: {exchange: {codec: {name: topk, ratio: 0.1, personal: true}}}
+exchange-warmup: {exchange: {codec: onebit, warmup: 1}}
+exchange-buckets: {parties: 6, exchange: {aggregator: {name: median, bucket: 2}}}
+exchange-auto-codec: {exchange: {codec: auto}, deterministic: false}
+
+training-adam: {training: {keep_optimizer: true, optimizer: {name: Adam, lr: 0.01}}}
+training-asgd: {training: {keep_optimizer: true, optimizer: {name: ASGD, lr: 0.01}}}
+training-autocast: {training: {autocast: bfloat16}, deterministic: false}
+training-personal: {training: {personal: ['*bias']}, evaluate: {parties: true}}
+training-balanced: {training: {balance_classes: true, clip_norm: 0.1, accumulate: 2}}
+training-whole-gradient: {strategy: {name: scaffold, option: 1}}
+training-student: {student: {model: logistic, steps: 2}}
+training-best-and-trace: {checkpoint: {best: true, every: 1}, trace: true}
+training-local-batchnorm:
+  parties: 2
+  data: {samples: 24, shape: [3, 16, 16], test_samples: 8}
+  model: {name: resnet18, width: 2, norm: batch}
+  training: {buffers: {'*': local}, optimizer: {lr: 0.001}}
+training-auto-executor:
+  ranks: 1
+  data: {shape: [1, 8, 8]}
+  model: {name: cnn, channels: [4, 4], dropout: 0.3}
+  training: {executor: auto}
+  deterministic: false
