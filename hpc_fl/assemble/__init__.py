@@ -1,7 +1,7 @@
 """Configuration -> objects."""
 
+from hpc_fl.assemble.codec import make_codec as make_codec
 from hpc_fl.assemble.exchange import EXCHANGES as EXCHANGES
-from hpc_fl.assemble.exchange import make_codec as make_codec
 from hpc_fl.assemble.memory import memory_table as memory_table
 from hpc_fl.assemble.memory import plan_memory as plan_memory
 from hpc_fl.assemble.parties import make_partition as make_partition

@@ -11,22 +11,20 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 
 from hpc_fl import collectives, compression, exchange
+from hpc_fl.assemble.codec import build_codec, make_codec
 from hpc_fl.assemble.parts import component
 from hpc_fl.assemble.site import Site
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
 from hpc_fl.collectives.reduction import REDUCTIONS
 from hpc_fl.compression import Codec
-from hpc_fl.compression.registry import CODECS
-from hpc_fl.config.codecs import CodecSection
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.privacy import Secure
-from hpc_fl.config.section import Custom
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange, Transforms
 from hpc_fl.exchange.common import CommonElements
 from hpc_fl.exchange.elements import OwnElements, Unsent
-from hpc_fl.flat import STATISTICS, FlatModel, Segment
+from hpc_fl.flat import STATISTICS, Segment
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.robust import Bucketing, Mean, SendersMean
 from hpc_fl.robust.attack import LIES, Attacked, Broken
@@ -34,27 +32,6 @@ from hpc_fl.strategies import Strategy
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
-
-
-def make_codec(
-    section: CodecSection, model: FlatModel, seed: int, segments: Sequence[Segment] | None = None
-) -> Codec:
-    """The configured codec, which can encode these ``segments`` of the model; None: all that travel. Raises
-    :class:`ConfigError`.
-    """
-    segments = segments or model.shared_segments
-    lengths = tuple(segment.stop - segment.start for segment in segments)
-    shapes = tuple(segment.shape for segment in segments)
-    try:
-        codec: Codec = (
-            component(section, "exchange.codec")()
-            if isinstance(section, Custom)
-            else section.make(CODECS, lengths, seed=seed, shapes=shapes)
-        )
-        codec.nbytes(sum(lengths))  # asks for all that depends on n
-    except CodecError as error:
-        raise ConfigError(f"exchange.codec: {error}") from error
-    return codec
 
 
 def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
@@ -77,15 +54,24 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
 
 
 def make_exchange(site: Site, strategy: Strategy, segments: Sequence[Segment] | None = None) -> Exchange:
-    """The configured way for updates to travel to a mean. ``segments``: the parameters that travel by it,
-    None for all. Every rank must call it.
+    """Build the configured exchange, with its buffers on the model's devices. Every rank must call it.
+
+    Args:
+        site: The context of the run.
+        strategy: The strategy, which names the buffers that are sent.
+        segments: The consecutive parameters that this exchange covers. None means all shared parameters.
+
+    Raises:
+        ConfigError: If the configured components do not fit the model or need a missing package.
     """
     model = site.model
     parameters = segments or model.shared_segments
-    lengths = dict.fromkeys(strategy.travels, sum(one.stop - one.start for one in parameters))
+    start, stop = (segments[0].start, segments[-1].stop) if segments else (0, model.shared)
+    layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
     if model.buffer_segments:
-        lengths[STATISTICS] = model.n - model.trainable
-    options = {"lengths": lengths, "device": model.device, "spans": site.spans}
+        layouts[STATISTICS] = model.layout[model.trainable :]
+    lengths = {name: layout.n for name, layout in layouts.items()}
+    options = {"lengths": lengths, "layouts": layouts, "device": model.device, "spans": site.spans}
     if site.config.exchange.secure is not None:
         require_packages()
         return _secure(site, site.config.exchange.secure, options, parameters)
@@ -194,7 +180,8 @@ def _secure(site: Site, section: Secure, options: dict[str, Any], segments: Sequ
     exchanging, seed = site.config.exchange, site.config.seed
     exact = _secure_sum(site, section, 32)
     short = exact if section.bits == 32 else _secure_sum(site, section, section.bits)
-    codec = make_codec(exchanging.codec, site.model, seed, segments)
+    # Only the options of the codec are used, so its kernels need not be available.
+    codec = build_codec(exchanging.codec, segments, seed)
     travelling = [name for name in options["lengths"] if name != STATISTICS]
     elements: dict[str, CommonElements] = {}
     if isinstance(codec, compression.RandomK):

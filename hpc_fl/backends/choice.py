@@ -13,7 +13,9 @@ from hpc_fl.backends.backend import Backend, Checked, host_array
 from hpc_fl.backends.cuda import Cuda
 from hpc_fl.backends.device import gpu_index
 from hpc_fl.backends.gpu import GpuBackend
+from hpc_fl.backends.multidevice import MultiDeviceBackend
 from hpc_fl.backends.native import Native
+from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.errors import ConfigError
 
 BACKEND: Final = "HPC_FL_BACKEND"
@@ -26,9 +28,15 @@ _CPU: Final[dict[str, Callable[[], Backend]]] = {
 
 
 def backend_of(array: Any) -> Backend:
-    """Return the backend for the device of a NumPy array, a CuPy array or a torch tensor."""
-    on_host = isinstance(array, np.ndarray) or getattr(array, "is_cpu", False)
-    return cpu() if on_host else cuda(gpu_index(array))
+    """Return the backend for a NumPy array, a CuPy array, a plain tensor or a :class:`TensorArray`."""
+    if isinstance(array, np.ndarray) or getattr(array, "is_cpu", False):
+        return cpu()
+    return _multi_device() if isinstance(array, TensorArray) else cuda(gpu_index(array))
+
+
+@cache
+def _multi_device() -> Backend:
+    return MultiDeviceBackend(lambda device: cpu() if device.type == "cpu" else cuda(device.index))
 
 
 @cache

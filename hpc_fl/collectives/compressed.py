@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass
 import numpy as np
 from torch import Tensor
 
+from hpc_fl.backends import on_device
 from hpc_fl.collectives.agreement import Facts, compare
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.collective import Lane, Reduced, Reduction, Running, check_threads
@@ -91,10 +92,12 @@ class Compressed(Reduction):
         self._charge_headers(everyone.nbytes)
         if any(not 0 <= one < float("inf") for one in call.weights):
             raise CodecError(f"weights of the ranks: {call.weights[:8]}; finite and 0 or more expected")
-        x = as_tensor(as_array(buffer))
-        if self._residual is not None:
-            self._residual.begin(x)
-        left_out = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
+        array = as_array(buffer)
+        with on_device(array):
+            x = as_tensor(array)
+            if self._residual is not None:
+                self._residual.begin(x)
+            left_out = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
         entered = sum(one for rank, one in enumerate(call.weights) if rank not in left_out)
         return Reduced(entered, left_out, everyone.notes)
 
@@ -108,7 +111,7 @@ class Compressed(Reduction):
 
     def _alone(self, x: Tensor, call: Call) -> tuple[int, ...]:
         """The only rank's result: nothing travels, so nothing is lost."""
-        if not all_finite(as_array(x)):
+        if not all_finite(x):
             x.zero_()
             return (0,)
         if self._residual is not None:

@@ -25,7 +25,8 @@ from hpc_fl.collectives.compressed_sum import Summed, weigh
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.compression.arrays import as_array
-from hpc_fl.compression.lowrank import Block, LowRank, orthonormal, start_from
+from hpc_fl.compression.lowrank import Block, LowRank, factor_device, orthonormal, start_from
+from hpc_fl.compression.tiles import addmm, as_matrix, mm
 
 _FACTORS: Final = "factors"
 _STRIPE: Final = 1 << 19
@@ -64,7 +65,7 @@ class LowRankMean(Summed):
         for block, left, right in zip(codec.blocks, lefts, rights, strict=True):
             if block.columns:
                 left.copy_(orthonormal(left.t()).t())
-                torch.mm(left, block.of(corrected), out=right)
+                mm(left, block.matrix(corrected, left.device), right)
         if self._residual is not None and enters:
             self._residual.commit()
             self._sent = lefts, [right.clone() for right in rights]
@@ -73,7 +74,7 @@ class LowRankMean(Summed):
             raise too_large()
         for block, start, left, right in zip(codec.blocks, starts, lefts, rights, strict=True):
             if block.columns:
-                torch.mm(left.t(), right, out=block.of(x))
+                mm(left.t(), right, block.matrix(x, left.device))
                 start_from(right, start)
             else:
                 block.of(x).copy_(left)
@@ -82,7 +83,7 @@ class LowRankMean(Summed):
     def _project(self, x: Tensor, corrected: Tensor, index: int, start: Tensor, left: Tensor) -> None:
         """left = C start, for C = x + what was kept back, formed on the way; C itself for what is sent so."""
         block = self.codec.blocks[index]
-        for stripe in _stripes(block):
+        for stripe in _stripes(block, x):
             if self._residual is not None:
                 # What was kept back is formed only now: one pass over it less.
                 now, after = self._residual.both()
@@ -90,21 +91,19 @@ class LowRankMean(Summed):
                 torch.add(stripe.of(x), stripe.of(kept), out=stripe.of(after))
             rows = stripe.of(corrected)
             if block.columns:
-                first = (stripe.start - block.start) // block.columns
-                matrix = rows.view(-1, block.columns)
-                torch.mm(start, matrix.t(), out=left[:, first : first + len(matrix)])
+                matrix = as_matrix(rows, block.columns, left.device)
+                mm(start, matrix.t(), left[:, _rows_of(stripe, block)])
             else:
-                left[stripe.start - block.start : stripe.stop - block.start] = rows
+                left[stripe.start - block.start : stripe.stop - block.start].copy_(rows)
 
     def _form(self, index: int, stripe: Piece, held: Tensor, out: Tensor) -> Tensor:
         """out = (held less what this rank's own factors sent of it) * decay; 0 for what was sent as it is."""
         assert self._sent is not None
         block, left, right = self.codec.blocks[index], self._sent[0][index], self._sent[1][index]
         if block.columns:
-            first = (stripe.start - block.start) // block.columns
-            matrix, target = (stripe.of(one).view(-1, block.columns) for one in (held, out))
-            sent = left[:, first : first + len(matrix)].t()
-            torch.addmm(matrix, sent, right, beta=self.decay, alpha=-self.decay, out=target)
+            matrix, target = (as_matrix(stripe.of(one), block.columns, left.device) for one in (held, out))
+            sent = left[:, _rows_of(stripe, block)].t()
+            addmm(matrix, sent, right, target, beta=self.decay, alpha=-self.decay)
         else:
             stripe.of(out).zero_()
         return out
@@ -115,7 +114,7 @@ class LowRankMean(Summed):
             self._start = self.codec.start(as_array(x))
             for start in _cut(self._start, _right(self.codec), self.codec):  # the codec's are (q, r)
                 start.copy_(start.reshape(start.shape[::-1]).t().clone())
-        self._start = self._start.to(x.device)
+        self._start = self._start.to(factor_device(x))
         return _cut(self._start, _right(self.codec), self.codec)
 
     def state(self) -> dict[str, Tensor]:
@@ -123,7 +122,7 @@ class LowRankMean(Summed):
         if self._sent is not None and self._residual is not None:
             now, _ = self._residual.both()
             for index, block in enumerate(self.codec.blocks):
-                for stripe in _stripes(block):
+                for stripe in _stripes(block, now):
                     self._form(index, stripe, now, now)
             self._sent = None
         return super().state() | ({} if self._start is None else {_FACTORS: self._start})
@@ -133,7 +132,7 @@ class LowRankMean(Summed):
         super().restore(*states)
         self._sent = None
         found = [state[_FACTORS] for state in states if _FACTORS in state]
-        self._start = found[0].clone() if found else None
+        self._start = found[0].cpu().clone() if found else None
 
 
 def _left(codec: LowRank) -> list[int]:
@@ -148,7 +147,7 @@ def _right(codec: LowRank) -> list[int]:
 
 def _bucket(sizes: list[int], codec: LowRank, like: Tensor) -> tuple[Tensor, list[Tensor]]:
     """Memory for one side's factors of all blocks, and each block's part of it."""
-    flat = torch.empty(sum(sizes), device=like.device)
+    flat = torch.empty(sum(sizes), device=factor_device(like))
     return flat, _cut(flat, sizes, codec)
 
 
@@ -162,9 +161,13 @@ def _cut(flat: Tensor, sizes: list[int], codec: LowRank) -> list[Tensor]:
     ]
 
 
-def _stripes(block: Block) -> Iterator[Piece]:
-    """A block in pieces of whole rows."""
+def _stripes(block: Block, buffer: Tensor) -> Iterator[Piece]:
+    """Cut a block into cache-sized pieces of whole rows. A GPU takes the block as one piece."""
     row = max(block.columns, 1)
-    step = max(1, _STRIPE // row) * row
+    step = max(1, _STRIPE // row) * row if buffer.is_cpu else block.size
     stop = block.start + block.size
     return (Piece(at, min(at + step, stop)) for at in range(block.start, stop, step))
+
+
+def _rows_of(stripe: Piece, block: Block) -> slice:
+    return slice((stripe.start - block.start) // block.columns, (stripe.stop - block.start) // block.columns)

@@ -1,38 +1,52 @@
-"""Buffers of any library as the arrays that the kernels take, without copies.
+"""Zero-copy conversion of buffers to the arrays that the kernels take, and placement of related data.
 
-A torch tensor on the CPU becomes a NumPy array of the same memory; one on a GPU, or whatever else has
-``__cuda_array_interface__``, a CuPy array (DLPack, https://dmlc.github.io/dlpack/latest).
+A CPU tensor becomes a NumPy array. A CUDA tensor, or any object with ``__cuda_array_interface__``, becomes a
+CuPy array (DLPack, https://dmlc.github.io/dlpack/latest). A tensor that is split across devices becomes a
+:class:`TensorArray`, and so does a CUDA tensor when CuPy is not installed.
 
-Work on a GPU is queued on CuPy's current stream, after what torch had queued on its own; whoever has torch on
-another stream than the default one makes that stream CuPy's current one as well.
+Plain CuPy operations belong inside :func:`hpc_fl.backends.on_device`, which selects the buffer's GPU and
+torch's current stream.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
-from hpc_fl.errors import CodecError
+from hpc_fl.backends import Array, download, on_device, upload
+from hpc_fl.backends.cupy_launcher import import_cupy
+from hpc_fl.backends.tensor_array import TensorArray, split_indices
+from hpc_fl.errors import CodecError, ConfigError
+from hpc_fl.multidevice import MultiDeviceTensor, layout_of, parts_of
 
 CHUNK: Final = 1 << 18
 """Elements worked on at once by what has no kernel: temporaries stay in the cache."""
+HOST: Final = np.empty(0, np.float32)
+"""A ``like`` argument that stands for host memory."""
 
 
 def as_array(x: Any, what: str = "buffer") -> Array:
-    """``x`` (n,) float32, contiguous, as a NumPy or CuPy array of the same memory; gradients are let go.
+    """Return an array that shares the memory of a buffer, detached from autograd.
 
-    Raises :class:`CodecError` for another type, dtype, shape, layout or device.
+    Args:
+        x: A contiguous one-dimensional float32 tensor or array.
+        what: The name of the buffer in error messages.
+
+    Raises:
+        CodecError: If ``x`` has another type, dtype, shape, layout or device.
     """
     if isinstance(x, Tensor):
         return _of_tensor(x.detach(), what)
-    on_gpu = hasattr(x, "__cuda_array_interface__")
-    if not on_gpu and not isinstance(x, np.ndarray):
+    if isinstance(x, (np.ndarray, TensorArray)):
+        array = x
+    elif hasattr(x, "__cuda_array_interface__"):
+        with on_device(x):
+            array = import_cupy().asarray(x)
+    else:
         raise CodecError(f"{what}: {type(x).__name__} given; a torch tensor, NumPy or CuPy array expected")
-    array = _cupy().asarray(x) if on_gpu else x
     if array.dtype != np.float32 or array.ndim != 1 or not array.flags.c_contiguous:
         raise _unfit(what, str(array.dtype), array.shape, array.flags.c_contiguous)
     return array
@@ -49,10 +63,15 @@ def as_output(x: Any, n: int, what: str = "output") -> Array:
 
 
 def as_tensor(array: Array) -> Tensor:
-    """A NumPy or CuPy array as a torch tensor of the same memory; a read-only one is copied."""
+    """Return a tensor that shares the memory of an array. A read-only array is copied."""
     if isinstance(array, np.ndarray):
         return torch.from_numpy(array if array.flags.writeable else array.copy())
-    tensor: Tensor = torch.utils.dlpack.from_dlpack(array)
+    if isinstance(array, TensorArray):
+        return array.tensor
+    if isinstance(array, Tensor):
+        return array
+    with on_device(array):
+        tensor: Tensor = torch.utils.dlpack.from_dlpack(array)
     return tensor
 
 
@@ -63,55 +82,97 @@ def together(array: Array, other: Array, what: str) -> None:
 
 
 def place(array: Array) -> str:
-    """Where an array lies: ``cpu``, ``cuda:0``, ..."""
-    return "cpu" if isinstance(array, np.ndarray) else f"cuda:{array.device.id}"
+    """Describe the location of an array: ``cpu``, ``cuda:0``, or the device and range of each span."""
+    if isinstance(array, np.ndarray):
+        return "cpu"
+    if isinstance(array, TensorArray):
+        return ", ".join(f"{span.device}[{span.start}:{span.stop}]" for span in layout_of(array.tensor).spans)
+    return f"cuda:{array.device.id}"
 
 
 def module_of(array: Array) -> Any:
-    """``numpy`` or ``cupy``: the functions for arrays of this kind."""
-    return np if isinstance(array, np.ndarray) else _cupy()
+    """Return ``numpy`` or ``cupy``, whichever holds the payloads of this array."""
+    return np if isinstance(array, (np.ndarray, TensorArray)) else import_cupy()
 
 
 def brought(part: Array, like: Array) -> Array:
-    """``part`` where ``like`` lies, aligned: itself where it does, else a copy."""
-    if isinstance(like, np.ndarray):
-        host = part if isinstance(part, np.ndarray) else part.get()
-        return np.require(host, requirements="A")
-    with like.device:
-        return _cupy().asarray(part)
+    """Return ``part`` aligned and in the memory that holds the payloads of ``like``, copying it if needed."""
+    if isinstance(part, TensorArray):
+        part = part.get()
+    if isinstance(like, (np.ndarray, TensorArray)):
+        if not isinstance(part, np.ndarray):
+            return download([part])[0]
+        return part if part.flags.aligned else part.copy()
+    return part if place(part) == place(like) else upload(download([part]), like)[0]
+
+
+def all_brought(parts: Sequence[Array], like: Array) -> list[Array]:
+    """Apply :func:`brought` to several arrays, with one upload or one wait for all of them."""
+    on_host = all(isinstance(part, np.ndarray) for part in parts)
+    if module_of(like) is np:
+        parts = parts if on_host else download(parts)
+    elif on_host:
+        return upload(parts, like)
+    return [brought(part, like) for part in parts]
+
+
+def set_elements(tensor: Tensor, indices: Array, values: Tensor | int) -> None:
+    """Compute ``tensor[indices] = values``, sending each device only the entries that it holds.
+
+    Args:
+        tensor: A flat tensor on any devices.
+        indices: Ascending indices, as a tensor or array on any device.
+        values: One value for each index, or one number for all.
+    """
+    indices = as_tensor(indices)
+    groups = [(tensor, slice(None), indices)]
+    if isinstance(tensor, MultiDeviceTensor):
+        groups = list(split_indices(tensor, indices.cpu().numpy()))
+    for part, inside, local in groups:
+        places = as_tensor(local).to(part.device).long()
+        if isinstance(values, Tensor):
+            part.index_copy_(0, places, values[inside].to(part.device))
+        else:
+            part.index_fill_(0, places, values)
 
 
 def all_finite(array: Array) -> bool:
-    """Whether there is no NaN and no infinity. A finite sum proves it; large finite terms may overflow it."""
-    return math.isfinite(float(as_tensor(array).sum())) or bool(module_of(array).isfinite(array).all())
+    """Return whether a tensor or array holds no NaN and no infinity.
+
+    A finite sum proves it. Large finite terms may overflow the sum, and only then is each element tested.
+    """
+    tensor = as_tensor(array)
+    return math.isfinite(tensor.sum().item()) or all(part.isfinite().all() for part in parts_of(tensor))
 
 
-def chunks(n: int) -> Iterator[slice]:
-    """Slices of at most ``CHUNK`` elements that make up 0..n."""
-    return (slice(start, min(start + CHUNK, n)) for start in range(0, n, CHUNK))
+def chunks(n: int, size: int = CHUNK) -> Iterator[slice]:
+    """Return slices of at most ``size`` elements that cover ``n`` elements."""
+    return (slice(start, min(start + size, n)) for start in range(0, n, size))
 
 
 def _of_tensor(x: Tensor, what: str) -> Array:
+    if type(x) is MultiDeviceTensor:
+        contiguous = all(part.is_contiguous() for part in x.parts)
+        if x.dtype != torch.float32 or x.dim() != 1 or not contiguous:
+            raise _unfit(what, str(x.dtype), tuple(x.shape), contiguous)
+        return TensorArray(x)
     strided = x.layout is torch.strided
     if strided and x.is_cpu and x.dtype is torch.float32 and x.dim() == 1 and x.is_contiguous():
-        return x.numpy()  # at once: for short messages the questions below count
+        return x.numpy()  # The checks below would be a noticeable cost for short messages.
     if not strided or x.device.type not in ("cpu", "cuda"):
         raise CodecError(
             f"{what}: a {x.layout} tensor on {x.device} given; a dense one on cpu or cuda expected"
         )
     if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
         raise _unfit(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
-    return _cupy().from_dlpack(x)
+    try:
+        cupy = import_cupy()
+    except ConfigError:
+        return TensorArray(x)  # Codecs without kernels accept it. The others report that CuPy is missing.
+    with on_device(x):
+        return cupy.from_dlpack(x)
 
 
 def _unfit(what: str, dtype: str, shape: tuple[int, ...], contiguous: bool) -> CodecError:
     gaps = "" if contiguous else ", not contiguous"
     return CodecError(f"{what}: {dtype} {shape}{gaps} given; contiguous float32 (n,) expected")
-
-
-def _cupy() -> Any:
-    try:
-        import cupy
-    except ImportError as error:
-        raise CodecError("buffers on a GPU need CuPy, which cannot be imported here; install it") from error
-    return cupy

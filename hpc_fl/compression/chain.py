@@ -11,13 +11,13 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self, get_args
 
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.compression.arrays import brought
+from hpc_fl.compression.arrays import all_brought, brought
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.floats import BF16, FP16
 from hpc_fl.compression.indices import most_bytes, read_indices, write_indices
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.qsgd import QSGD
-from hpc_fl.compression.reading import Reading, require, require_values
+from hpc_fl.compression.reading import Reading, require, require_values, validation_site
 from hpc_fl.compression.signs import OneBit, SignSGD
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, reading_of
 from hpc_fl.compression.specs import ChainSpec, TernarySpec
@@ -75,11 +75,12 @@ class Chained(Codec):
             known = sorted(cls.inside)
             raise WireError(f"chained payload with values of codec {codec}; possible are {known}")
         *parts, part = payload.parts
-        indices = read_indices(coding, brought(part, like), k, payload)
-        values = backend_of(like).empty(k, "float32")
+        site = validation_site(payload, like)
+        indices = read_indices(coding, brought(part, site), k, payload)
+        values = backend_of(site).empty(k, "float32")
         cls.inside[codec].read(Payload(codec, k, tuple(parts), tuple(meta)), values).into(values)
         require_values(values, payload)
-        return reading_of(indices, values)
+        return reading_of(*all_brought([indices, values], like))
 
 
 @dataclass(frozen=True)

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from hpc_fl.backends import Array, backend_of
 from hpc_fl.backends.chunks import code_bytes, low_bits, sent
+from hpc_fl.compression.arrays import all_brought
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_scales
+from hpc_fl.compression.reading import Reading, parts_of, require, require_scales, validation_site
 from hpc_fl.compression.sparse import reading_of
 from hpc_fl.compression.specs import ChunksSpec
 from hpc_fl.errors import CodecError, WireError
@@ -63,9 +64,10 @@ class Chunks(ChunksSpec, Codec):
             codec = Chunks(*payload.meta)
         except CodecError as error:
             raise WireError(f"payload of {error}") from error
-        n, form, backend = payload.n, (codec.size, codec.keep, codec.bits), backend_of(like)
+        site = validation_site(payload, like)
+        n, form, backend = payload.n, (codec.size, codec.keep, codec.bits), backend_of(site)
         layout = ("float32", -(-n // codec.size)), ("uint8", code_bytes(n, *form)), ("uint8", None)
-        scales, codes, unary = parts_of(payload, like, *layout)
+        scales, codes, unary = parts_of(payload, site, *layout)
         require(unary.size <= codec._most_unary(n), payload, "its unary codes are too long")
         require_scales(scales, payload)
         k = sent(n, codec.size, codec.keep)
@@ -76,4 +78,4 @@ class Chunks(ChunksSpec, Codec):
         backend.decode_chunks(codes, scales, ones, n, *form, indices, values)
         backend.check()
         there = values != 0
-        return reading_of(indices[there], values[there])
+        return reading_of(*all_brought([indices[there], values[there]], like))

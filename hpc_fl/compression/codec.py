@@ -6,17 +6,19 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 import numpy as np
+import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import all_finite, as_array, as_output, module_of, together
+from hpc_fl.backends import Array, on_device
+from hpc_fl.compression.arrays import all_finite, as_array, as_output, as_tensor, brought, together
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, output_of, require_id
 from hpc_fl.compression.specs import Spec
 from hpc_fl.errors import CodecError, NotFiniteError
+from hpc_fl.multidevice import parts_of
 
 Buffer = Any
-"""A flat float32 buffer (n,), contiguous: a torch tensor on the CPU or a GPU, a NumPy or a CuPy array."""
+"""A contiguous float32 buffer (n,): a torch tensor on one or several devices, a NumPy or a CuPy array."""
 
 Kept = dict[str, Tensor]
 """What error feedback keeps back for one party between its rounds, one-dimensional float32: ``residual`` (n,)
@@ -64,18 +66,28 @@ class Codec(Spec, ABC):
         return self
 
     def encode(self, x: Buffer) -> Payload:
-        """The payload of ``x`` (n,); it may share memory with ``x``."""
-        return self._encode(Inputs(as_array(x, "update")))[0]
+        """Return the payload of ``x`` (n,). The payload may share memory with ``x``."""
+        return self._encode_on_device(Inputs(as_array(x, "update")))[0]
 
     def encode_keeping(self, x: Buffer, kept: Kept | None, spare: Tensor) -> tuple[Payload, Kept]:
-        """The payload of ``x`` plus what was kept back, and what is to be kept back next.
+        """Encode ``x`` plus the error-feedback residual.
 
-        ``kept``: what this returned for the party's last payload, None at first; it is not changed, so that
-        it still holds after an error. ``spare`` (n,): memory for the new residual, which may be that of
-        ``x`` and never that of ``kept``; the payload shares none with it.
+        Args:
+            x: The update (n,).
+            kept: The state that the previous call returned, or None in the first call. It is not modified,
+                so it remains valid after an error.
+            spare: Memory (n,) for the new residual, on the devices of ``x``. It may be the memory of ``x``,
+                but not that of ``kept``. The payload shares no memory with it.
+
+        Returns:
+            The payload, and the state for the next call.
         """
-        payload, others = self._encode(inputs_of(x, kept, spare, self.keeps))
+        payload, others = self._encode_on_device(inputs_of(x, kept, spare, self.keeps))
         return payload, {"residual": spare, **others}
+
+    def _encode_on_device(self, inputs: Inputs) -> tuple[Payload, Kept]:
+        with on_device(inputs.g):
+            return self._encode(inputs)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         """The payload, and what is to be kept back beside the residual. A codec has this method, or
@@ -105,6 +117,8 @@ class Codec(Spec, ABC):
     def read(payload: Payload, like: Array) -> Reading:
         """Checks every field of a payload with this codec's id, for a buffer of the size and on the device of
         ``like``. Raises :class:`WireError` for one that no codec of this kind can have made.
+
+        On a GPU, call this method and use its result inside ``hpc_fl.backends.on_device(like)``.
         """
 
     @classmethod
@@ -112,19 +126,23 @@ class Codec(Spec, ABC):
         """Writes the decoded buffer to ``out`` (n,)."""
         require_id(payload, cls.id, cls.name)
         array = output_of(payload, out)
-        cls.read(payload, array).into(array)
+        with on_device(array):
+            cls.read(payload, array).into(array)
 
     @classmethod
     def accumulate(cls, payload: Payload, weight: float, out: Buffer) -> None:
         """out += weight * the decoded buffer, in one pass over what the payload holds."""
         require_id(payload, cls.id, cls.name)
         array = output_of(payload, out)
-        cls.read(payload, array).add(weight, array)
+        with on_device(array):
+            cls.read(payload, array).add(weight, array)
 
 
 def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...]) -> Inputs:
-    """The arguments as arrays, on one device. Of what was kept back under these ``names`` only the residual
-    must be there: the others save time, and a run whose model is now divided in another way has lost them.
+    """Validate the arguments of :meth:`Codec.encode_keeping` and convert them to arrays.
+
+    Of the state ``names`` only the residual is required, on the devices of ``x``. The other entries are
+    small, may be on any device, and are missing after a resume with another split of the model.
     """
     if not isinstance(spare, Tensor):
         raise CodecError(f"spare: {type(spare).__name__} given, a torch tensor expected")
@@ -136,13 +154,16 @@ def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...
             f"what was kept back by another codec: it holds {sorted(kept)}, this one keeps {sorted(names)}"
         )
     arrays = {name: as_array(tensor, name) for name, tensor in (kept or {}).items()}
-    for name, array in arrays.items():
-        together(g, array, name)
+    arrays = {name: array if name == "residual" else brought(array, g) for name, array in arrays.items()}
     e = arrays.get("residual")
-    if e is not None and e.size != g.size:
-        raise CodecError(f"residual: {e.size} elements, the update has {g.size}")
-    if kept and g.size and spare.data_ptr() == kept["residual"].data_ptr():
-        raise CodecError("spare: the memory of the residual, which must stay as it is; give another buffer")
+    if kept and e is not None:
+        if e.size != g.size:
+            raise CodecError(f"residual: {e.size} elements, the update has {g.size}")
+        together(g, e, "residual")
+        if g.size and parts_of(spare)[0].data_ptr() == parts_of(kept["residual"])[0].data_ptr():
+            raise CodecError(
+                "spare: the memory of the residual, which must stay as it is; give another buffer"
+            )
     return Inputs(g, e, c, arrays)
 
 
@@ -171,12 +192,17 @@ def keep_rest(inputs: Inputs, codec: Codec, encode: Callable[[Array], Payload]) 
 
 
 def _sum(g: Array, e: Array | None, out: Array) -> Array:
-    """g + e, written to ``out``, and finite."""
-    if e is None:
-        out[:] = g
-    else:
+    """Write g + e to ``out``, and raise :class:`NotFiniteError` unless the sum is finite."""
+    if isinstance(out, np.ndarray):
         with np.errstate(over="ignore", invalid="ignore"):
-            module_of(g).add(g, e, out=out)
+            if e is None:
+                out[:] = g
+            else:
+                np.add(g, e, out=out)
+    elif e is None:
+        as_tensor(out).copy_(as_tensor(g))
+    else:
+        torch.add(as_tensor(g), as_tensor(e), out=as_tensor(out))
     require_finite(out)
     return out
 

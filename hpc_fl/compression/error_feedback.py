@@ -6,15 +6,18 @@ Gradient Compression, ICLR 2018. Decay: Sarfi, Thérien, Lidin, Belilovsky: Comm
 Pre-training with SparseLoCo, 2025.
 """
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 
 import torch
 from torch import Tensor
 
-from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.backends import on_device
+from hpc_fl.compression.arrays import as_array, as_tensor, set_elements
 from hpc_fl.compression.codec import Codec, Kept, faded, require_decay
+from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.payload import Payload
 from hpc_fl.errors import CodecError
+from hpc_fl.multidevice import MultiDeviceTensor, parts_of, place_like
 
 _MOMENTUM = "momentum"
 
@@ -48,19 +51,30 @@ class ErrorFeedback:
             )
         self.codec, self._momentum, self._masking, self._decay = codec, momentum, masking, decay
         self._kept: dict[int, Kept] = {}
-        self._spares: dict[tuple[int, torch.device], list[Tensor]] = {}
+        self._spares: dict[Hashable, list[Tensor]] = {}
         self._replaced: tuple[int, Kept] | None = None
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
-        """The payload of ``x`` (n,) float32 plus what the party's earlier ones left out; ``x`` is unchanged.
+        """Encode a party's update plus its residual, and store the new residual on the update's devices.
 
-        Raises :class:`NotFiniteError` for a NaN or an infinity, and :class:`CodecError`; what is kept is
-        then as it was.
+        Args:
+            party_id: The party that produced the update.
+            round_: The round, which selects schedules and random streams.
+            x: The float32 update (n,). It is not modified.
+
+        Raises:
+            NotFiniteError: If the corrected update holds a NaN or an infinity. The state is unchanged.
+            CodecError: If the codec cannot encode ``x``. The state is unchanged.
         """
         self._forget()
-        x = as_tensor(as_array(x, "update"))
-        codec = self.codec.at(round_, party_id)
-        kept = {name: tensor.to(x.device) for name, tensor in self._kept.get(party_id, {}).items()}
+        array = as_array(x, "update")
+        with on_device(array):
+            return self._encode(party_id, self.codec.at(round_, party_id), as_tensor(array))
+
+    def _encode(self, party_id: int, codec: Codec, x: Tensor) -> Payload:
+        stored = self._kept.get(party_id, {})
+        kept = {name: _placed(tensor, x) for name, tensor in stored.items()}
+        stored.update(kept)  # Release restored copies that are on other devices.
         velocity = kept.pop(_MOMENTUM, None)
         spare = self._spare(x)
         gathered = self._gathered(x, velocity)
@@ -68,12 +82,12 @@ class ErrorFeedback:
             payload, new = codec.encode_keeping(x if gathered is None else gathered, kept or None, spare)
             if self._masking and gathered is not None:
                 sent = codec.read(payload, as_array(gathered)).indices
-                gathered[as_tensor(sent).long()] = 0
+                set_elements(gathered, sent, 0)
         except Exception:
             self._give_back(spare, gathered)
             raise
         self._give_back(None if "residual" in new else spare)
-        self._replaced = party_id, self._kept.get(party_id, {})
+        self._replaced = party_id, stored
         new = faded(new, self._decay)
         self._kept[party_id] = new if gathered is None else {**new, _MOMENTUM: gathered}
         return payload
@@ -98,7 +112,7 @@ class ErrorFeedback:
         """What is kept, by party id, for a checkpoint: the tensors themselves, good until the next call. Each
         ``residual`` is what was kept back, whatever else is there.
         """
-        if isinstance(self.codec, Codec):  # a user's own may have its methods only up to accumulate
+        if isinstance(self.codec, Codec | HostCodec):  # A duck-typed codec may lack form_residual.
             for kept in self._kept.values():
                 self.codec.form_residual(kept)
         return {party: dict(kept) for party, kept in self._kept.items()}
@@ -121,10 +135,21 @@ class ErrorFeedback:
         return torch.add(x, velocity, alpha=self._momentum, out=self._spare(x))
 
     def _spare(self, x: Tensor) -> Tensor:
-        spares = self._spares.get((x.numel(), x.device))
+        spares = self._spares.get(_placement(x))
         return spares.pop() if spares else torch.empty_like(x)
 
     def _give_back(self, *buffers: Tensor | None) -> None:
         for buffer in buffers:
             if buffer is not None:
-                self._spares.setdefault((buffer.numel(), buffer.device), []).append(buffer)
+                self._spares.setdefault(_placement(buffer), []).append(buffer)
+
+
+def _placed(state: Tensor, x: Tensor) -> Tensor:
+    """Move state to the devices of ``x``. Scales and hints of a split buffer stay with its payloads."""
+    return (
+        state.cpu() if isinstance(x, MultiDeviceTensor) and state.shape != x.shape else place_like(state, x)
+    )
+
+
+def _placement(x: Tensor) -> Hashable:
+    return tuple((part.numel(), part.device) for part in parts_of(x))

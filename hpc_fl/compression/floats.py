@@ -5,24 +5,54 @@ IEEE 754-2008 (binary16); Kalamkar et al.: A Study of BFLOAT16 for Deep Learning
 """
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import as_array, as_tensor, chunks, module_of
+from hpc_fl.backends.tensor_array import spans_of
+from hpc_fl.compression.arrays import CHUNK, as_array, as_tensor, brought, chunks, module_of
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, inputs_of, keep_rest, require_finite
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values
+from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
 from hpc_fl.compression.specs import Bf16Spec, Fp16Spec, IdentitySpec
 
+_DEVICE_CHUNK: Final = 1 << 22
+"""Elements converted or uploaded at once on a GPU, which bounds the temporary memory."""
 
-def _reading(n: int, values: Array, widen: Callable[[Array], Array]) -> Reading:
-    """The reading of n ``values``; ``widen`` makes float32 of a slice of them."""
+
+def _pieces(array: Array, offset: int = 0) -> Iterator[tuple[slice, Tensor]]:
+    """Yield short single-device views of a buffer, each with its element range plus ``offset``."""
+    for span, part in spans_of(as_tensor(array)):
+        start = offset + span.start
+        for piece in chunks(len(part), CHUNK if part.is_cpu else _DEVICE_CHUNK):
+            yield slice(start + piece.start, start + piece.stop), part[piece]
+
+
+def _device_reading(values: Array, floats: Callable[[Array], Tensor]) -> Reading:
+    """Return a Reading that sends ``values`` to the output's devices in their wire dtype, without CuPy."""
+
+    def add_part(weight: float, start: int, out: Array) -> None:
+        for piece, target in _pieces(out, start):
+            term = floats(values[piece]).to(target.device)
+            if term.dtype == torch.float32:
+                target.add_(term, alpha=weight)
+            else:
+                target.add_(term.float().mul_(weight))  # The product is rounded first, as on the host.
+
+    def write(out: Array) -> None:
+        for piece, target in _pieces(out):
+            target.copy_(floats(values[piece]).to(target.device))
+
+    return Reading(lambda weight, out: add_part(weight, 0, out), write, add_part=add_part)
+
+
+def _host_reading(n: int, values: Array, widen: Callable[[Array], Array]) -> Reading:
+    """Return a Reading of n ``values`` for NumPy outputs. ``widen`` converts a slice to float32."""
 
     def add(weight: float, out: Array) -> None:
         for piece in chunks(n):
@@ -40,7 +70,7 @@ def _reading(n: int, values: Array, widen: Callable[[Array], Array]) -> Reading:
 
 @dataclass(frozen=True)
 class Identity(IdentitySpec, Codec):
-    """Payload = the buffer, sharing its memory. Keeps nothing back."""
+    """Sends float32 unchanged, with no residual. The payload shares the memory of a NumPy or CuPy buffer."""
 
     def contraction(self, n: int) -> float | None:
         return 1.0
@@ -51,7 +81,7 @@ class Identity(IdentitySpec, Codec):
     def encode(self, x: Buffer) -> Payload:
         g = as_array(x, "update")
         require_finite(g)
-        return Payload(self.id, g.size, (g,))
+        return Payload(self.id, g.size, (brought(g, g),))
 
     def encode_keeping(self, x: Buffer, kept: Kept | None, spare: Tensor) -> tuple[Payload, Kept]:
         return self.encode(inputs_of(x, kept, spare, ()).g), {}
@@ -59,8 +89,10 @@ class Identity(IdentitySpec, Codec):
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
         require(not payload.meta, payload, "float32 as it is has no meta")
-        (values,) = parts_of(payload, like, ("float32", payload.n))
+        (values,) = parts_of(payload, validation_site(payload, like), ("float32", payload.n))
         require_values(values, payload)
+        if not isinstance(like, np.ndarray):
+            return _device_reading(values, as_tensor)
         x = as_tensor(values)
 
         def add(weight: float, out: Array) -> None:
@@ -93,18 +125,23 @@ class Half(Codec):
 
     def _payload(self, g: Array) -> Payload:
         narrow = module_of(g).empty(g.size, self.part)
-        for piece in chunks(g.size):
-            self.floats(narrow[piece]).copy_(as_tensor(g[piece]).clamp(-self.largest, self.largest))
+        for piece, source in _pieces(g):
+            target, clamped = self.floats(narrow[piece]), source.clamp(-self.largest, self.largest)
+            # Round before a download, which then moves two bytes per element.
+            target.copy_(clamped if target.device == source.device else clamped.to(target.dtype))
         return Payload(self.id, g.size, (narrow,))
 
     @classmethod
     def read(cls, payload: Payload, like: Array) -> Reading:
         require(not payload.meta, payload, "16-bit floats have no meta")
-        (narrow,) = parts_of(payload, like, (cls.part, payload.n))
+        (narrow,) = parts_of(payload, validation_site(payload, like), (cls.part, payload.n))
         bits, exponent = narrow.view("uint16"), np.uint16(cls.exponent)
-        finite = not any((bits[piece] & exponent == exponent).any() for piece in chunks(payload.n))
+        pieces = chunks(payload.n, CHUNK if isinstance(bits, np.ndarray) else _DEVICE_CHUNK)
+        finite = not any((bits[piece] & exponent == exponent).any() for piece in pieces)
         require(finite, payload, "a value is not finite")
-        return _reading(payload.n, narrow, lambda piece: as_array(cls.floats(piece).float()))
+        if not isinstance(like, np.ndarray):
+            return _device_reading(narrow, cls.floats)
+        return _host_reading(payload.n, narrow, lambda piece: as_array(cls.floats(piece).float()))
 
     @staticmethod
     @abstractmethod

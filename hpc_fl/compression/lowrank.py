@@ -16,13 +16,15 @@ from torch import Tensor
 
 from hpc_fl import counter
 from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.compression.arrays import as_array, as_tensor, brought
 from hpc_fl.compression.codec import Codec, Inputs, Kept, keep_rest
 from hpc_fl.compression.limits import MAX_META
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values
+from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
 from hpc_fl.compression.specs import LowRankSpec
+from hpc_fl.compression.tiles import Matrix, addmm, as_matrix, mm
 from hpc_fl.errors import CodecError, NotFiniteError
+from hpc_fl.multidevice import MultiDeviceTensor, place_like
 
 _STREAM: Final = 0x4C4F5752
 _TINY: Final = torch.finfo(torch.float32).tiny
@@ -51,6 +53,10 @@ class Block:
         """This block of ``flat`` (n,): a view of shape (rows, columns) or (rows,)."""
         piece = flat[self.start : self.start + self.size]
         return piece.view(self.rows, self.columns) if self.columns else piece
+
+    def matrix(self, flat: Tensor, device: torch.device) -> Matrix:
+        """Return this block of ``flat``, on any devices, for products with factors on ``device``."""
+        return as_matrix(flat[self.start : self.start + self.size], self.columns, device)
 
     def rank(self, rank: int) -> int:
         """The rank of its factors; 0 where it is sent as it is."""
@@ -110,7 +116,7 @@ class LowRank(LowRankSpec, Codec):
         """The payload of g; ``factors`` are the start, and then where the next round starts."""
         self._check(g.size)
         flat, place = as_tensor(g), 0
-        sent = torch.empty(self.nbytes(g.size) // 4, device=flat.device)
+        sent = torch.empty(self.nbytes(g.size) // 4, device=factors.device)
         for block, piece in zip(self.blocks, _cut(sent, self.blocks, self.rank), strict=True):
             if not block.columns:
                 piece.copy_(block.of(flat))
@@ -118,16 +124,19 @@ class LowRank(LowRankSpec, Codec):
             r = block.rank(self.rank)
             size = block.columns * r
             start = factors[place : place + size].view(block.columns, r)
-            _iterate(block.of(flat), start, *_factors(piece, block, r))
+            _iterate(block.matrix(flat, sent.device), start, *_factors(piece, block, r))
             place += size
         meta = (self.rank, *(size for block in self.blocks for size in (block.rows, block.columns)))
-        payload = Payload(self.id, g.size, (as_array(sent),), meta)
+        payload = Payload(self.id, g.size, (brought(as_array(sent), g),), meta)
         if not _representable(sent, self.blocks, self.rank):
             raise NotFiniteError("the update is too close to the limit of float32 for its factors")
         return payload
 
     def start(self, like: Array) -> Tensor:
-        """All Q of the first round, on the device of ``like``: the same on every rank."""
+        """Return all Q factors of the first round, which are identical on every rank.
+
+        The factors are on the device of ``like``, or on the host if ``like`` is split across devices.
+        """
         later = (self.round_,) if self.round_ else ()
         drawn = [
             counter.normal(
@@ -137,7 +146,7 @@ class LowRank(LowRankSpec, Codec):
             if b.columns
         ]
         start = np.concatenate(drawn) if drawn else np.empty(0, np.float32)
-        return torch.from_numpy(start).mul_(_REACH).to(as_tensor(like[:0]).device)
+        return torch.from_numpy(start).mul_(_REACH).to(factor_device(like))
 
     @cached_property
     def blocks(self) -> tuple[Block, ...]:
@@ -169,34 +178,47 @@ class LowRank(LowRankSpec, Codec):
         require(sound, payload, "rank, then rows and columns of each block expected as meta")
         blocks = tuple(_blocks_of(sizes))
         require(sum(block.size for block in blocks) == payload.n, payload, "blocks do not make up the buffer")
-        (part,) = parts_of(payload, like, ("float32", sum(block.sent(rank) for block in blocks)))
+        (part,) = parts_of(
+            payload, validation_site(payload, like), ("float32", sum(block.sent(rank) for block in blocks))
+        )
         require_values(part, payload)
         sent = as_tensor(part)
         require(_representable(sent, blocks, rank), payload, "factors are too large")
+        sent = sent.to(factor_device(like))
 
         def add(weight: float, out: Array) -> None:
             flat = as_tensor(out)
             for block, piece in zip(blocks, _cut(sent, blocks, rank), strict=True):
                 if block.columns:
                     left, right = _factors(piece, block, block.rank(rank))
-                    block.of(flat).addmm_(left, right.t(), alpha=weight)
+                    matrix = block.matrix(flat, sent.device)
+                    addmm(matrix, left, right.t(), matrix, alpha=weight)
                 else:
-                    block.of(flat).add_(piece, alpha=weight)
+                    target = block.of(flat)
+                    target.add_(place_like(piece, target), alpha=weight)
 
         return Reading(add)
 
 
-def _iterate(matrix: Tensor, start: Tensor, left: Tensor, right: Tensor) -> None:
+def factor_device(buffer: Array) -> torch.device:
+    """Return the device for the factors of a buffer: its own, or the host if it is split across devices."""
+    if isinstance(buffer, np.ndarray) or isinstance(tensor := as_tensor(buffer), MultiDeviceTensor):
+        return torch.device("cpu")
+    return tensor.device
+
+
+def _iterate(matrix: Matrix, start: Tensor, left: Tensor, right: Tensor) -> None:
     """left = orthonormal basis of matrix @ start; right = matrix^T @ left; start = right, to scale.
 
     Scaled, so that neither large nor tiny updates leave the range of float32 over the rounds. A matrix of
     zeros leaves ``start`` as it was: factors of 0 would be a poor start for what comes next.
     """
-    image = matrix @ start
+    image = torch.empty_like(left)
+    mm(matrix, start, image)
     if not image.isfinite().all():
         raise NotFiniteError("the update is too close to the limit of float32 for its factors")
     left.copy_(orthonormal(image))
-    torch.mm(matrix.t(), left, out=right)
+    mm(matrix.t(), left, right)
     start_from(right, start)
 
 

@@ -19,6 +19,7 @@ from typing import Any, Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_fl.backends import download
 from hpc_fl.errors import WireError
 
 _HEADER: Final = struct.Struct("<4sBBHHQQI")
@@ -33,8 +34,8 @@ _DTYPES: Final = {code: np.dtype(name) for name, code in _CODES.items()}
 @dataclass(frozen=True, eq=False)
 class Payload:
     """An encoded buffer: ``codec`` id (0 to 255), ``n`` elements of the flat buffer it stands for, one-
-    dimensional ``parts`` (NumPy arrays, or CuPy's where the buffer was on a GPU), and ``meta``, at most 65535
-    integers of 64 bits. Parts of wide elements come first.
+    dimensional ``parts`` (NumPy arrays, or CuPy's where the buffer was on one GPU), and ``meta``, at most
+    65535 integers of 64 bits. Parts of wide elements come first.
     """
 
     codec: int
@@ -48,8 +49,13 @@ class Payload:
         return sum(part.nbytes for part in self.parts)
 
     def tobytes(self) -> bytes:
-        """The wire format. Raises :class:`WireError` for what the format does not have."""
-        parts = [_host(part) for part in self.parts]
+        """Serialise the payload, waiting once for the GPU if its parts are on one.
+
+        Raises:
+            WireError: If the wire format cannot represent the payload.
+        """
+        on_host = all(isinstance(part, np.ndarray) for part in self.parts)
+        parts = [_contiguous(part) for part in (self.parts if on_host else download(self.parts))]
         if not (0 <= self.codec < 256 and 0 <= self.n < 2**64 and max(len(parts), len(self.meta)) < _COUNT):
             raise WireError(
                 f"no payload has codec {self.codec}, n {self.n}, {len(parts)} parts, {len(self.meta)} meta"
@@ -105,9 +111,7 @@ def size_at_head(data: memoryview) -> int:
     return int(stop + _gap(stop) + size)
 
 
-def _host(part: Any) -> NDArray[Any]:
-    """A part in the host's memory, contiguous."""
-    host = part if isinstance(part, np.ndarray) else part.get()
+def _contiguous(host: NDArray[Any]) -> NDArray[Any]:
     if host.ndim != 1:
         raise WireError(f"a payload's parts have one dimension; one of shape {host.shape} given")
     return np.ascontiguousarray(host)

@@ -13,11 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl import counter
-from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import brought
+from hpc_fl.backends import Array, on_device
+from hpc_fl.compression.arrays import all_brought, brought
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, keep_rest, require_finite
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values
+from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
 from hpc_fl.compression.sparse import reading_of
 from hpc_fl.compression.specs import RandomKSpec
 
@@ -57,7 +57,7 @@ class RandomK(RandomKSpec, Codec):
         payload = super().encode(x)
         if self.unbiased and payload.n:
             (values,) = payload.parts
-            with np.errstate(over="ignore"):
+            with on_device(values), np.errstate(over="ignore"):
                 values *= np.float32(payload.n / values.size)
             require_finite(values)
         return payload
@@ -74,9 +74,9 @@ class RandomK(RandomKSpec, Codec):
         require(len(payload.meta) == 2, payload, "k and the key of the choice expected as meta")
         k, key = payload.meta
         require(k <= payload.n < 2**31, payload, f"{k} elements chosen")
-        (values,) = parts_of(payload, like, ("float32", k))
+        (values,) = parts_of(payload, validation_site(payload, like), ("float32", k))
         require_values(values, payload)
-        return reading_of(brought(chosen(key, payload.n, k), like), values)
+        return reading_of(*all_brought([chosen(key, payload.n, k), values], like))
 
 
 @lru_cache(maxsize=4)

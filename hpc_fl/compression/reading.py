@@ -3,8 +3,10 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import numpy as np
+
 from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import all_finite, as_array, as_output, brought
+from hpc_fl.compression.arrays import HOST, all_brought, all_finite, as_array, as_output
 from hpc_fl.compression.payload import Payload
 from hpc_fl.errors import WireError
 
@@ -41,8 +43,17 @@ def output_of(payload: Payload, out: object) -> Array:
     return as_output(array, payload.n)
 
 
+def validation_site(payload: Payload, like: Array) -> Array:
+    """Return the ``like`` argument with which to validate a payload that is meant for ``like``.
+
+    A received payload is validated on the host before it is uploaded, so the host never waits for a verdict
+    from the GPU.
+    """
+    return HOST if payload.parts and isinstance(payload.parts[0], np.ndarray) else like
+
+
 def parts_of(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> tuple[Array, ...]:
-    """The payload's parts on the device of ``like``, which must have these dtypes and sizes (None: any)."""
+    """Check the (dtype, size or None) of each part, and return the parts on the device of ``like``."""
     found = [(str(part.dtype), part.size) for part in payload.parts]
     fits = len(found) == len(layout) and all(
         dtype == expected and size in (None, given) and part.ndim == 1
@@ -53,7 +64,7 @@ def parts_of(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> 
             f"payload of codec {payload.codec} with n = {payload.n} and meta {payload.meta[:8]} has parts "
             f"{found}, expected {list(layout)}"
         )
-    return tuple(brought(part, like) for part in payload.parts)
+    return tuple(all_brought(payload.parts, like))
 
 
 def require(sound: bool, payload: Payload, what: str) -> None:

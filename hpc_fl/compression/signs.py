@@ -19,11 +19,12 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.compression.arrays import as_array, as_tensor, brought, chunks, module_of
+from hpc_fl.backends.multidevice import overlapping_segments
+from hpc_fl.compression.arrays import all_brought, as_array, as_tensor, brought, chunks, module_of
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_scales
+from hpc_fl.compression.reading import Reading, parts_of, require, require_scales, validation_site
 from hpc_fl.compression.specs import OneBitSpec, SignSgdSpec
 from hpc_fl.errors import CodecError
 
@@ -42,14 +43,18 @@ class Signed(Codec):
         """The segments of n elements."""
         return (0, n)
 
+    def bounds(self, n: int) -> Array:
+        """Return the start of each segment of n elements, followed by n, as a NumPy int64 array."""
+        return bounds_of(self.layout(n), n)
+
     keeps = ("residual", "scales")
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         g, layout = inputs.g, self.layout(inputs.g.size)
-        backend, bounds = backend_of(g), brought(bounds_of(layout, g.size), g)
+        backend, bounds = backend_of(g), brought(self.bounds(g.size), g)
         scales, bits = backend.empty(bounds.size - 1, "float32"), backend.empty(-(-g.size // 8), "uint8")
         before = inputs.kept.get("scales")
-        if before is None and inputs.e is not None:  # the residual as a checkpoint has it
+        if before is None and inputs.e is not None:  # e is a formed residual or another plain term.
             before = module_of(g).zeros_like(scales)
         backend.add_sign(g, inputs.e, before, inputs.c, bounds, bits, scales)
         backend.check()
@@ -59,8 +64,8 @@ class Signed(Codec):
         if "scales" not in kept:
             return  # it is one already
         c, scales = as_array(kept["residual"]), as_array(kept["scales"])
-        backend_of(c).sign_residual(c, brought(bounds_of(self.layout(c.size), c.size), c), scales, c)
-        scales.fill(0)
+        backend_of(c).sign_residual(c, brought(self.bounds(c.size), c), brought(scales, c), c)
+        kept["scales"].zero_()
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
@@ -68,35 +73,45 @@ class Signed(Codec):
         by_block = len(layout) == 1 and 0 < layout[0] < 2**63
         by_length = len(layout) > 1 and layout[0] == 0 and sum(layout[1:]) == n
         require(by_block or by_length, payload, f"the segments {layout[:8]} do not make up the buffer")
-        scales, bits = parts_of(payload, like, ("float32", segments_in(layout, n)), ("uint8", -(-n // 8)))
+        site = validation_site(payload, like)
+        scales, bits = parts_of(payload, site, ("float32", segments_in(layout, n)), ("uint8", -(-n // 8)))
         require_scales(scales, payload)
-        host_bounds = bounds_of(layout, n)
-        bounds = brought(host_bounds, like)
+        return sign_reading(bounds_of(layout, n), scales, bits, like)
 
-        def add(weight: float, out: Array) -> None:
-            backend_of(out).add_signs(bits, bounds, scales, weight, out)
 
-        def write(out: Array) -> None:
-            for piece in chunks(n):  # so that the zeros are still in the cache
-                out[piece].fill(0)
-                add_part(1.0, piece.start, out[piece])
+def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) -> Reading:
+    """Wrap validated signs and scales in a Reading.
 
-        wholes: dict[int, Array] = {}
+    Args:
+        host_bounds: The start of each segment, followed by the length, as a NumPy int64 array.
+        scales: The scale of each segment, on any device.
+        bits: The packed sign bits, on any device.
+        like: An array on the devices of the buffers that the Reading writes to.
+    """
+    bounds, scales, bits = all_brought([host_bounds, scales, bits], like)
+    single_segments: dict[int, Array] = {}
 
-        def add_part(weight: float, start: int, out: Array) -> None:
-            stop, first, last = start + out.size, 0, 1
-            if scales.size == 1:
-                part = wholes.get(out.size)
-                if part is None:
-                    part = wholes[out.size] = brought(np.array([0, out.size], np.int64), like)
-            else:
-                first = int(np.searchsorted(host_bounds, start, "right")) - 1
-                last = int(np.searchsorted(host_bounds, stop))
-                part = brought(np.clip(host_bounds[first : last + 1], start, stop) - start, like)
-            part_bits = bits[start // 8 : -(-stop // 8)]
-            backend_of(out).add_signs(part_bits, part, scales[first:last], weight, out)
+    def add(weight: float, out: Array) -> None:
+        backend_of(out).add_signs(bits, bounds, scales, weight, out)
 
-        return Reading(add, write if scales.size == 1 else None, add_part=add_part)
+    def write(out: Array) -> None:
+        for piece in chunks(out.size):  # The zeros are still in the CPU's cache when the signs are added.
+            out[piece].fill(0)
+            add_part(1.0, piece.start, out[piece])
+
+    def add_part(weight: float, start: int, out: Array) -> None:
+        stop, segments = start + out.size, slice(None)
+        if scales.size == 1:
+            local = single_segments.get(out.size)
+            if local is None:
+                local = single_segments[out.size] = brought(np.array([0, out.size], np.int64), like)
+        else:
+            segments, local = overlapping_segments(host_bounds, start, stop)
+            local = brought(local, like)
+        backend_of(out).add_signs(bits[start // 8 : -(-stop // 8)], local, scales[segments], weight, out)
+
+    in_chunks = scales.size == 1 and isinstance(like, np.ndarray)
+    return Reading(add, write if in_chunks else None, add_part=add_part)
 
 
 @dataclass(frozen=True)
@@ -112,10 +127,7 @@ class OneBit(OneBitSpec, Signed):
         return -(-n // 8) + 4 * segments_in(self.layout(n), n)
 
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
-        g = as_array(x, "update")
-        none = backend_of(g).empty(segments_in(self.layout(g.size), g.size), "float32")
-        none.fill(0)
-        return self._encode(Inputs(g, as_array(e, "second term"), kept={"scales": none}))[0]
+        return self._encode_on_device(Inputs(as_array(x, "update"), as_array(e, "second term")))[0]
 
     def layout(self, n: int) -> Layout:
         return (0, *lengths_of(self.segments, n)) if self.block is None else (self.block,)

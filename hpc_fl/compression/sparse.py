@@ -12,12 +12,12 @@ from typing import Self
 from torch import Tensor
 
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.compression.arrays import all_brought, as_array, as_tensor, brought
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
 from hpc_fl.compression.indices import most_bytes, read_indices, write_indices
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values
+from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
 from hpc_fl.compression.specs import ThresholdSpec, TopKSpec
 from hpc_fl.errors import CodecError
 
@@ -75,8 +75,9 @@ class TopK(TopKSpec, Sparse):
         return sum(map(self.amount, lengths_of(self.segments, n)))
 
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
-        known = {name: as_array(hint, name) for name, hint in hints.items()}
-        payload, found = self._encode(Inputs(as_array(x, "update"), as_array(e, "second term"), kept=known))
+        g = as_array(x, "update")
+        known = {name: brought(as_array(hint, name), g) for name, hint in hints.items()}
+        payload, found = self._encode_on_device(Inputs(g, as_array(e, "second term"), kept=known))
         hints |= found
         return payload
 
@@ -94,7 +95,8 @@ class TopK(TopKSpec, Sparse):
             second, rest = (None if whole is None else whole[part] for whole in (inputs.e, inputs.c))
             hint = 0.0 if hints is None else hints[s]
             found[s] = backend.add_topk(g[part], second, rest, indices[slot], values[slot], hint)
-            indices[slot] += start
+            if start:
+                indices[slot] += start
             start, place = start + length, place + k
         backend.check()
         return indices, values, {"hint": as_tensor(found)}
@@ -125,22 +127,25 @@ def sparse_payload(codec: int, n: int, indices: Array, values: Array) -> Payload
 
 
 def sparse_parts(payload: Payload, like: Array) -> tuple[Array, Array]:
-    """The inverse: indices (k,) int32, ascending, and values (k,) float32, where ``like`` lies.
+    """Validate a sparse payload, and return its ascending int32 indices and its values next to ``like``.
 
-    Raises :class:`WireError` for what :func:`sparse_payload` cannot have made.
+    Raises:
+        WireError: If :func:`sparse_payload` cannot have produced the payload.
     """
     require(
         len(payload.meta) == 2 and len(payload.parts) == 2, payload, "a sparse payload has 2 meta, 2 parts"
     )
     k, coding = payload.meta
-    values, part = parts_of(payload, like, ("float32", k), (str(payload.parts[1].dtype), None))
+    site = validation_site(payload, like)
+    values, part = parts_of(payload, site, ("float32", k), (str(payload.parts[1].dtype), None))
     indices = read_indices(coding, part, k, payload)
     require_values(values, payload)
+    indices, values = all_brought([indices, values], like)
     return indices, values
 
 
 def reading_of(indices: Array, values: Array) -> Reading:
-    """The reading of elements found sound."""
+    """Wrap validated indices and values in a Reading that scatter-adds them into an output buffer."""
 
     def add(weight: float, out: Array) -> None:
         backend_of(out).scatter_add(indices, values, weight, out)

@@ -30,7 +30,8 @@ class Spec(Limited):
     ``selects``: a payload stands for some elements and leaves the others at 0. ``lossy``: a training needs
     what payloads leave out. ``collectives`` and ``mixers``: what carries its payloads between ranks that
     agree, and between neighbours, the usual one first; not with all options: see ``carried_by`` and
-    ``mixed_by``.
+    ``mixed_by``. ``uses_kernels`` says whether the codec calls the compression kernels, which need CuPy on a
+    GPU.
     """
 
     made_by: ClassVar[str]
@@ -39,6 +40,7 @@ class Spec(Limited):
     linear: ClassVar[bool] = False
     selects: ClassVar[bool] = False
     lossy: ClassVar[bool] = False
+    uses_kernels: ClassVar[bool] = True
     collectives: ClassVar[tuple[str, ...]] = ("sharded", "allgather")
     mixers: ClassVar[tuple[str, ...]] = ("direct", "choco", "squeeze")
 
@@ -97,6 +99,7 @@ class IdentitySpec(Spec):
     """Float32 as it is."""
 
     name, made_by, id, size = "identity", "floats:Identity", 0, "4n"
+    uses_kernels = False
     linear = True
     unbiased = contracts = True
     collectives = ("dense", "allgather")
@@ -108,6 +111,7 @@ class Fp16Spec(Spec):
     """Half precision."""
 
     name, made_by, id, size = "fp16", "floats:FP16", 1, "2n"
+    uses_kernels = False
     collectives = ("halves", "allgather")
     mixers = ("direct", "squeeze")
 
@@ -117,6 +121,7 @@ class Bf16Spec(Spec):
     """bfloat16."""
 
     name, made_by, id, size = "bf16", "floats:BF16", 2, "2n"
+    uses_kernels = False
     collectives = ("halves", "allgather")
 
 
@@ -264,6 +269,7 @@ class LowRankSpec(Spec):
     rank: Count = 4
 
     name, made_by, id, size = "lowrank", "lowrank:LowRank", 10, "4r(m + q) a matrix, 4 for each other element"
+    uses_kernels = False
     lossy = True
     collectives = ("lowrank", "allgather")
 

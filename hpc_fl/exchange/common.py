@@ -18,8 +18,11 @@ import torch
 from torch import Tensor
 
 from hpc_fl import counter
+from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.compression import RandomK
+from hpc_fl.compression.arrays import set_elements
 from hpc_fl.compression.randomk import chosen
+from hpc_fl.multidevice import DeviceLayout, MultiDeviceTensor, place_like
 from hpc_fl.state import PartyStates
 
 SumUp = Callable[[Tensor], None]
@@ -93,23 +96,30 @@ class CommonElements:
             yield torch.outer(by_row / by_row.sum().clamp(min=1e-30), by_column)
 
     def of(self, party: int, row: Tensor) -> Tensor:
-        """The values that a party sends of its update ``row`` (n,), with what it kept back before."""
+        """Return the values that a party sends of its update ``row`` (n,) plus its residual."""
         if not self.decay:
-            return row[self.indices] * (self.n / self.amount if self.codec.unbiased else 1.0)
-        whole = row + self._kept[party].to(row.device) if party in self._kept else row.clone()
-        values = whole[self.indices]
-        whole[self.indices] = 0
+            return self._selected(row) * (self.n / self.amount if self.codec.unbiased else 1.0)
+        whole = row + place_like(self._kept[party], row) if party in self._kept else row.clone()
+        values = self._selected(whole)
+        set_elements(whole, self.indices, 0)
         self._new[party] = whole if self.decay == 1 else whole.mul_(self.decay)
         return values
+
+    def _selected(self, row: Tensor) -> Tensor:
+        if isinstance(row, MultiDeviceTensor):
+            return torch.from_numpy(TensorArray(row)[self.indices.numpy()])
+        return row[self.indices]
 
     def counted(self, left_out: Sequence[int]) -> None:
         """Takes note that the updates of this round have counted, but for some."""
         self._kept.update({party: kept for party, kept in self._new.items() if party not in left_out})
         self._new.clear()
 
-    def whole(self, values: Tensor) -> Tensor:
-        """The buffer (n,) of which ``values`` have travelled, with zeros elsewhere."""
-        return torch.zeros(self.n, device=values.device).index_copy_(0, self.indices, values)
+    def whole(self, values: Tensor, layout: DeviceLayout | None = None) -> Tensor:
+        """Scatter ``values`` into zeros (n,) with the given layout, or on the device of ``values``."""
+        buffer = values.new_zeros(self.n) if layout is None else layout.zeros()
+        set_elements(buffer, self.indices, values)
+        return buffer
 
     def state(self) -> PartyStates:
         """What each party keeps, for a checkpoint."""

@@ -13,6 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
+from itertools import accumulate, pairwise
+from operator import add
 from typing import Final
 
 import numpy as np
@@ -21,6 +24,7 @@ import torch
 from hpc_fl.collectives import Collective, Handle, dense_bytes
 from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
 from hpc_fl.exchange.outbox import Outbox, names_everywhere
+from hpc_fl.multidevice import DeviceLayout
 
 _TAIL: Final = 5
 """Weight, weighted loss, parties, parties left out, stop."""
@@ -36,10 +40,15 @@ class DenseExchange(Exchange):
     collective: Collective
 
     def __post_init__(self) -> None:
-        lengths = self.lengths
-        self._message = torch.zeros(sum(lengths.values()) + _TAIL, device=self.device)
-        *buffers, self._tail = torch.split(self._message, [*lengths.values(), _TAIL])
-        self._outbox = Outbox(dict(zip(lengths, buffers, strict=True)))
+        super().__post_init__()
+        layouts = list(self.layouts.values())
+        # On the device of the last element, the tail needs no transfer of its own.
+        devices = [self.device, *(span.device for layout in layouts for span in layout.spans)]
+        layouts.append(DeviceLayout.of([(_TAIL, devices[-1])]))
+        self._message = reduce(add, layouts).zeros()
+        bounds = accumulate((layout.n for layout in layouts), initial=0)
+        *buffers, self._tail = (self._message[start:stop] for start, stop in pairwise(bounds))
+        self._outbox = Outbox(dict(zip(self.layouts, buffers, strict=True)))
 
     @property
     def length(self) -> int:

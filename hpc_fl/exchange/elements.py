@@ -7,9 +7,11 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from hpc_fl.backends import on_device
 from hpc_fl.compression import Payload
-from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.compression.arrays import as_array, set_elements
 from hpc_fl.exchange.payloads import Plain
+from hpc_fl.multidevice import place_like
 from hpc_fl.state import PartyStates
 
 
@@ -26,21 +28,24 @@ class OwnElements(Plain):
     parties: PartyStates
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
-        """What these parties begin with (n,)."""
+        """Return the model (n,) with which each of these parties starts its local training."""
         found = []
         for party in parties:
             found.append(self.agreed.clone())
             if own := self.parties.get(party):
                 n = len(own["taken"])
-                torch.where(own["taken"] > 0, self.agreed[:n], own["model"][:n], out=found[-1][:n])
+                agreed = self.agreed[:n]
+                taken, model = place_like(own["taken"], agreed), place_like(own["model"][:n], agreed)
+                torch.where(taken > 0, agreed, model, out=found[-1][:n])
         return found
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
         codec = self.codec.at(round_, party_id)
         payload, taken = codec.encode(x), torch.zeros_like(x, dtype=torch.uint8)
-        taken[as_tensor(codec.read(payload, as_array(x)).indices).long()] = 1
+        with on_device(array := as_array(x)):
+            set_elements(taken, codec.read(payload, array).indices, 1)
         model = self.agreed.clone()
-        model[: len(x)] += x
+        model[: len(x)].add_(x)
         self.parties[party_id] = {"model": model, "taken": taken}
         return payload
 
@@ -63,7 +68,8 @@ class Unsent(OwnElements):
         for party in parties:
             found.append(self.agreed.clone())
             if own := self.parties.get(party):
-                found[-1][: len(own["unsent"])] += own["unsent"]
+                shared = found[-1][: len(own["unsent"])]
+                shared.add_(place_like(own["unsent"], shared))
         return found
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
@@ -73,7 +79,7 @@ class Unsent(OwnElements):
 
     def arrived(self, update: Tensor) -> None:
         for own in self.parties.values():
-            own["unsent"][update != 0] = 0
+            own["unsent"] = place_like(own["unsent"], update).masked_fill_(update != 0, 0)
 
     def take(self, parties: Sequence[int]) -> None:
         """Nothing: what is agreed is not kept by party."""

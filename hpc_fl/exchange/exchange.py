@@ -16,6 +16,7 @@ from torch import Tensor
 from hpc_fl.collectives.collective import Handle
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange.transform import Transforms
+from hpc_fl.multidevice import DeviceLayout
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.context import Round
@@ -86,20 +87,34 @@ class Exchanging:
 
 @dataclass(eq=False)
 class Exchange(ABC):
-    """The aggregate over all parties of float32 buffers on ``device``, whose ``lengths`` go by name.
+    """Aggregates named float32 buffers over all parties. Every rank must make the same calls.
 
-    Every rank must make the same calls. ``left_out``: the parties of this rank that the last call left out
-    so far; the maker of the updates can say why, as it still holds them when the next ones are asked for.
+    Args:
+        transport: The ranks that take part.
+        lengths: The length of each buffer.
+        device: The device of the buffers that have no entry in ``layouts``.
+        layouts: The devices of each buffer's elements. Updates, residuals and results all have this layout.
+        transforms: The transforms of the updates and of the aggregate.
+        spans: The timers.
+
+    Attributes:
+        left_out: The parties of this rank that the current call has excluded so far. The producer of the
+            updates still holds an excluded update when it is asked for the next one, so it can report why.
     """
 
     transport: Transport
     _: KW_ONLY
     lengths: Mapping[str, int]
     device: torch.device
+    layouts: Mapping[str, DeviceLayout] = field(default_factory=dict)
     transforms: Transforms = field(default_factory=Transforms)
     spans: Spans = field(default_factory=Spans)
     left_out: list[int] = field(default_factory=list, init=False)
     _ended: Callable[[Sequence[int]], Round] = field(default_factory=lambda: lambda _: Round(), init=False)
+
+    def __post_init__(self) -> None:
+        unsplit = {name: DeviceLayout.of([(n, self.device)]) for name, n in self.lengths.items()}
+        self.layouts = {**unsplit, **self.layouts}
 
     def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
         """Says which round the next call is for, to transforms and aggregators. ``ended``: the same round

@@ -15,6 +15,7 @@ from hpc_fl.collectives import allgather_bytes_sent
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange.exchange import Updates
+from hpc_fl.multidevice import parts_of, place_like
 from hpc_fl.telemetry.ledger import Ledger
 
 
@@ -39,25 +40,29 @@ class Outbox:
             buffer.zero_()
 
     def add(self, updates: Updates) -> list[int]:
-        """Adds parties; returns the ids of those left out, whose update or loss is not finite."""
+        """Add parties to the sum, and return the ids of those excluded for a non-finite update or loss."""
         entering, left_out = list(updates.party_ids), []
-        buffers, weights, losses = updates.buffers, updates.weights, updates.losses
-        if not all_finite(losses, buffers):
-            finite = torch.stack([losses.isfinite(), *(finite_rows(b) for b in buffers.values())]).all(0)
-            sound = finite.tolist()
-            left_out = [p for p, ok in zip(entering, sound, strict=True) if not ok]
-            entering = [p for p, ok in zip(entering, sound, strict=True) if ok]
-            buffers = {name: b[finite] for name, b in buffers.items()}
-            weights, losses = weights[finite.cpu().numpy()], losses[finite]
+        weights, losses = updates.weights, updates.losses.cpu()
+        parts = {
+            name: parts_of(place_like(rows, self.buffers[name])) for name, rows in updates.buffers.items()
+        }
+        if not all_finite(losses, updates.buffers):
+            by_part = (finite_rows(part).cpu() for of in parts.values() for part in of)
+            finite = torch.stack([losses.isfinite(), *by_part]).all(0)
+            left_out = [p for p, ok in zip(entering, finite.tolist(), strict=True) if not ok]
+            entering = [p for p, ok in zip(entering, finite.tolist(), strict=True) if ok]
+            parts = {name: [part[finite] for part in of] for name, of in parts.items()}
+            weights, losses = weights[finite.numpy()], losses[finite]
         if not entering:
             return left_out
         self.parties += entering
-        scale = torch.from_numpy(weights / np.float32(self.total)).to(losses.device)
-        for name, rows in buffers.items():  # in one pass over them
-            if len(rows) == 1:
-                self.buffers[name].add_(rows[0], alpha=scale[0].item())
-            else:
-                self.buffers[name].addmv_(rows.t(), scale)
+        scale = torch.from_numpy(weights / np.float32(self.total))
+        for name, of in parts.items():
+            for total, rows in zip(parts_of(self.buffers[name]), of, strict=True):
+                if len(rows) == 1:
+                    total.add_(rows[0], alpha=scale[0].item())
+                else:
+                    total.addmv_(rows.t(), scale.to(rows.device))
         self.sums += (weights.sum(), torch.dot(scale, losses).item(), len(weights))
         return left_out
 
@@ -69,11 +74,8 @@ class Outbox:
 
 
 def all_finite(losses: Tensor, buffers: Mapping[str, Tensor]) -> bool:
-    """Whether all is surely finite: a finite sum proves finite terms; large finite ones may overflow it."""
-    total = losses.sum()
-    for rows in buffers.values():
-        total = total + rows.sum()
-    return math.isfinite(total.item())
+    """Return True if every sum is finite, which proves finite terms. Large finite terms may give False."""
+    return all(math.isfinite(tensor.sum().item()) for tensor in (losses, *buffers.values()))
 
 
 def finite_rows(rows: Tensor) -> Tensor:

@@ -66,7 +66,8 @@ class PayloadExchange(Exchange):
     aggregator: Aggregator | None = None
 
     def __post_init__(self) -> None:
-        self._buffers = {name: torch.zeros(n, device=self.device) for name, n in self.lengths.items()}
+        super().__post_init__()
+        self._buffers = {name: layout.zeros() for name, layout in self.layouts.items()}
         self._gathering = Gathering((), ())
         self._open(0, 1.0)
 
@@ -135,17 +136,18 @@ class PayloadExchange(Exchange):
     def _aggregate(
         self, came: Sequence[tuple[int, Contribution]], place: int, name: str, weight: float
     ) -> None:
-        """Makes one buffer of all parties' payloads for it, the ``place``-th of each."""
+        """Aggregate the ``place``-th payload of every party into the buffer ``name``."""
         buffer = self._buffers[name]
         if self.aggregator is None or name == STATISTICS:
             for rank, one in came:
                 self._decode(rank, one, place, name, one.weight / weight, buffer)
             return
         weighing = [(rank, one) for rank, one in came if one.weight > 0]
-        rows = buffer.new_zeros(len(weighing), len(buffer))
+        rows = self.layouts[name].zeros(len(weighing))
         for row, (rank, one) in zip(rows, weighing, strict=True):
             self._decode(rank, one, place, name, 1.0, row)
-        buffer.copy_(self.aggregator(rows, buffer.new_tensor([one.weight for _, one in weighing])))
+        weights = torch.tensor([one.weight for _, one in weighing], dtype=rows.dtype, device=rows.device)
+        buffer.copy_(self.aggregator(rows, weights))
 
     def _unpack(self, rank: int, data: NDArray[np.uint8]) -> Incoming:
         with sent_by(rank):

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 
-import torch
-
 from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
 from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
@@ -38,7 +36,8 @@ class ReducedExchange(Exchange):
     hosted: Sequence[int]
 
     def __post_init__(self) -> None:
-        self._outbox = Outbox({name: torch.zeros(n, device=self.device) for name, n in self.lengths.items()})
+        super().__post_init__()
+        self._outbox = Outbox({name: layout.zeros() for name, layout in self.layouts.items()})
         self._home, self._round = min(self.hosted, default=None), 0
         self._under_way: list[Running[Reduced]] = []
         self._reduced: list[Reduced] = []

@@ -20,9 +20,11 @@ from torch import Tensor
 
 from hpc_fl.collectives import Handle, dense_bytes
 from hpc_fl.collectives.collective import Lane
+from hpc_fl.compression.arrays import all_finite
 from hpc_fl.exchange.common import CommonElements
 from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
-from hpc_fl.exchange.outbox import Outbox, finite_rows, names_everywhere, share_facts
+from hpc_fl.exchange.outbox import Outbox, names_everywhere, share_facts
+from hpc_fl.multidevice import DeviceLayout
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.state import PartyStates, part_of_parties, parties_together
 from hpc_fl.telemetry.ledger import Ledger
@@ -56,9 +58,14 @@ class SecureExchange(Exchange):
     shares: bool = False
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         self._lane = Lane("secure sums")
-        lengths = dict(self.lengths) | {name: chosen.amount for name, chosen in self.elements.items()}
-        self._outbox = Outbox({name: torch.zeros(n, device=self.device) for name, n in lengths.items()})
+        layouts = dict(self.layouts)
+        for name, chosen in self.elements.items():
+            # The values selected from a split buffer are collected on the host, where they are masked.
+            device, *others = layouts[name].devices
+            layouts[name] = DeviceLayout.of([(chosen.amount, torch.device("cpu") if others else device)])
+        self._outbox = Outbox({name: layout.zeros() for name, layout in layouts.items()})
 
     def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
         super().serve(round_, ended)
@@ -76,7 +83,7 @@ class SecureExchange(Exchange):
             hosted = self.placement[self.transport.rank]
             mine = [party for party in self._cohort if party in hosted]
             for name, elements in self.elements.items():
-                elements.choose(round_, mine, self.sums[name].allreduce, self.device)
+                elements.choose(round_, mine, self.sums[name].allreduce, self._outbox.buffers[name].device)
 
     def _among(self, present: Collection[int]) -> None:
         for one in {self.exact, *self.sums.values()}:
@@ -99,7 +106,7 @@ class SecureExchange(Exchange):
 
     def _travel(self, stop: bool) -> None:
         outbox = self._outbox
-        if not all(finite_rows(buffer[None]).item() for buffer in outbox.buffers.values()):
+        if not all(map(all_finite, outbox.buffers.values())):
             # Updates were finite, and their sum is not.
             self.left_out += outbox.parties
             outbox.open(outbox.total)
@@ -141,7 +148,7 @@ class SecureExchange(Exchange):
     def _result(self) -> Mixed:
         buffers = dict(self._outbox.buffers)
         for name, elements in self.elements.items():
-            buffers[name] = elements.whole(buffers[name])
+            buffers[name] = elements.whole(buffers[name], self.layouts[name])
             if self._weight > 0:
                 elements.counted(self.left_out)
         facts = self._facts

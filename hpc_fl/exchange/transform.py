@@ -54,6 +54,11 @@ class Transforms:
         """What they have learned of the rounds, the same on every rank, for a checkpoint."""
         return {str(place): step.state() for place, step in self._learning()}
 
+    @property
+    def host_state(self) -> tuple[str, ...]:
+        """The keys of :meth:`state` whose tensors stay in host memory when the model is on a GPU."""
+        return tuple(str(place) for place, step in self._learning() if getattr(step, "state_on_host", False))
+
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """The inverse of :meth:`state`; what was not there then begins anew."""
         for place, step in self._learning():

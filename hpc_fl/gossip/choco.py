@@ -28,6 +28,7 @@ from hpc_fl.errors import CodecError, TransportError
 from hpc_fl.gossip.encoded import Arrivals, EncodedMixer, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
 from hpc_fl.gossip.steps import codec_gamma, reach_of, usual_gamma
+from hpc_fl.multidevice import layout_of, place_like
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import MixingMatrix
@@ -113,10 +114,10 @@ class ChocoMixer(EncodedMixer):
                     f"choco gossip: rows of {n} elements, node {node} had {kept.minus_h.numel()}: use one "
                     "mixer for each buffer, or call reset() on all ranks"
                 )
-            kept.minus_h, kept.pull = kept.minus_h.to(rows.device), kept.pull.to(rows.device)
-            kept.hints = {name: hint.to(rows.device) for name, hint in kept.hints.items()}
-        if self._difference.numel() != n or self._difference.device != rows.device:
-            self._difference = torch.empty(n, device=rows.device)
+            kept.minus_h, kept.pull = place_like(kept.minus_h, rows), place_like(kept.pull, rows)
+        if self._difference.numel() != n:
+            self._difference = layout_of(rows).empty(dtype=rows.dtype)
+        self._difference = place_like(self._difference, rows)
 
     def _encode(self, node: int, x: Tensor, round_: int) -> Payload:
         kept, spare = self._kept[node], self._difference
@@ -179,7 +180,7 @@ class ChocoMixer(EncodedMixer):
             if of := state.get(node):
                 self._kept[node] = _Copies(-of[_PUBLIC], of[_PULL] / 2)
                 if _ENERGY in of:  # checkpoints of earlier versions have none
-                    self._kept[node].energy = of[_ENERGY].clone()
+                    self._kept[node].energy = of[_ENERGY].to("cpu", copy=True)
 
     def reset(self) -> None:
         self._kept, self._matrix = {}, None
@@ -189,13 +190,13 @@ class _Pull:
     """Adds decoded payloads to ``pull``, half of z_i: several in one pass, piece by piece."""
 
     def __init__(self, pull: Array) -> None:
-        self._pull = pull
+        self._pull, self._on_host = pull, isinstance(pull, np.ndarray)
         self._waiting: list[tuple[float, AddPart]] = []
 
     def take(self, weight: float, reading: Reading) -> None:
-        """z += weight * the decoded payload, now or in the next pass."""
+        """Compute z += weight * the decoded payload. On the CPU, the addition may wait for the next pass."""
         weight /= 2
-        if reading.add_part is None:
+        if reading.add_part is None or not self._on_host:
             reading.add(weight, self._pull)
             return
         self._waiting.append((weight, reading.add_part))
@@ -203,8 +204,11 @@ class _Pull:
             self.move(None, 0.0)
 
     def move(self, x: Tensor | None, gamma: float) -> None:
-        """Adds what waits; then x += gamma z, where there is an x."""
+        """Add the pending payloads to z, then compute x += gamma z if ``x`` is given."""
         if x is None and not self._waiting:
+            return
+        if x is not None and not self._on_host:  # Cache-sized pieces would only add launches.
+            x.add_(as_tensor(self._pull), alpha=2 * gamma)
             return
         for start in range(0, self._pull.size, _PIECE):
             piece = self._pull[start : start + _PIECE]

@@ -16,6 +16,7 @@ from hpc_fl.compression.arrays import all_finite
 from hpc_fl.gossip.columns import UNASKED, Columns, beside_neighbours, compare_lengths
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.routes import REMEMBERED, Placement, Routes
+from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import MixingMatrix
 
@@ -54,11 +55,15 @@ class DenseMixer(Mixer):
         super().close()
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
-        if not rows.is_cpu:
-            host = rows.cpu()
-            left_out = self._mix(host, routes, round_)
-            rows.copy_(host)
-            return left_out
+        if rows.is_cpu and not isinstance(rows, MultiDeviceTensor):
+            return self._mix_on_host(rows, routes, persistent=True)
+        host = rows.cpu()
+        left_out = self._mix_on_host(host, routes, persistent=False)
+        rows.detach().copy_(host)
+        return left_out
+
+    def _mix_on_host(self, rows: Tensor, routes: Routes, *, persistent: bool) -> tuple[int, ...]:
+        """Mix host rows. ``persistent`` says that the next call may use the same memory."""
         array = rows.detach().numpy()
         nbytes = array.itemsize * array.shape[1]
         as_agreed = self._agree_once({"dtype": rows.dtype, "elements of a row": rows.shape[1]})
@@ -69,7 +74,7 @@ class DenseMixer(Mixer):
         sound = [all_finite(row) for row in array]
         outgoing = [row if good else None for row, good in zip(array, sound, strict=True)]
         self._columns.mix(routes, array, outgoing, sound)
-        if unasked and len(array) == 1 and 0 < nbytes <= self._columns.short:
+        if persistent and unasked and len(array) == 1 and 0 < nbytes <= self._columns.short:
             self._prepare_next(array[0], routes)
         self._ledger.add("gossip", sum(nbytes * len(sent.ranks) for sent in routes.sent if sound[sent.row]))
         return self._left_out(sound)
@@ -112,8 +117,9 @@ class _Prepared:
         self._address, self._elements = row.ctypes.data, row.size
 
     def holds(self, rows: Tensor) -> bool:
-        """Whether ``rows`` are the row, in its place."""
-        return rows.data_ptr() == self._address and rows.numel() == self._elements
+        """Return whether ``rows`` is the memory for which the exchange was prepared."""
+        plain = type(rows) is not MultiDeviceTensor
+        return plain and rows.data_ptr() == self._address and rows.numel() == self._elements
 
     def run(self) -> bool:
         """Mixes the row; returns False, with nothing sent, where the row is not finite."""

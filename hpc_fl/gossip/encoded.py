@@ -12,6 +12,8 @@ from typing import ClassVar, Final, Literal
 
 from torch import Tensor
 
+from hpc_fl.backends import on_device
+from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.collectives.dense.algorithm import kept_if_it_fails, wait_all
 from hpc_fl.collectives.messages import Arrival, progress, send_gossip, sent_by
 from hpc_fl.comm.transport import Request, Transport
@@ -61,7 +63,7 @@ class EncodedMixer(Mixer):
         # After this no payload can be longer than the memory for it.
         self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
         self._prepare(rows, routes, round_)
-        with kept_if_it_fails(sends):
+        with on_device(as_array(rows[0]) if rows.is_cuda and len(rows) else None), kept_if_it_fails(sends):
             arrivals = Arrivals(self._transport, self.codec, routes, rows)
             with kept_if_it_fails(arrivals):
                 for row, node in enumerate(self._nodes):
@@ -161,8 +163,10 @@ class Arrivals:
 
 
 def detached(payload: Payload, x: Tensor) -> Payload:
-    """The payload with memory of its own, where it shared that of ``x``."""
+    """Return the payload with copies of the parts that share memory with ``x``."""
     array = as_array(x)
+    if isinstance(array, TensorArray):
+        return payload  # Its parts are host copies.
     shares = module_of(array).may_share_memory
     parts = tuple(part.copy() if shares(part, array) else part for part in payload.parts)
     return Payload(payload.codec, payload.n, parts, payload.meta)

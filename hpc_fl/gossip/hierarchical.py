@@ -26,6 +26,7 @@ from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.routes import PerMatrix, Placement, Routes
+from hpc_fl.multidevice import DeviceLayout, layout_of, parts_of
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Groups, MixingMatrix
@@ -110,31 +111,31 @@ class HierarchicalMixer(Mixer):
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         between, present = self._levels(routes.matrix)
-        sound = [
-            all_finite(row.detach().numpy()) if row.is_cpu else bool(row.isfinite().all()) for row in rows
-        ]
+        sound = [all_finite(row) for row in rows.detach()]
         takers = {
             g: [b for b in of if sound[b] and self._nodes[b] in present[g]] for g, of in self._rows.items()
         }
         sums = {g: self._sum(rows, takers[g], g) for g in self._here}
-        # The mean of no rows is 0 / 0: not finite, so that it reaches nobody.
-        shares = {g: len(self._groups[g]) / sums[g][-1] for g in self._led}
-        means = torch.stack([sums[g][:-1] * shares[g] for g in self._led]) if self._led else rows[:0]
+        means = layout_of(rows).empty(len(self._led), dtype=rows.dtype)
+        for g, mean in zip(self._led, means, strict=True):
+            # The mean of no rows is 0 / 0. It is not finite, so the inner mixer does not send it.
+            torch.mul(sums[g][:-1], len(self._groups[g]) / sums[g][-1].cpu(), out=mean)
         self._inner.mix(means, between, round_)
         mixed = dict(zip(self._led, means, strict=True))
         if self._span is not None:
             mixed[self._span.group] = self._spread(mixed.get(self._span.group), sums[self._span.group][:-1])
         for g in self._here:
             for b in takers[g]:
-                rows[b] = mixed[g]
+                rows[b].copy_(mixed[g])
         return self._left_out(sound)
 
     def _sum(self, rows: Tensor, takers: Sequence[int], group: int) -> Tensor:
-        """The sum of the rows ``takers`` over the size of their group, then their number: (n + 1,)."""
-        total = rows.new_zeros(rows.shape[1] + 1)
+        """Return the sum of the rows ``takers`` divided by the group size, then their count: (n + 1,)."""
+        layout = layout_of(rows) + DeviceLayout.of([(1, parts_of(rows)[-1].device)])
+        total = layout.zeros(dtype=rows.dtype)
         for b in takers:
             total[:-1].add_(rows[b], alpha=1 / len(self._groups[group]))
-        total[-1] = len(takers)
+        total[-1].fill_(len(takers))
         if self._span is not None and self._span.group == group:
             self._span.collective.allreduce(total)
         return total

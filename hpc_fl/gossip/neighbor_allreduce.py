@@ -17,7 +17,7 @@ from hpc_fl.collectives.agreement import compare
 from hpc_fl.collectives.collective import Lane, Running, check_threads
 from hpc_fl.collectives.dense.algorithm import TAG, kept_if_it_fails, wait_all
 from hpc_fl.collectives.messages import ENVELOPE, send_gossip
-from hpc_fl.collectives.reduction import Ranks, transport_of
+from hpc_fl.collectives.reduction import Ranks, is_communicator, transport_of
 from hpc_fl.comm.buffers import unusable
 from hpc_fl.comm.transport import Request, Transport, exchange
 from hpc_fl.compression import Codec
@@ -26,6 +26,7 @@ from hpc_fl.errors import TransportError
 from hpc_fl.gossip.columns import UNASKED, Columns, Floats, compare_lengths
 from hpc_fl.gossip.encoded import Arrivals
 from hpc_fl.gossip.routes import Received, Routes, Sent, check_neighbours, gather_neighbours
+from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import MixingMatrix
 
@@ -128,8 +129,8 @@ class NeighborAllreduce:
             self._ledger.add("gossip", row.nbytes * routes.leaving * sound)
         else:
             self._run_encoded(self._codec, row, copies, routes)
-        if isinstance(buffer, Tensor) and not buffer.is_cpu:
-            buffer.copy_(torch.from_numpy(row).view(buffer.shape))
+        if isinstance(buffer, Tensor) and (not buffer.is_cpu or isinstance(buffer, MultiDeviceTensor)):
+            buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
 
     def _run_encoded(self, codec: Codec, row: Floats, copies: list[Floats | None], routes: Routes) -> None:
         number, rank, sound = next(self._calls), self._transport.rank, all_finite(row)
@@ -224,7 +225,7 @@ def neighbor_allgather(
 
 def _duplicate(comm: Ranks) -> Transport:
     given = transport_of(comm)
-    return given if given is not comm else given.dup()
+    return given if is_communicator(comm) else given.dup()
 
 
 def _check_buffer(buffer: Any, dtypes: Sequence[str]) -> None:

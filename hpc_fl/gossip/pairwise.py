@@ -45,6 +45,7 @@ from hpc_fl.errors import TransportError
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.pairwise_service import ANSWER, CROSSED, DIFFERENCE, HEADER, REFUSED, VALUES, Service
 from hpc_fl.gossip.routes import Placement, Routes, gather_neighbours
+from hpc_fl.multidevice import place_like
 from hpc_fl.telemetry.ledger import Ledger
 
 
@@ -173,7 +174,7 @@ class PairwiseAverager:
             with self._service.locked() as buffer:
                 self._service.own = None
                 if answer == DIFFERENCE:
-                    buffer.sub_(torch.from_numpy(values).to(buffer.device))
+                    buffer.sub_(place_like(torch.from_numpy(values), buffer))
         finally:
             own.over.set()
         return Averaged(peer, peer if answer == REFUSED else None)

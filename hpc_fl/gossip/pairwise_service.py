@@ -18,6 +18,7 @@ from hpc_fl.comm.transport import Request, Several, Transport, naps, wait_until
 from hpc_fl.comm.window import Exclusive
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError, TransportTimeout
+from hpc_fl.multidevice import parts_of, place_like
 from hpc_fl.telemetry.ledger import Ledger
 
 HEADER: Final = 0x7E01
@@ -63,6 +64,7 @@ class Service:
     ) -> None:
         self._transport, self._ledger, self._buffer, self._limit = transport, ledger, buffer.detach(), limit
         self.lock = Exclusive(f"rank {transport.rank}: buffer of the pairwise averaging")
+        self._gpus = {part.device for part in parts_of(buffer) if part.is_cuda}
         self.own: OwnRequest | None = None
         self.answered = self.crossed = 0
         self._asked, self._heard = dict.fromkeys(peers, 0), dict.fromkeys(peers, 0)
@@ -77,11 +79,11 @@ class Service:
 
     @contextmanager
     def locked(self) -> Iterator[Tensor]:
-        """The buffer; at the end a GPU has finished its work on it."""
+        """Lock and provide the buffer. The lock is released when every GPU has finished its queued work."""
         with self.lock.held():
             yield self._buffer
-            if self._buffer.is_cuda:
-                torch.cuda.current_stream(self._buffer.device).synchronize()
+            for device in self._gpus:
+                torch.cuda.current_stream(device).synchronize()
 
     def set_off(self, peer: int, values: NDArray[np.float32]) -> tuple[OwnRequest, NDArray[np.uint8]]:
         """Notes this rank's request with ``values``, a copy made inside the same :meth:`locked`, and returns
@@ -169,13 +171,13 @@ class Service:
             self._heard[peer] += 1
             own = self.own
             crossed = own if own is not None and own.peer == peer else None
-            mine = buffer.to(theirs.device) if crossed is None else torch.from_numpy(crossed.values)
+            mine = buffer.cpu() if crossed is None else torch.from_numpy(crossed.values)
             share = 0.5 if own is crossed else 0.25  # see hpc_fl.gossip.pairwise
             # Scaled first: the difference of two large numbers could be infinite.
             theirs.mul_(share).sub_(mine, alpha=share)
             if not all_finite(theirs.numpy()):
                 return REFUSED
-            buffer.add_(theirs.to(buffer.device))
+            buffer.add_(place_like(theirs, buffer))
             if crossed is None:
                 return DIFFERENCE
             self.own = None

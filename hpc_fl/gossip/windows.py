@@ -20,6 +20,7 @@ from hpc_fl.comm.window import Floats
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.routes import gather_neighbours
+from hpc_fl.multidevice import place_like
 from hpc_fl.telemetry.ledger import Ledger
 
 
@@ -116,7 +117,7 @@ class PushSumWindow(_Slots):
         with self._window.locked() as slot:
             np.copyto(self._message, slot)
             slot[:] = 0
-        buffer.add_(torch.from_numpy(self._message)[:-1].to(buffer.device))
+        buffer.add_(place_like(torch.from_numpy(self._message)[:-1], buffer))
         self._weight += self._message[-1]
         return self.weight
 
