@@ -13,6 +13,7 @@ from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.work import check_outputs
 from hpc_fl.config.run import StudentSection
 from hpc_fl.flat import FlatModel
+from hpc_fl.multidevice.forward import DeviceDispatcher
 from hpc_fl.rounds.pupil import Pupil, samples_of_parties
 from hpc_fl.slots import fitting_input
 from hpc_fl.training.evaluate import Evaluator, Scores
@@ -39,16 +40,18 @@ class Student:
         return cls(site, section, model)
 
     def learn(self, teacher: nn.Module) -> Scores:
-        """Learns what ``teacher`` answers for the parties' samples, which stay where they are; its scores on
-        held-out samples. Every rank must call it.
+        """Distil ``teacher`` on the parties' samples, which stay on their ranks. Every rank must call it.
+
+        Returns:
+            The student's scores on the held-out samples.
         """
         site, model = self.site, self.model
         measure = Measure(model, site.work.loss, site.transport, site.ledger)
         samples = samples_of_parties(site.parties.store, site.parties.sizes)
-        teacher.eval()
+        forward = DeviceDispatcher(teacher.eval()) if len(site.model.devices) > 1 else teacher.eval()
         with torch.no_grad():
             batches = torch.split(samples.x, _BATCH) if len(samples.x) else ()
-            answers = [teacher(fitting_input(teacher, x)).float() for x in batches]
+            answers = [forward(fitting_input(teacher, x)).float() for x in batches]
         pupil = Pupil(
             model=model,
             work=site.work,

@@ -128,7 +128,9 @@ def _expanded(values: Tensor, shape: tuple[int, ...]) -> Tensor:
 
 def _write(call: Call, dim: int, index: Tensor, values: Tensor, accumulate: bool) -> Any:
     """Assign or add ``values`` at ``index`` along ``dim`` of the call's ``self``, or of a copy of it."""
-    tensor = call["self"] if call.operator.written else call["self"].clone()
+    tensor = call["self"]
+    if not call.operator.written:
+        tensor = MultiDeviceTensor([part.clone() for part in tensor.parts], tensor.split_dim)
     values, index = unaliased(values, [tensor]), unaliased(index, [tensor])
     split_dim, dims = tensor.split_dim, _indexed_dims(dim, index)
     before, after = tensor.shape[:dim], tensor.shape[dims.stop :]

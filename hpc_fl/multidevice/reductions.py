@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from math import prod
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -16,6 +16,7 @@ from torch import Tensor
 from hpc_fl.multidevice.dispatch import Call, MultiDeviceError, Rule, rule
 from hpc_fl.multidevice.tensor import MultiDeviceTensor, join_results, located, wrap_index
 
+_PIVOT_SAMPLE: Final = 1024
 _Combine = Callable[[Call, MultiDeviceTensor, list[int]], Any]
 
 
@@ -145,9 +146,9 @@ def _select(tensor: MultiDeviceTensor, k: int) -> float:
     parts = [part.reshape(-1) for part in tensor.parts]
     while True:
         longest = max(parts, key=len)
-        pivot = longest.nanmedian()
+        pivot = longest[:: len(longest) // _PIVOT_SAMPLE + 1].nanmedian()
         if pivot.isnan():
-            parts = [part for part in parts if part is not longest]
+            parts = [part[~part.isnan()] for part in parts]
             continue
         value = pivot.item()
         not_above = sum(int((part <= value).count_nonzero()) for part in parts)

@@ -6,18 +6,13 @@ from collections.abc import Sequence
 from copy import deepcopy
 from itertools import accumulate
 from math import prod
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
 
 from hpc_fl.errors import listed
 from hpc_fl.multidevice.dispatch import MultiDeviceError, dispatch
-
-_NO_MEMORY: Final = (
-    "A tensor that is split across devices has no single address, storage or array view. Use each of "
-    "hpc_fl.multidevice.parts_of(tensor), or the copy that tensor.cpu() returns."
-)
 
 
 class Span(NamedTuple):
@@ -38,6 +33,7 @@ class MultiDeviceTensor(Tensor):
 
     ``device`` is the device of the first part, and ``to(self.device)`` moves nothing. Moving the tensor to
     another device gathers it there. A view within one part is a plain tensor on the device of that part.
+    Never assign it to the ``data`` of a plain tensor: torch does not check that, and the next read crashes.
 
     Args:
         parts: Plain tensors of one dtype whose shapes differ only in ``dim``. They are aliased, not copied.
@@ -87,6 +83,8 @@ class MultiDeviceTensor(Tensor):
 
     @data.setter
     def data(self, value: Tensor) -> None:
+        if len(self.parts) == 1 and not isinstance(value, MultiDeviceTensor):
+            value = MultiDeviceTensor([value])
         if not isinstance(value, MultiDeviceTensor):
             raise MultiDeviceError(f"Cannot assign a plain tensor to the data of {self!r}. Use copy_().")
         vars(torch._C.TensorBase)["data"].__set__(self, value)
@@ -105,7 +103,10 @@ class MultiDeviceTensor(Tensor):
         return self.cpu().numpy() if force else self._refuse_memory_access()
 
     def _refuse_memory_access(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise MultiDeviceError(_NO_MEMORY)
+        raise MultiDeviceError(
+            f"{self!r} has no single address, storage or array view. Use each of "
+            "hpc_fl.multidevice.parts_of(tensor), or the copy that tensor.cpu() returns."
+        )
 
     data_ptr = untyped_storage = __dlpack__ = _refuse_memory_access
     __cuda_array_interface__ = property(_refuse_memory_access)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import exp, sqrt
-from typing import Final
+from typing import ClassVar, Final
 
 import torch
 from torch import Tensor
@@ -41,6 +41,7 @@ class AdaptiveClip:
     quantile: float = 0.5
     multiplier: float = 0.0
     _shorter: float = field(default=0.0, init=False)
+    state_on_host: ClassVar[bool] = True
 
     @property
     def _deviation(self) -> float:
@@ -66,8 +67,8 @@ class AdaptiveClip:
         self.norm *= exp(-_RATE * (min(1.0, max(0.0, shorter)) - self.quantile))
 
     def state(self) -> Tensor:
-        """The present norm, for a checkpoint."""
-        return torch.tensor([self.norm])
+        """Return the current norm for a checkpoint, unrounded so that a resumed run is bitwise identical."""
+        return torch.tensor([self.norm], dtype=torch.float64)
 
     def restore(self, state: Tensor) -> None:
         """The inverse of :meth:`state`."""

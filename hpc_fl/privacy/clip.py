@@ -31,20 +31,19 @@ class Clip:
 
     @torch.no_grad()
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
+        """Clip each party's rows in place. Parts of an update may be on different devices."""
         parts = [part for of in rows.values() for part in self._parts(of)]
         groups = [[part] for part in parts] if self.per_segment else [parts]
         bound = self.norm / sqrt(len(groups))
         clipped = torch.zeros(len(ids), dtype=torch.bool, device=parts[0].device)
         for group in groups:
-            # Of the norms of parts: in float64 the squares of no float32 overflow.
-            norms = torch.stack(
-                [torch.linalg.vector_norm(part, dim=1, dtype=torch.float64) for part in group]
-            )
-            length = torch.linalg.vector_norm(norms, dim=0)
+            # The square of a float32 cannot overflow in float64.
+            norms = [torch.linalg.vector_norm(part, dim=1, dtype=torch.float64) for part in group]
+            length = torch.linalg.vector_norm(torch.stack([norm.to(clipped.device) for norm in norms]), dim=0)
             clipped |= length > bound
             scale = torch.where(length > bound, bound / length, 1.0).float().unsqueeze(1)
             for part in group:
-                part.mul_(scale)
+                part.mul_(scale.to(part.device))
         self.counts.add("clipped", int(clipped.sum()))
 
     def _parts(self, rows: Tensor) -> Sequence[Tensor]:

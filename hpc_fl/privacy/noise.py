@@ -15,6 +15,7 @@ from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.multidevice import place_like
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.clip import Clip
 from hpc_fl.telemetry.ledger import Ledger
@@ -58,15 +59,15 @@ class Noise:
         for buffer in mixed.values():
             buffer.mul_(len(self.round.counted) / self.round.expected)
             if self.where == "central":
-                noise = torch.zeros_like(buffer, device="cpu")
+                noise = torch.zeros(buffer.shape, dtype=buffer.dtype)
                 if self.transport.rank == 0:
                     noise = self._drawn(self.deviation / self.round.expected, noise)
                 self.transport.broadcast(noise)
                 self.ledger.add("broadcast", dense_bytes(noise.numel(), self.transport.size) // 2)
-                buffer.add_(noise.to(buffer.device))
+                buffer.add_(place_like(noise, buffer))
 
     @staticmethod
     def _drawn(deviation: float, like: Tensor) -> Tensor:
         from hpc_fl.privacy.gaussian import gaussian  # the privacy extra
 
-        return torch.from_numpy(gaussian(deviation, like.numel())).reshape(like.shape).to(like.device)
+        return place_like(torch.from_numpy(gaussian(deviation, like.numel())).reshape(like.shape), like)

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from hpc_fl.counter import key
 from hpc_fl.data import PartyStore
+from hpc_fl.multidevice import place_like
 from hpc_fl.robust.aggregator import Aggregator
 from hpc_fl.training.context import Round
 from hpc_fl.training.seeding import Stream
@@ -31,7 +32,7 @@ def _a_little(lies: Tensor, others: Tensor, _: torch.Generator) -> Tensor:
 
 
 def _gaussian(lies: Tensor, _: Tensor, random: torch.Generator) -> Tensor:
-    return torch.randn(lies.shape, generator=random).to(lies.device)
+    return place_like(torch.randn(lies.shape, generator=random), lies)
 
 
 LIES: Final[Mapping[str, Callable[[Tensor, Tensor, torch.Generator], Tensor]]] = {

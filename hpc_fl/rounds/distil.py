@@ -52,8 +52,8 @@ class Distiller:
         )
 
     def take(self, trained: Trained, received: Tensor, weights: NDArray[np.float32]) -> None:
-        """Notes the models of these parties, and what their answers weigh; not what is not finite."""
-        sound = (finite_rows(trained.update) & trained.loss.isfinite()).tolist()
+        """Keep each party's model and weight as a teacher, unless its update or loss is not finite."""
+        sound = (finite_rows(trained.update).cpu() & trained.loss.isfinite().cpu()).tolist()
         for party, row, weight, good in zip(trained.party_ids, trained.update, weights, sound, strict=True):
             if good and weight > 0:
                 self._taken[party] = float(weight), received + row
@@ -91,8 +91,10 @@ class Distiller:
         return (total / weight.item()).float().to(x.device)
 
     def _models(self, cohort: Sequence[int]) -> Iterator[tuple[float, Tensor]]:
-        """Weight and values of the models that this rank asks: its own parties', or, where nobody else has
-        its samples, everybody's.
+        """Yield the weight and flat values of each teacher that this rank evaluates.
+
+        With shared samples, these are the rank's own parties. Otherwise every model of the cohort is
+        broadcast and yielded in host memory.
         """
         taken, self._taken = self._taken, {}
         if self.shared is not None:
@@ -105,4 +107,4 @@ class Distiller:
             self.transport.broadcast(message, hosts[party])
             self.ledger.add("broadcast", message.nbytes if self.transport.rank == hosts[party] else 0)
             if message[-1] > 0:
-                yield float(message[-1]), message[:-1].to(self.model.device)
+                yield float(message[-1]), message[:-1]

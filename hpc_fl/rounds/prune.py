@@ -12,6 +12,17 @@ from torch import Tensor
 
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel, Segment
+from hpc_fl.multidevice import MultiDeviceTensor, concatenate
+
+
+def _mask_of_largest(scores: Tensor, count: int) -> Tensor:
+    """Return a uint8 mask that selects exactly the ``count`` largest scores."""
+    if not isinstance(scores, MultiDeviceTensor):
+        return torch.zeros_like(scores, dtype=torch.uint8).index_fill_(0, scores.topk(count).indices, 1)
+    # topk would gather most of the model on one device. A threshold does not; ties go to the lower index.
+    threshold = scores.kthvalue(len(scores) - count + 1).values
+    above, tied = scores > threshold, scores == threshold
+    return (above | (tied & (tied.cumsum(0) <= count - above.count_nonzero()))).to(torch.uint8)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -35,7 +46,7 @@ class Pruning:
     rewound: Tensor = field(default_factory=lambda: torch.zeros((), dtype=torch.uint8), init=False)
 
     def __post_init__(self) -> None:
-        self.mask = torch.ones(self.model.trainable, dtype=torch.uint8, device=self.model.device)
+        self.mask = torch.ones_like(self.model.params, dtype=torch.uint8)
         self._weights = [segment for segment in self.model.shared_segments if len(segment.shape) > 1]
         if self.structured:
             del self._weights[-1:]
@@ -55,14 +66,13 @@ class Pruning:
         trainable.mul_(self.mask)
 
     def _shrink(self, params: Tensor, segments: Sequence[Segment], share: float) -> None:
-        """Leaves this share of the weights of ``segments``, or of their rows."""
+        """Mask all but the largest ``share`` of the weights of ``segments``, or of their rows."""
         sizes = [self._size(segment, segment.of(params)) for segment in segments]
-        every, lengths = torch.cat(sizes), [len(size) for size in sizes]
+        every, lengths = concatenate(sizes), [len(size) for size in sizes]
         wanted = max(1, round(share * len(every)))
         if int((every >= 0).sum()) <= wanted:
             return
-        chosen = torch.zeros_like(every, dtype=torch.uint8)
-        chosen[every.topk(wanted).indices] = 1
+        chosen = _mask_of_largest(every, wanted)
         for segment, part in zip(segments, torch.split(chosen, lengths), strict=True):
             shape = (-1, *[1] * (len(segment.shape) - 1)) if self.structured else segment.shape
             segment.of(self.mask).mul_(part.view(shape))

@@ -13,10 +13,12 @@ from torch.nn import functional as F  # noqa: N812
 from hpc_fl.counter import below, key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
+from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.losses import LOSSES
 from hpc_fl.training.measure import Measure
 from hpc_fl.training.seeding import Stream
+from hpc_fl.training.upload import upload
 
 
 @dataclass(frozen=True)
@@ -53,18 +55,26 @@ class Pupil:
     temperature: float
 
     def learn(self, samples: Samples, answers: Tensor, round_: int) -> None:
-        """Changes the model, alike on all ranks. ``answers``: outputs for ``samples.x``. Every rank must call
-        it.
+        """Train the model in place, identically on all ranks. Every rank must call it.
+
+        Args:
+            samples: This rank's samples and their positions among those of all ranks.
+            answers: The teacher's outputs for ``samples.x``.
+            round_: The round, which determines the learning rate and the batches.
         """
         model, total, optimizer = self.model, len(samples.mine), self.work.optimizer
         model.module.train()
+        if any(device.type == "cuda" for device in model.devices):
+            # The index of this rank's first sample gives each rank dropout masks of its own.
+            first = int(np.argmax(samples.mine >= 0))
+            seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
         leaves = [segment.of(model.params).detach().requires_grad_() for segment in model.segments]
         stepper = optimizer.stepper(leaves, optimizer.learning_rate(round_), model.hidden)
         batch = min(self.work.steps.batch_size or total, total)
         for step in range(self.steps):
             chosen = below(total, key(self.work.seed, Stream.DISTIL, round_, step), np.arange(1), batch)[0]
             mine = samples.mine[chosen]
-            rows = torch.from_numpy(mine[mine >= 0]).to(samples.x.device)
+            rows = upload(torch.from_numpy(mine[mine >= 0]), samples.x.device)
             if len(rows):
                 outputs = model(samples.x[rows])
                 (self._distance(outputs, answers[rows]) / batch).backward()  # type: ignore[no-untyped-call]

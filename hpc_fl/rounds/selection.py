@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -34,6 +35,8 @@ class Selection:
     hosted here, for checkpoints.
     """
 
+    host_state: ClassVar[tuple[str, ...]] = ()
+    """The keys of ``shared`` that stay in host memory on a GPU."""
     sent: frozenset[int] | None = field(default=None, init=False)
     shared: dict[str, Tensor] = field(default_factory=dict, init=False)
     parties: PartyStates = field(default_factory=dict, init=False)
@@ -93,13 +96,13 @@ class _Held(Selection):
     def _lengths(
         self, held: Sequence[Updates], cohort: tuple[int, ...]
     ) -> tuple[dict[int, int], Numbers, NDArray[np.bool_]]:
-        """By party its place in the ``cohort``; there the norm of its weighted update, 0 where that or
-        its loss is not finite; and whether it is so.
+        """Return each party's position in ``cohort`` and, by position, the norm of its weighted update and
+        whether its update or loss is not finite. The norm is 0 in that case.
         """
         places, found = {party: place for place, party in enumerate(cohort)}, np.zeros((2, len(cohort)))
         for one in held:
             rows = torch.cat([buffer for name, buffer in one.buffers.items() if name != STATISTICS], 1)
-            sound = finite_rows(rows) & one.losses.isfinite()
+            sound = finite_rows(rows) & one.losses.isfinite().to(rows.device)
             lengths = rows.norm(dim=1).where(sound, 0.0).cpu().numpy() * one.weights
             found[:, [places[party] for party in one.party_ids]] = lengths, ~sound.cpu().numpy()
         self.measure.reduce(found, "control")
@@ -148,6 +151,7 @@ class Predicted(_Held):
     """
 
     size: int
+    host_state: ClassVar[tuple[str, ...]] = ("persistence",)
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         held, persistence = _hold(updates), self.shared.setdefault("persistence", torch.ones(1)).item()
@@ -198,6 +202,7 @@ class Lazy(Selection):
     memory: int
     shares: Numbers
     measure: Measure
+    host_state: ClassVar[tuple[str, ...]] = ("moved",)
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         moved = self.shared.setdefault("moved", torch.zeros(self.memory))
@@ -209,7 +214,8 @@ class Lazy(Selection):
             entering = zip(one.party_ids, rows, one.buffers["update"], one.losses, strict=True)
             for party, place, row, loss in entering:
                 known = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
-                length = float(row.sub_(known).norm() + 0 * loss)  # either not finite: it will be left out
+                # If either is not finite, the party sends, and the exchange excludes and reports it.
+                length = float(row.sub_(known).norm()) + 0 * float(loss)
                 if sends[place] or not self.shares[party] * length <= much:
                     sends[place] = 1
                     known += row if np.isfinite(length) else 0

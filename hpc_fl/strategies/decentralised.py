@@ -71,6 +71,10 @@ class Decentralised(DecentralisedNames):
     directed: ClassVar[bool] = False
     lazy: ClassVar[bool] = False
     pairwise: ClassVar[bool] = False
+    host_state: ClassVar[tuple[str, ...]] = ()
+    """Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state is restored
+    to the model's devices.
+    """
 
     def travels(self, n: int) -> Mapping[str, int]:
         """The names of the mixed buffers besides the model, and their lengths; they begin as zeros."""
@@ -106,14 +110,21 @@ def buffers_of(strategy: Decentralised, model: FlatModel, count: int) -> dict[st
 
 
 def rows_of(strategy: Decentralised, params: Tensor, count: int) -> dict[str, Tensor]:
-    """What ``strategy`` mixes of ``count`` parties that begin with ``params`` (n,): by name, (count, length)
-    on the same device. The model's rows hold ``params``, others zeros. float32, but for one element beside a
-    longer model: a weight, of which every bit counts, float64.
+    """Allocate the buffers that ``strategy`` mixes, with one row per party.
+
+    Args:
+        strategy: The algorithm, which names its buffers and their lengths.
+        params: The initial parameters (n,). Buffers of length n are placed on the same devices.
+        count: The number of parties.
+
+    Returns:
+        A (count, length) tensor for each name. The model's rows hold ``params`` and the others zeros. Buffers
+        are float32, except that a single element such as a push-sum weight is float64.
     """
     rows = {MODEL: params.expand(count, -1).clone()}
     for name, length in strategy.travels(len(params)).items():
         dtype = torch.float64 if length == 1 < len(params) else torch.float32
-        rows[name] = torch.zeros(count, length, dtype=dtype, device=params.device)
+        rows[name] = params.new_zeros(count, length, dtype=dtype)
     return rows
 
 

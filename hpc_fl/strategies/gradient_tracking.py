@@ -12,7 +12,7 @@ The corrections c_i sum to zero over the parties, as they do at first.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import ClassVar, Final
 
 import torch
 from torch import Tensor
@@ -35,6 +35,8 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
     Kept: ``correction`` (c) and ``gradients``, the mean of the round's local gradients, (n,) each,
     and their number.
     """
+
+    host_state: ClassVar[tuple[str, ...]] = (_STEPS,)
 
     def travels(self, n: int) -> Mapping[str, int]:
         return {_TRACKER: n}

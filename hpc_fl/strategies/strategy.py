@@ -43,6 +43,10 @@ class Averaging(AgreedNames, ABC):
     gradient_only: ClassVar[bool] = False
     from_start: ClassVar[bool] = False
     personal: ClassVar[tuple[str, ...]] = ()
+    host_state: ClassVar[tuple[str, ...]] = ()
+    """Patterns (:mod:`fnmatch`) that name state to keep in host memory on a GPU. All other state is restored
+    to the model's devices.
+    """
     weighting: Weighting = "samples"
     round = Round()
 

@@ -21,6 +21,7 @@ from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, Mixed, Updates
 from hpc_fl.exchange.exchange import Exchanging
 from hpc_fl.flat import Segment
+from hpc_fl.multidevice import layout_of, place_like
 from hpc_fl.state import PartyStates, part_of_parties, parties_together
 from hpc_fl.strategies.diloco import DiLoCo
 
@@ -55,8 +56,7 @@ class Fragment:
     update: Tensor = field(init=False)
 
     def __post_init__(self) -> None:
-        nothing = torch.zeros(1, device=self.exchange.device)
-        self.update = nothing.expand(self.place.stop - self.place.start)
+        self.update = torch.zeros(1).expand(self.place.stop - self.place.start)
 
     def arrived(self, mixed: Mixed) -> None:
         self.update, self.weight, self.under_way = mixed.buffers["update"], mixed.weight, None
@@ -96,7 +96,8 @@ class Streams:
     left_out: Callable[[int, Tensor], object] = lambda *_: None
 
     def __post_init__(self) -> None:
-        self.momentum = self.strategy.init(len(self.agreed), self.agreed.device)["momentum"]
+        momentum = self.strategy.init(len(self.agreed), torch.device("cpu"))["momentum"]
+        self.momentum = place_like(momentum, self.agreed)
 
     def _sent(self, steps: int) -> list[Fragment]:
         """Those that leave after so many steps, from 1."""
@@ -151,39 +152,68 @@ class Streams:
 
     def _take(self, fragment: Fragment, parties: Mapping[int, Local]) -> None:
         fragment.wait()
-        fragment.due, agreed = 0, self.agreed[fragment.place]
-        sent = fragment.update != 0 if self.local else None
-        if fragment.weight > 0:
-            self.strategy.step(agreed, fragment.update, {"momentum": self.momentum[fragment.place]})
+        fragment.due = 0
+        self.apply_now(fragment.place, fragment.update, parties, counted=fragment.weight > 0)
+
+    def apply_now(
+        self, place: slice, update: Tensor, parties: Mapping[int, Local], *, counted: bool = True
+    ) -> None:
+        """Take the outer step on a range of the global model and blend the result into the parties' models.
+
+        Args:
+            place: The range of the flat model.
+            update: The mean update for that range, on any device.
+            parties: The parties of this rank.
+            counted: Whether any party contributed to ``update``. If not, the outer step is skipped.
+        """
+        agreed = self.agreed[place]
+        update = place_like(update, agreed)
+        sent = update != 0 if self.local else None
+        if counted:
+            self.strategy.step(agreed, update, {"momentum": self.momentum[place]})
         for party in parties.values():
-            own = party.model[fragment.place]
+            own = party.model[place]
             mixed = agreed.lerp(own, self.strategy.blend) if self.strategy.blend else agreed
             mixed = mixed if sent is None else torch.where(sent, mixed, own)
             own.copy_(mixed if mixed.isfinite().all() else agreed)
 
-    def state(self) -> tuple[dict[str, Tensor], PartyStates]:
-        """What all ranks share besides ``agreed``, and what parties keep. Waits for what is under way."""
+    def shared_state(self) -> dict[str, Tensor]:
+        """Wait for fragments in flight and return the state that all ranks share, apart from ``agreed``."""
+        update = torch.empty_like(self.agreed)
         for fragment in self.fragments:
             fragment.wait()
-        shared = {
-            "momentum": self.momentum,
-            "update": torch.cat([fragment.update for fragment in self.fragments]),
-            "due": torch.tensor([[one.due, one.weight] for one in self.fragments], dtype=torch.float64),
-        }
+            update[fragment.place].copy_(fragment.update)
+        due = torch.tensor([[one.due, one.weight] for one in self.fragments], dtype=torch.float64)
+        return {"momentum": self.momentum, "update": update, "due": due}
+
+    def restore_shared(self, shared: Mapping[str, Tensor]) -> None:
+        """Restore the result of :meth:`shared_state` from tensors on any device.
+
+        Raises:
+            CheckpointError: If the state belongs to another model or another number of fragments.
+        """
+        if shared["momentum"].shape != self.agreed.shape or len(shared["due"]) != len(self.fragments):
+            raise CheckpointError("DiLoCo: this is the state of another model, or of other fragments")
+        self.momentum.copy_(shared["momentum"])
+        for fragment, (due, weight) in zip(self.fragments, shared["due"].tolist(), strict=True):
+            fragment.update = layout_of(self.agreed)[fragment.place].distribute(
+                shared["update"][fragment.place]
+            )
+            fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
+
+    def state(self) -> tuple[dict[str, Tensor], PartyStates]:
+        """Return :meth:`shared_state` and the per-party state of each fragment's exchange."""
+        shared = self.shared_state()
         kept = {f"{number}": fragment.exchange.state() for number, fragment in enumerate(self.fragments)}
         return shared, parties_together(kept)
 
     def restore(self, shared: Mapping[str, Tensor], kept: PartyStates) -> None:
-        """The inverse of :meth:`state`; ``shared`` also has ``params``, the agreed values. Raises
-        :class:`CheckpointError` for that of another model, or of other fragments.
+        """Restore the result of :meth:`state`. ``shared`` also holds the global model as ``params``.
+
+        Raises:
+            CheckpointError: If the state belongs to another model or another number of fragments.
         """
-        if shared["params"].shape != self.agreed.shape or len(shared["due"]) != len(self.fragments):
-            raise CheckpointError("DiLoCo: this is the state of another model, or of other fragments")
+        self.restore_shared(shared)
         self.agreed.copy_(shared["params"])
-        self.momentum.copy_(shared["momentum"])
-        for number, (fragment, (due, weight)) in enumerate(
-            zip(self.fragments, shared["due"].tolist(), strict=True)
-        ):
-            fragment.update = shared["update"][fragment.place].to(self.agreed.device, copy=True)
-            fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
+        for number, fragment in enumerate(self.fragments):
             fragment.exchange.restore(part_of_parties(kept, f"{number}"))

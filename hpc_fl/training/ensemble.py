@@ -72,17 +72,20 @@ class EnsembleEvaluator(Evaluator):
         return found
 
     def module(self) -> nn.Module:
-        """The ensemble, on every rank; every rank must call it. Bytes "measuring": each model goes to all."""
+        """Broadcast every member and return the ensemble. Every rank must call it.
+
+        The ledger counts the bytes as "measuring".
+        """
         members, hosts = self._members(), {p: rank for rank, ids in enumerate(self.placement) for p in ids}
         made = {}
         for party in np.flatnonzero(members).tolist():
             self.buffers.enter(party)
             state = self.model.local_state()
             for name, tensor in state.items():
-                sent = as_bytes(tensor).cpu()
+                sent = as_bytes(tensor.cpu())
                 self.transport.broadcast(sent, hosts[party])
                 self.ledger.add("measuring", sent.nbytes if self.transport.rank == hosts[party] else 0)
-                state[name] = sent.to(tensor.device).view(tensor.dtype).view(tensor.shape)
+                state[name] = sent.view(tensor.dtype).view(tensor.shape)
             self.model.load_local_state(state)
             made[str(party)] = deepcopy(self.model.module)
         return Ensemble(made or {"0": deepcopy(self.model.module)}, self.combine)

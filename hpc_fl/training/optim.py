@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim.sgd import sgd
 
 from hpc_fl.errors import ModelError
+from hpc_fl.multidevice import concatenate
 
 
 @dataclass(eq=False)
@@ -110,6 +111,14 @@ class Combined(torch.optim.Optimizer):
         return loss
 
 
+class _MultiDeviceLbfgs(torch.optim.LBFGS):
+    """L-BFGS whose flat gradient and history are split like the parameters. Torch's needs a single device."""
+
+    def _gather_flat_grad(self) -> Tensor:
+        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in self.param_groups[0]["params"]]
+        return concatenate([grad.to_dense().view(-1) for grad in grads])
+
+
 @dataclass(frozen=True)
 class OptimizerSpec:
     """``torch.optim.<name>(parameters, **options)``; ``schedule``, of torch or :func:`warmup_cosine`, changes
@@ -173,9 +182,10 @@ class OptimizerSpec:
     def make(
         self, parameters: Sequence[Tensor] | Sequence[dict[str, Any]], lr: float | None = None
     ) -> torch.optim.Optimizer:
-        """A new optimiser over ``parameters``, with its learning rate replaced by ``lr`` if given."""
+        """Create the optimiser for ``parameters``, with its learning rate replaced by ``lr`` if given."""
         options = dict(self.options) if lr is None else {**self.options, "lr": lr}
-        optimizer = getattr(torch.optim, self.name)(parameters, **options)
+        kind = _MultiDeviceLbfgs if self.searches else getattr(torch.optim, self.name)
+        optimizer = kind(parameters, **options)
         assert isinstance(optimizer, torch.optim.Optimizer)
         return optimizer
 

@@ -1,12 +1,12 @@
 """Statements that must give the same result on split tensors as on plain ones, on any devices."""
 
 import copy
-import pickle
 import warnings
 
 import torch
 
 from hpc_fl.multidevice import HostFallbackWarning, MultiDeviceTensor
+from hpc_fl.training.optim import ELEMENTWISE, OptimizerSpec
 
 N = 12
 
@@ -24,7 +24,7 @@ torch.cat([x[5:], x[:5]], out=y) | torch.zeros(N, out=x) | torch.matmul(w, rows,
 x.copy_(y) | x.copy_(p.cpu()) | p.copy_(x) | rows.copy_(x) | x.clone().zero_() | x.to(x.device).zero_()
 x.to("cpu", torch.float64) | x.tolist() | x.numpy(force=True) | x.type_as(i) | rows.t().contiguous().zero_()
 torch.ones_like(rows.t()) | torch.full_like(x, 3, dtype=torch.int8) | x.new_zeros(2, N) | x.new_ones(3)
-x.new_tensor([1, 2]) | copy.deepcopy(x).neg_() | pickle.loads(pickle.dumps(rows)) | copy.copy(x).neg_()
+x.new_tensor([1, 2]) | copy.deepcopy(x).neg_() | copy.copy(x).neg_()
 x[2:9].neg_() | x[1::3].neg_() | x[-2].neg_() | x[7:3] | rows[1:, 3:].neg_() | rows[:, 5].neg_()
 rows.t()[2:].neg_() | rows.view(-1)[5:30].neg_() | rows.view(2, 2, N).permute(2, 0, 1).neg_()
 rows[:, 1:].flatten().neg_() | rows.t().reshape(-1).neg_() | x[None, :, None].squeeze().neg_()
@@ -93,7 +93,7 @@ def on_host(value):
 
 def execute(statement, tensors):
     """Return the statement's value and all operands afterwards, which shows writes through views."""
-    names = {"torch": torch, "copy": copy, "pickle": pickle, "N": N, "result": None, **tensors}
+    names = {"torch": torch, "copy": copy, "N": N, "result": None, **tensors}
     exec(statement if "= " in statement else f"result = {statement}", names)
     return on_host([names["result"], *tensors.values()])
 
@@ -106,3 +106,42 @@ def matches_plain(statement, seed, cuts, devices=("cpu",), falls_back=False):
     fallbacks = [str(warning.message) for warning in caught if warning.category is HostFallbackWarning]
     assert bool(fallbacks) == falls_back, (statement, fallbacks)
     torch.testing.assert_close(found, expected, equal_nan=True, msg=lambda text: f"{statement}: {text}")
+
+
+OPTIMIZERS = [
+    *((name, {"foreach": foreach}) for name in sorted(ELEMENTWISE) for foreach in (False, True)),
+    ("SGD", {}),
+    ("SGD", {"momentum": 0.9, "nesterov": True, "weight_decay": 0.1}),
+    ("SGD", {"momentum": 0.9, "fused": True}),
+    ("AdamW", {"amsgrad": True, "fused": True}),
+    ("Adafactor", {}),
+    ("Muon", {}),
+    ("LBFGS", {"max_iter": 3, "line_search_fn": "strong_wolfe"}),
+]
+
+
+def optimizer_matches_plain(name, options, devices=("cpu",)):
+    """Step a tall and a wide tensor-parallel weight, and a plain weight on the last device."""
+
+    def train(weights):
+        parameters = [torch.nn.Parameter(weight) for weight in weights]
+        stepper = OptimizerSpec(name, options).stepper(parameters, 0.1)
+
+        def closure():
+            for parameter in parameters:
+                parameter.grad = parameter.detach().sinh()
+            return sum(parameter.detach().cosh().sum().cpu() for parameter in parameters)
+
+        for _ in range(3):
+            closure()
+            stepper.step(closure)
+        return on_host([parameter.detach() for parameter in parameters])
+
+    random = torch.Generator().manual_seed(0)
+    tall, wide, plain = (torch.randn(shape, generator=random) for shape in ((6, 3), (4, 7), (2, 2)))
+    with warnings.catch_warnings(action="error", category=HostFallbackWarning):
+        found = train(
+            [split(tall, [3], devices, 0), split(wide, [1], devices, 0), plain.clone().to(devices[-1])]
+        )
+    tolerance = 1e-2 if name == "Muon" else 1e-5  # Muon orthogonalises in bf16
+    torch.testing.assert_close(found, train([tall, wide, plain]), atol=tolerance, rtol=0)
