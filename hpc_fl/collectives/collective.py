@@ -19,20 +19,25 @@ P = ParamSpec("P")
 
 
 def for_rank(work: Callable[P, T]) -> Callable[P, T]:
-    """``work``, to be called in a thread of its own, where it computes as the present thread would now.
+    """Wrap ``work`` to run in another thread with this thread's thread count, current GPU and streams.
 
-    torch gives a new thread all cores of the machine in place of the rank's share, and GPU 0 with its default
-    stream whatever the rank's other threads have chosen.
+    torch otherwise gives a new thread all cores of the machine, GPU 0 and the default streams.
     """
     threads = torch.get_num_threads()
     on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    stream = torch.cuda.current_stream() if on_gpu else None
+    device = torch.cuda.current_device() if on_gpu else None
+    streams = [torch.cuda.current_stream(gpu) for gpu in range(torch.cuda.device_count())] if on_gpu else []
 
     @wraps(work)
     def there(*args: P.args, **kwargs: P.kwargs) -> T:
         torch.set_num_threads(threads)
-        if stream is not None:
-            torch.cuda.set_stream(stream)  # and its device
+        for stream in streams:
+            if stream != torch.cuda.current_stream(
+                stream.device
+            ):  # Setting one creates a context on its GPU.
+                torch.cuda.set_stream(stream)
+        if device is not None:
+            torch.cuda.set_device(device)
         return work(*args, **kwargs)
 
     return there

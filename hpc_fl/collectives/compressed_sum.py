@@ -11,9 +11,11 @@ from torch import Tensor
 
 from hpc_fl.collectives.collective import Collective
 from hpc_fl.collectives.compressed import Call, Compressed
-from hpc_fl.collectives.dense.algorithm import DenseAllreduce
+from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.collectives.dense.ring import Halves
+from hpc_fl.comm.buffers import is_split
+from hpc_fl.comm.staging import on_host
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, Codec, Identity, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
@@ -56,21 +58,20 @@ class Summed(Compressed):
 
     def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
         rank = self._transport.rank
-        left_out = self._not_finite(call.weights[rank] == 0 or all_finite(as_array(x)))
+        left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
         self._add(weigh(x, call.shares(left_out)[rank]))
         return left_out
 
     def _add(self, x: Tensor) -> None:
-        """The sum over the ranks, by way of the host where the algorithm works on host memory only."""
+        """Sum ``x`` over the ranks in place. A user's own collective is given host memory."""
         if self._dense is None:
             # Only now are all ranks known to want the same one: making it is collective.
             self._dense = self._make(self._transport, self.ledger)
-        if x.is_cpu or isinstance(self._dense, AutoDense | DenseAllreduce):
+        if isinstance(self._dense, AutoDense | DenseAllreduce | Algorithm):
             self._dense.allreduce(x)
             return
-        host = x.cpu()
-        self._dense.allreduce(host)
-        x.copy_(host)
+        with on_host(x) as host:
+            self._dense.allreduce(host)
 
 
 class Linear(Summed):
@@ -96,8 +97,8 @@ class Linear(Summed):
 
 
 def weigh(x: Tensor, share: float) -> Tensor:
-    """``x``, multiplied in place by a rank's share; zeros where that is 0, whatever it held."""
-    if share > 0 and x.is_cpu and x.numel() <= _SHORT:
+    """Multiply ``x`` in place by a rank's share and return it. A share of 0 also clears NaNs."""
+    if share > 0 and x.is_cpu and x.numel() <= _SHORT and not is_split(x):
         array = x.numpy()
         np.multiply(array, array.dtype.type(share), out=array)  # the same bits, and 5 us less than by torch
         return x

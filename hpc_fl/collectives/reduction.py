@@ -14,6 +14,7 @@ from hpc_fl.collectives.lowrank import LowRankMean
 from hpc_fl.collectives.sharded import Sharded
 from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.collectives.vote import Vote
+from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.errors import CodecError
@@ -81,17 +82,24 @@ def allreduce(
     once = reduction(transport, codec, feedback=False, mean=mean, ledger=ledger)
     reduced = once.allreduce(buffer, weight)
     once.close()  # not after an error, when other ranks may be elsewhere
-    if transport is not comm:
+    if is_communicator(comm):
         transport.close()
     return reduced
 
 
+def is_communicator(comm: Ranks) -> bool:
+    """Return whether ``comm`` is an mpi4py communicator, for which :func:`transport_of` opens a transport."""
+    return hasattr(comm, "Get_rank")
+
+
 def transport_of(comm: Ranks) -> Transport:
-    """A transport as it is; a communicator's, whose ranks are watched over from now on (collective): none of
-    them can fail or end while others wait for it (:mod:`hpc_fl.comm.attendance`).
+    """Return a transport over ``comm`` that accepts host and device buffers. Every rank must call it.
+
+    A communicator's ranks are monitored from now on, so that none can fail or exit while the others wait for
+    it (:mod:`hpc_fl.comm.attendance`).
     """
-    if not hasattr(comm, "Get_rank"):
-        return comm
+    if not is_communicator(comm):
+        return with_staging(cast("Transport", comm))
     from hpc_fl.comm.attendance import attend
     from hpc_fl.comm.mpi.transport import MpiTransport
 

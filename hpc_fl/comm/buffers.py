@@ -29,10 +29,34 @@ class Operations(dict[str, T]):
         raise TransportError(f"allreduce: unknown operation {op!r}; use one of {', '.join(self)}")
 
 
-def unusable(buf: object, why: str) -> TransportError:
-    """The error for a buffer that cannot travel: names its type, dtype and shape."""
+class DeviceBufferError(TransportError):
+    """A call needs host memory but got a device buffer. Nothing was sent, so it can be staged and retried."""
+
+
+def unusable(buf: object, why: str, kind: type[TransportError] = TransportError) -> TransportError:
+    """Return the error for a buffer that cannot be sent, naming its type, dtype and shape."""
     facts = [f"{k} {v}" for k in ("dtype", "shape") if (v := getattr(buf, k, None)) is not None]
-    return TransportError(f"cannot exchange a {' '.join([type(buf).__name__, *facts])}: {why}")
+    return kind(f"cannot exchange a {' '.join([type(buf).__name__, *facts])}: {why}")
+
+
+def is_split(buf: object) -> bool:
+    """Return whether `buf` is a MultiDeviceTensor, without importing torch."""
+    return hasattr(buf, "split_dim")
+
+
+def is_device_buffer(buf: Any) -> bool:
+    """Return whether `buf` is a CUDA tensor, a CuPy array or a tensor that is split across devices."""
+    on_gpu: bool | None = getattr(buf, "is_cuda", None)
+    return hasattr(buf, "__cuda_array_interface__") if on_gpu is None else on_gpu or is_split(buf)
+
+
+def not_host_memory(buf: Any) -> TransportError:
+    """Return the error for anything that is not a NumPy array or a plain CPU tensor."""
+    if is_device_buffer(buf):
+        return unusable(buf, "this call needs host memory; copy the buffer to the CPU", DeviceBufferError)
+    if is_tensor(buf):
+        return unusable(buf, f"it is on {buf.device}; pass a CPU or CUDA tensor")
+    return unusable(buf, "pass a numpy array or a torch tensor")
 
 
 def check_reducible(buf: Buffer) -> None:
@@ -101,7 +125,7 @@ def check_same_dtype(send: Buffer, recv: Buffer) -> None:
     """Raise TransportError unless both buffers hold the same type of number."""
     for buf in (send, recv):
         if not (isinstance(buf, np.ndarray) or is_tensor(buf)):
-            raise unusable(buf, "pass a numpy array or a torch tensor")
+            raise not_host_memory(buf)
     ours, theirs = map(dtype_name, (send, recv))
     if ours != theirs:
         raise TransportError(f"send and receive buffers differ in dtype: {ours} and {theirs}")
@@ -119,15 +143,19 @@ def _name_of(dtype: object) -> str:
 
 
 def elements(buf: Buffer) -> int:
-    """How many numbers a buffer holds."""
-    return buf.size if isinstance(buf, np.ndarray) else buf.numel()
+    """Return the number of elements of an array or tensor. Raises TransportError for other objects."""
+    try:
+        return buf.size if isinstance(buf, np.ndarray) else buf.numel()
+    except AttributeError:
+        raise not_host_memory(buf) from None
 
 
 def host_array(buf: Buffer, *, written: bool = False) -> npt.NDArray[Any]:
-    """A numpy view, without a copy, of a C-contiguous numpy array or torch CPU tensor.
+    """Return a NumPy view of a contiguous array or CPU tensor. bfloat16 appears as int16.
 
-    bfloat16, which numpy lacks, appears as int16. Raises TransportError for anything else, and for read-only
-    memory that is to be `written`.
+    Raises:
+        DeviceBufferError: If the buffer has to be staged through host memory first.
+        TransportError: If it is unusable otherwise, or is read-only and will be `written`.
     """
     if isinstance(buf, np.ndarray):
         flags = buf.flags
@@ -138,12 +166,10 @@ def host_array(buf: Buffer, *, written: bool = False) -> npt.NDArray[Any]:
         if buf.dtype.kind not in NUMBERS:
             raise unusable(buf, "use arrays of numbers")
         return buf
-    if not is_tensor(buf):
-        raise unusable(buf, "pass a numpy array or a torch tensor")
+    if not is_tensor(buf) or not buf.is_cpu or is_split(buf):
+        raise not_host_memory(buf)
     if not buf.is_contiguous():
         raise unusable(buf, "it is not contiguous; pass x.contiguous()")
-    if buf.device.type != "cpu":
-        raise unusable(buf, f"it is on {buf.device}; this transport takes CPU tensors, pass x.cpu()")
     torch = sys.modules["torch"]
     plain = buf.detach()
     if buf.dtype == torch.bfloat16:

@@ -78,15 +78,21 @@ def check_installed(transport: str) -> None:
 def start(
     comm: "MPI.Comm | None" = None, timeout: float | None = None, transport: str = "mpi"
 ) -> "Transport":
-    """The transport of this run: over `comm`, or MPI's world when launched as one of its ranks, else `solo`.
+    """Create the transport of this run. Every rank must call it.
 
-    `transport`: "mpi" or "horovod"; a process that runs alone has no use for either. Device tensors are
-    staged through host memory where a GPU is present and the transport cannot take them. Freed memory stays
-    with the process from now on, and where there are several ranks, none of them can fail or end without the
-    others (:mod:`hpc_fl.comm.attendance`). Collective: every rank must call it.
+    The transport accepts host and device buffers. From now on the process keeps freed memory for reuse, and a
+    rank that fails or exits ends the other ranks too (:mod:`hpc_fl.comm.attendance`).
 
-    `timeout`: see MpiTransport. Raises ConfigError where Horovod is asked for and missing, and when the
-    launcher started more ranks than MPI sees: then they do not understand each other.
+    Args:
+        comm: The ranks to use. By default these are MPI's world under a launcher, or else this process alone.
+        timeout: The limit in seconds of each blocking call. None waits for ever.
+        transport: "mpi" or "horovod". A process that runs alone uses neither.
+
+    Returns:
+        A transport that the caller must close.
+
+    Raises:
+        ConfigError: If Horovod is requested but missing, or the launcher belongs to another MPI library.
     """
     keep_freed_memory()
     launch = launched()
@@ -114,7 +120,6 @@ def start(
         return TRANSPORTS[transport](world, timeout)
 
 
-GPU: Final = Path("/dev/nvidiactl")
 _TRIM_THRESHOLD: Final = -1, 128 << 20
 """An option of mallopt(3): so much may lie free at the end of the heap before the system gets it back."""
 _MMAP_THRESHOLD: Final = -3, 32 << 20
@@ -161,28 +166,18 @@ def open_mpi_defaults() -> dict[str, str]:
 
 def _over_mpi(comm: "MPI.Comm", timeout: float | None) -> "Transport":
     from hpc_fl.comm.mpi.transport import MpiTransport
-    from hpc_fl.comm.staging import StagedTransport, mpi_takes_device_memory
 
-    if not GPU.exists():
-        return MpiTransport(comm, timeout)
-    direct = (
-        timeout is None and mpi_takes_device_memory()
-    )  # with a time limit all collectives are nonblocking
-    return StagedTransport(MpiTransport(comm, timeout, direct_device=direct), nonblocking_only=direct)
+    return MpiTransport(comm, timeout)
 
 
 def _over_horovod(comm: "MPI.Comm", timeout: float | None) -> "Transport":
     from hpc_fl.comm.horovod.engine import load_horovod
 
-    with_nccl = bool(load_horovod().nccl_built())  # before anything that has to be undone
+    load_horovod()  # before anything that has to be undone
 
     from hpc_fl.comm.horovod.transport import HorovodTransport
-    from hpc_fl.comm.mpi.transport import MpiTransport
-    from hpc_fl.comm.staging import StagedTransport
 
-    if GPU.exists() and not with_nccl:
-        return StagedTransport(HorovodTransport(comm, MpiTransport(comm, timeout), timeout))
-    return HorovodTransport(comm, _over_mpi(comm, timeout), timeout, direct_device=GPU.exists())
+    return HorovodTransport(comm, _over_mpi(comm, timeout), timeout)
 
 
 TRANSPORTS: Final = {"mpi": _over_mpi, "horovod": _over_horovod}

@@ -1,15 +1,18 @@
-"""Device tensors over a transport that only takes host memory, by way of cached, pinned host buffers."""
+"""Send device buffers through pinned host memory.
+
+The built-in transports mark their methods with :func:`stages_device_buffers`, so they accept device buffers
+however they were constructed. :func:`with_staging` gives a user's own transport the same ability.
+"""
 
 import os
-import sys
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from ctypes import CDLL
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import wraps
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from hpc_fl.comm.buffers import unusable
+from hpc_fl.comm.buffers import DeviceBufferError, elements, is_device_buffer
 from hpc_fl.comm.transport import (
     Addressed,
     Buffer,
@@ -21,6 +24,11 @@ from hpc_fl.comm.transport import (
     Shorter,
     Transport,
 )
+
+if TYPE_CHECKING:
+    from hpc_fl.comm.mirror import HostMirror
+
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def mpi_takes_device_memory() -> bool:
@@ -36,169 +44,200 @@ def mpi_takes_device_memory() -> bool:
     return query is not None and bool(query())
 
 
-def on_device(buf: Buffer) -> bool:
-    """Whether a buffer is a CUDA tensor."""
-    return getattr(buf, "is_cuda", False)
+def stages_device_buffers(method: Method) -> Method:
+    """Decorate a transport's method to retry with host copies when it raises DeviceBufferError.
+
+    The method must check all its buffers before it communicates. Host buffers then need no further check.
+    """
+
+    @wraps(method)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except DeviceBufferError:
+            pass
+        return getattr(StagedTransport(args[0]), method.__name__)(*args[1:], **kwargs)
+
+    return cast("Method", call)
 
 
-_BLOCKING: Final = (
-    *("send", "recv", "isend", "irecv", "persistent", "allreduce", "broadcast"),
-    *("allgather", "allgatherv", "gather", "alltoall", "alltoallv"),
-)
-"""Messages between two ranks, and blocking collectives."""
+def with_staging(transport: Transport) -> Transport:
+    """Return `transport` itself if it accepts device buffers or there is no GPU, and otherwise wrap it."""
+    import torch
+
+    if getattr(transport, "accepts_device_buffers", False) or not torch.cuda.device_count():
+        return transport
+    return StagedTransport(transport)
 
 
 class StagedTransport:
-    """`inner`, which takes host memory only, with device tensors copied to and from host buffers.
+    """A wrapper that hands `inner` host copies of device buffers. See Transport for the methods.
 
-    See Transport for the methods. Copies are ordered after what the current stream has been given, and are
-    complete when the method (or the request's wait) returns. A message shorter than its buffer leaves the
-    rest of that buffer undefined. `nonblocking_only`: `inner` takes device tensors as they are in all other
-    calls than nonblocking collectives. `pin=False` and another `is_device` serve tests without a device.
+    `inner` makes exactly the calls that it would make for host buffers, so the ranks' buffers may be on
+    different devices. Copies are ordered after the work on the current stream, and they are complete when the
+    method or the request's `wait` returns.
     """
 
-    def __init__(
-        self,
-        inner: Transport,
-        *,
-        is_device: Callable[[Buffer], bool] = on_device,
-        pin: bool = True,
-        nonblocking_only: bool = False,
-    ) -> None:
-        self._inner, self._is_device, self._pin = inner, is_device, pin
-        self._nonblocking_only = nonblocking_only
-        self._idle: defaultdict[object, list[Any]] = defaultdict(list)
-        self.rank, self.size = inner.rank, inner.size
-        self.local_rank, self.local_size = inner.local_rank, inner.local_size
-        self.name = f"{inner.name}, device tensors through host memory"
-        self.concurrent = inner.concurrent
-        self.barrier, self.window, self.abort = inner.barrier, inner.window, inner.abort
-        self.revoke, self.agree = inner.revoke, inner.agree
-        for name in _BLOCKING if nonblocking_only else ():
-            setattr(self, name, getattr(inner, name))
+    accepts_device_buffers = True
 
-    def _take(self, tensor: Any, *, filled: bool) -> Any:
-        """An idle host buffer like `tensor`, with its values where `filled`."""
-        if not tensor.is_contiguous():
-            raise unusable(tensor, "it is not contiguous; pass x.contiguous()")
-        idle = self._idle[tensor.dtype, tensor.numel()]
-        if idle:
-            host = idle.pop()
-        else:
-            host = sys.modules["torch"].empty(tensor.numel(), dtype=tensor.dtype, pin_memory=self._pin)
-        if filled:
-            host.copy_(tensor.detach().reshape(-1))
-        return host
+    def __init__(self, inner: Transport) -> None:
+        self._inner = inner
 
-    def _give(self, host: Any, tensor: Any = None) -> None:
-        """Make `host` idle, after copying it to `tensor`."""
-        if tensor is not None:
-            tensor.detach().view(-1).copy_(host)
-        self._idle[host.dtype, host.numel()].append(host)
-
-    @contextmanager
-    def _lent(self, buf: Buffer | None, *, read: bool = False, written: bool = False) -> Iterator[Any]:
-        if buf is None or not self._is_device(buf):
-            yield buf
-            return
-        host = self._take(buf, filled=read)
-        yield host  # after an exception the operation may still use it: it is not given back
-        self._give(host, buf if written else None)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
 
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
-        with self._lent(buf, read=True) as host:
-            self._inner.send(host, dest, tag)
+        self._inner.send(Staged(buf).read(), dest, tag)
+
+    def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
+        staged = Staged(buf)
+        return _StagedRequest(self._inner.isend(staged.read(), dest, tag), staged, write_back=False)
 
     def recv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> None:
-        with self._lent(buf, written=True) as host:
-            self._inner.recv(host, source, tag, shorter)
+        self.irecv(buf, source, tag, shorter).wait()
+
+    def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
+        staged = Staged(buf)
+        host = staged.host if shorter == "no" else staged.read()  # A short message leaves the rest unchanged.
+        return _StagedRequest(self._inner.irecv(host, source, tag, shorter), staged)
 
     def persistent(
         self, sends: Addressed, receives: Addressed, tag: int = 0, shorter: Shorter = "any"
     ) -> Persistent:
-        if any(self._is_device(buf) for buf, _ in (*sends, *receives)):
+        if any(is_device_buffer(buf) for buf, _ in (*sends, *receives)):
             return Transport.persistent(self, sends, receives, tag, shorter)
         return self._inner.persistent(sends, receives, tag, shorter)
 
-    def _start(
-        self, start: Callable[[Buffer], Request], buf: Buffer, *, read: bool = False, written: bool = False
-    ) -> Request:
-        if not self._is_device(buf):
-            return start(buf)
-        host = self._take(buf, filled=read)
-        return _StagedRequest(start(host), lambda: self._give(host, buf if written else None))
-
-    def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
-        return self._start(lambda host: self._inner.isend(host, dest, tag), buf, read=True)
-
-    def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
-        return self._start(lambda host: self._inner.irecv(host, source, tag, shorter), buf, written=True)
-
     def allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> None:
-        with self._lent(buf, read=True, written=True) as host:
+        with on_host(self._unless_alone(buf)) as host:
             self._inner.allreduce(host, op)
 
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
-        return self._start(lambda host: self._inner.iallreduce(host, op), buf, read=True, written=True)
+        staged = Staged(self._unless_alone(buf))
+        return _StagedRequest(self._inner.iallreduce(staged.read(), op), staged)
 
     def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
-        if self._is_device(buf):
-            return Transport.repeated_allreduce(self, buf, op)
-        return self._inner.repeated_allreduce(buf, op)
+        staged = Staged(buf)
+        inner = self._inner.repeated_allreduce(staged.host, op)
 
-    def _between(self, call: Callable[..., None], send: Buffer, recv: Buffer | None, *args: object) -> None:
-        with self._lent(send, read=True) as source, self._lent(recv, written=True) as target:
-            call(source, target, *args)
+        def start() -> None:
+            staged.read()
+            inner.start()
 
-    def allgather(self, send: Buffer, recv: Buffer) -> None:
-        self._between(self._inner.allgather, send, recv)
+        def done() -> bool:
+            if complete := inner.done():
+                staged.write_back()
+            return complete
 
-    def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
-        self._between(self._inner.allgatherv, send, recv, counts)
+        def wait() -> None:
+            inner.wait()
+            staged.write_back()
 
-    def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
-        self._between(self._inner.gather, send, recv if self.rank == root else None, root)
-
-    def alltoall(self, send: Buffer, recv: Buffer) -> None:
-        self._between(self._inner.alltoall, send, recv)
-
-    def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
-        self._between(lambda a, b: self._inner.alltoallv(a, send_counts, b, recv_counts), send, recv)
+        return Repeated(start, done, wait, inner.close)
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
-        with self._lent(buf, read=self.rank == root, written=self.rank != root) as host:
-            self._inner.broadcast(host, root)
+        staged = Staged(self._unless_alone(buf))
+        if self.rank == root:
+            self._inner.broadcast(staged.read(), root)
+        else:
+            self._inner.broadcast(staged.host, root)
+            staged.write_back()
 
-    def _staged(self, inner: Transport) -> "StagedTransport":
-        options = {"pin": self._pin, "nonblocking_only": self._nonblocking_only}
-        return StagedTransport(inner, is_device=self._is_device, **options)
+    def allgather(self, send: Buffer, recv: Buffer) -> None:
+        source = Staged(send).read()
+        with on_host(recv, overwritten=self.size * elements(source)) as target:
+            self._inner.allgather(source, target)
+
+    def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
+        with on_host(recv, overwritten=sum(counts)) as target:
+            self._inner.allgatherv(Staged(send).read(), target, counts)
+
+    def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
+        source = Staged(send).read()
+        with on_host(recv if self.rank == root else None, overwritten=self.size * elements(source)) as target:
+            self._inner.gather(source, target, root)
+
+    def alltoall(self, send: Buffer, recv: Buffer) -> None:
+        source = Staged(send).read()
+        with on_host(recv, overwritten=elements(source)) as target:
+            self._inner.alltoall(source, target)
+
+    def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
+        with on_host(recv, overwritten=sum(recv_counts)) as target:
+            self._inner.alltoallv(Staged(send).read(), send_counts, target, recv_counts)
 
     def split(self, color: int, key: int = 0) -> "StagedTransport":
-        return self._staged(self._inner.split(color, key))
+        return StagedTransport(self._inner.split(color, key))
 
     def dup(self) -> "StagedTransport":
-        return self._staged(self._inner.dup())
+        return StagedTransport(self._inner.dup())
 
     def shrink(self) -> "StagedTransport":
-        return self._staged(self._inner.shrink())
+        return StagedTransport(self._inner.shrink())
 
-    def close(self) -> None:
-        self._idle.clear()
-        self._inner.close()
+    def _unless_alone(self, buf: Buffer) -> Buffer:
+        """Replace a single rank's device buffer by an empty one, so `inner` only checks the arguments."""
+        if self.size > 1 or not is_device_buffer(buf):
+            return buf
+        import torch
+
+        from hpc_fl.comm.mirror import device_tensor
+
+        return torch.empty(0, dtype=device_tensor(buf).dtype, device="cpu")
+
+
+class Staged:
+    """A buffer and its counterpart `host`: pinned memory for a device buffer, otherwise the buffer itself."""
+
+    def __init__(self, buf: Any) -> None:
+        self.host: Any = buf
+        self._mirror: HostMirror | None = None
+        if is_device_buffer(buf):
+            from hpc_fl.comm import mirror  # Transports of NumPy arrays never import torch.
+
+            self._mirror = mirror.HostMirror(mirror.device_tensor(buf))
+            self.host = self._mirror.host
+
+    def read(self) -> Any:
+        """Fill `host` with the buffer's values and return it."""
+        if self._mirror is not None:
+            self._mirror.download().wait()
+        return self.host
+
+    def write_back(self) -> None:
+        """Copy `host` to the buffer."""
+        if self._mirror is not None:
+            self._mirror.upload().wait()
+
+
+@contextmanager
+def on_host(buf: Buffer | None, *, overwritten: int = 0) -> Iterator[Any]:
+    """Yield `buf` in host memory, and copy the changes back unless the block raises.
+
+    Args:
+        buf: Any buffer. A host buffer or None is yielded as it is.
+        overwritten: The number of elements that the block overwrites. If that is all, none is downloaded.
+    """
+    staged = Staged(buf)
+    if staged.host is not buf and overwritten < elements(staged.host):
+        staged.read()
+    yield staged.host
+    staged.write_back()
 
 
 @dataclass(slots=True, eq=False)
 class _StagedRequest:
-    """A request on a host buffer; `finish` brings the result to the device, once."""
+    """A request on a host copy. It keeps the copy alive, and writes it back once on completion."""
 
     request: Request
-    finish: Callable[[], None] | None
+    staged: Staged
+    write_back: bool = True
 
     def wait(self, timeout: float | None = None) -> None:
         self.request.wait(timeout)
-        if self.finish is not None:
-            finish, self.finish = self.finish, None
-            finish()
+        if self.write_back:
+            self.write_back = False
+            self.staged.write_back()
 
     def done(self) -> bool:
         if not self.request.done():

@@ -3,6 +3,9 @@
 A buffer is a C-contiguous numpy array or torch tensor; its memory is read and written in place and nothing is
 pickled. Ranks are those of the transport at hand; counts are in elements, not bytes. A method whose docstring
 says "collective" must be called by every rank of the transport, in the same order on all.
+
+The built-in transports also accept CUDA tensors, CuPy arrays and tensors that are split across devices
+(:mod:`hpc_fl.comm.staging`). Receiving into one of these is cheapest with `shorter="no"`.
 """
 
 import time

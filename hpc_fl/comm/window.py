@@ -8,12 +8,15 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.errors import TransportError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 Floats: TypeAlias = npt.NDArray[np.float32]
 
@@ -62,17 +65,17 @@ class Window(ABC):
         self._turn = Exclusive(f"rank {rank}: window")
         self._open = True
 
-    def put(self, values: Floats, target: int, offset: int = 0) -> None:
+    def put(self, values: "Floats | Tensor", target: int, offset: int = 0) -> None:
         """Copy `values` (k,) to elements `offset` to `offset + k` of the memory of `target`."""
-        self._check(values, target, offset)
+        array = self._checked(values, target, offset)
         with self._turn.held():
-            self._write(values, target, offset, add=False)
+            self._write(array, target, offset, add=False)
 
-    def accumulate(self, values: Floats, target: int, offset: int = 0) -> None:
+    def accumulate(self, values: "Floats | Tensor", target: int, offset: int = 0) -> None:
         """Add `values` (k,) to elements `offset` to `offset + k` of the memory of `target`."""
-        self._check(values, target, offset)
+        array = self._checked(values, target, offset)
         with self._turn.held():
-            self._write(values, target, offset, add=True)
+            self._write(array, target, offset, add=True)
 
     @contextmanager
     def locked(self) -> Iterator[Floats]:
@@ -98,7 +101,10 @@ class Window(ABC):
         if not self._open:
             raise TransportError(f"rank {self.rank}: the window is closed; make a new one")
 
-    def _check(self, values: Any, target: int, offset: int) -> None:
+    def _checked(self, values: Any, target: int, offset: int) -> Floats:
+        """Validate a write, and return its values in host memory. They may be a tensor on any devices."""
+        if hasattr(values, "numpy") and str(values.dtype) == "torch.float32":
+            values = values.numpy(force=True)
         self._check_open()
         if not 0 <= target < len(self.sizes):
             raise TransportError(f"window: rank {target} given, 0 to {len(self.sizes) - 1} expected")
@@ -107,6 +113,7 @@ class Window(ABC):
         end, size = offset + values.size, self.sizes[target]
         if offset < 0 or end > size:
             raise TransportError(f"window: elements {offset} to {end} of rank {target}, which has {size}")
+        return values
 
     @abstractmethod
     def _write(self, values: Floats, target: int, offset: int, *, add: bool) -> None:

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+import standin
 import torch
 from laws.codec_laws import CASES, SIZES, buffers
 
@@ -10,10 +11,6 @@ from hpc_fl.errors import CodecError, NotFiniteError, WireError
 
 pytest.importorskip("cupy", exc_type=ImportError)
 
-pytestmark = [
-    pytest.mark.gpu,
-    pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"),
-]
 
 ALL = pytest.mark.parametrize("case", CASES)
 SUMMED = ("onebit", "onebit-segments", "onebit-block", "ternary", "chain-segments-onebit", "lowrank")
@@ -22,7 +19,7 @@ SUMMED = ("onebit", "onebit-segments", "onebit-block", "ternary", "chain-segment
 
 @ALL
 def test_payloads_are_those_of_the_cpu_and_decode_on_both(case: str) -> None:
-    for n in SIZES:
+    for n in (0, 1, 33) if standin.installed() else SIZES:
         codec = CASES[case](n)
         for name, x in buffers(n).items():
             there, here = codec.encode(torch.from_numpy(x).cuda()), codec.encode(x)

@@ -1,23 +1,15 @@
-"""What needs a GPU: training there, and tensors of the device through the transport."""
+"""Training on a GPU matches the CPU and is reproducible."""
 
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from laws.training_laws import config, params_of
 
-from hpc_fl.comm.staging import StagedTransport
-from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.comm.transport import Transport
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
-
-pytestmark = [
-    pytest.mark.gpu,
-    pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"),
-]
 
 
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
@@ -40,13 +32,3 @@ def test_one_seed_one_result_on_the_gpu(tmp_path: Path) -> None:
         session.run()
         results.append(params_of(session).cpu())
     assert torch.equal(*results)
-
-
-def test_device_tensors_are_summed_through_pinned_memory() -> None:
-    def law(transport: Transport) -> None:
-        staged = StagedTransport(transport)
-        buffer = torch.arange(1000, dtype=torch.float32, device="cuda") * (transport.rank + 1)
-        staged.allreduce(buffer)
-        assert np.array_equal(buffer.cpu().numpy(), np.arange(1000, dtype=np.float32) * 6)
-
-    run_ranks(3, law)

@@ -1,6 +1,6 @@
 """The CUDA kernels on a GPU against the reference: CuPy arrays, and torch's memory as CuPy arrays.
 
-Needs neither hypothesis nor an installed package: scripts/gpu_check.sh runs it from a checkout.
+The stand-in runs few sizes, because tests/simt already runs all sizes on the same interpreter.
 """
 
 from collections.abc import Callable
@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import standin
 import torch
 from laws.kernel_checks import (
     Host,
@@ -23,10 +24,6 @@ from hpc_fl.backends.choice import backend_of
 from hpc_fl.errors import NotFiniteError
 
 cupy = pytest.importorskip("cupy", exc_type=ImportError)
-pytestmark = [
-    pytest.mark.gpu,
-    pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"),
-]
 
 
 def from_cupy(x: Host) -> Any:
@@ -44,7 +41,7 @@ def subject(to_device: Callable[[Host], Any] = from_cupy) -> Subject:
 
 
 @pytest.mark.parametrize("to_device", [from_cupy, from_torch])
-@pytest.mark.parametrize("n", SIZES)
+@pytest.mark.parametrize("n", (0, 33) if standin.installed() else SIZES)
 @pytest.mark.parametrize("law", LAWS)
 def test_law(law: str, n: int, to_device: Callable[[Host], Any]) -> None:
     LAWS[law](subject(to_device), n)
@@ -55,6 +52,7 @@ def test_what_a_peer_may_send(hostile: str) -> None:
     HOSTILE[hostile](subject())
 
 
+@pytest.mark.hardware
 @pytest.mark.parametrize("kind", ["gaussian", "heavy", "equal", "ties", "ascending"])
 @pytest.mark.parametrize("shifts", [(0, 0, 0), (1, 2, 3)])
 def test_thousands_of_blocks_at_once(kind: str, shifts: tuple[int, int, int]) -> None:
@@ -71,6 +69,7 @@ def test_thousands_of_blocks_at_once(kind: str, shifts: tuple[int, int, int]) ->
         check_quantize(subject(), g, e, 4, block, shifts=shifts)
 
 
+@pytest.mark.hardware
 def test_large_elements_that_no_sample_meets() -> None:
     n = 1 << 20
     g = data_of("gaussian", n)
@@ -78,6 +77,7 @@ def test_large_elements_that_no_sample_meets() -> None:
     check_add_topk(subject(), g, None, n // 256)
 
 
+@pytest.mark.hardware
 def test_one_result_each_time() -> None:
     """Whatever order blocks run in: the means too."""
     n = (1 << 22) + 5
@@ -91,6 +91,7 @@ def test_one_result_each_time() -> None:
     assert len(found) == 1
 
 
+@pytest.mark.hardware
 def test_work_goes_to_the_current_stream_and_waits_for_nobody() -> None:
     """With the stream held up by a long wait, calls come back at once, and errors come at the check."""
     backend, g = subject().backend, from_cupy(data_of("gaussian", 1 << 16))
@@ -113,7 +114,7 @@ def test_work_goes_to_the_current_stream_and_waits_for_nobody() -> None:
 
 
 def test_hints_stay_on_the_device() -> None:
-    backend, n, k = subject().backend, 1 << 20, 1000
+    backend, n, k = subject().backend, 5003 if standin.installed() else 1 << 20, 1000
     indices, values = cupy.empty(k, "int32"), cupy.empty(k, "float32")
     hint: Any = 0.0
     for seed in range(4):

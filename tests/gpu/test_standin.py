@@ -3,6 +3,7 @@
 import copy
 import gc
 import os
+import pickle
 import subprocess
 import sys
 import time
@@ -14,6 +15,7 @@ import pytest
 import standin
 import torch
 from standin import build
+from torch import nn
 
 cupy = pytest.importorskip("cupy", exc_type=ImportError)
 
@@ -36,6 +38,7 @@ ACCEPTED = {
     "DLPack": lambda gpu, _: torch.from_dlpack(cupy.from_dlpack(gpu)),
     "vmap": lambda gpu, _: torch.func.vmap(torch.sqrt)(gpu),
     "deepcopy": lambda gpu, _: copy.deepcopy(gpu),
+    "pickle": lambda gpu, _: pickle.loads(pickle.dumps(gpu)),
     "out": lambda gpu, _: torch.mul(gpu, gpu, out=gpu.new_empty(0)),
     "pinned": lambda _, cpu: cpu.pin_memory().to("cuda", non_blocking=True),
 }
@@ -62,14 +65,30 @@ def test_two_devices_do_not_mix():
         cupy.from_dlpack(other)
 
 
-def test_gradients_match_the_cpu():
-    nn = torch.nn
-    model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Flatten(), nn.Linear(8, 2)).double()
-    moved, x = copy.deepcopy(model).cuda(), torch.randn(4, 1, 4, 4).double()
-    model(x).square().sum().backward()
-    moved(x.cuda()).square().sum().backward()
+LAYERS = {
+    "convolution": lambda: nn.Sequential(nn.Conv1d(3, 2, 2), nn.BatchNorm1d(2), nn.MaxPool1d(2)),
+    "normalisation": lambda: nn.Sequential(nn.GroupNorm(1, 3), nn.RMSNorm(4), nn.LayerNorm(4)),
+    "attention": lambda: nn.TransformerEncoderLayer(4, 2, 8, dropout=0.0),
+    "LSTM": lambda: nn.LSTM(4, 5),
+    "GRU": lambda: nn.GRU(4, 5),
+}
+
+
+@pytest.mark.filterwarnings("ignore:PyTorch was compiled without cuDNN")
+@pytest.mark.parametrize("layer", LAYERS)
+def test_gradients_match_the_cpu(layer):
+    model = LAYERS[layer]().double()
+    moved, x = copy.deepcopy(model).cuda(), torch.randn(2, 3, 4).double()
+    model(x)[0].square().sum().backward()
+    moved(x.cuda())[0].square().sum().backward()
     for expected, found in zip(model.parameters(), moved.parameters(), strict=True):
         torch.testing.assert_close(found.grad.cpu(), expected.grad)
+
+
+def test_a_seed_gives_other_numbers_than_on_the_cpu():
+    torch.manual_seed(3)
+    assert torch.cuda.initial_seed() == 3
+    assert torch.rand(4).tolist() != torch.rand(4, device="cuda").tolist()
 
 
 def test_dropout_draws_from_the_device_generator():

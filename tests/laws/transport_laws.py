@@ -1,7 +1,9 @@
 """What every transport must do, for any number of ranks. Every rank calls each law with its transport."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,6 +12,7 @@ import torch
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.transport import Buffer, Request, Shorter, Transport
 from hpc_fl.errors import TransportError, TransportTimeout
+from hpc_fl.multidevice import MultiDeviceTensor
 
 Make = Callable[[Any], Buffer]
 
@@ -335,6 +338,25 @@ def law_wait_gives_up_in_time(t: Transport) -> None:
     t.isend(np.array([4.0]), t.rank, tag=9).wait()
     request.wait(30.0)
     assert buf[0] == 4.0
+
+
+@contextmanager
+def staged_tensors(stage) -> Iterator[None]:
+    """Make the laws use `stage(tensor)` in place of each CPU tensor from MAKERS and MOVED_ONLY."""
+
+    def staged(makers):
+        return {name: lambda x, make=make: stage(make(x)) for name, make in makers.items() if "torch" in name}
+
+    with patch.dict(MAKERS, staged(MAKERS)), patch.dict(MOVED_ONLY, staged(MOVED_ONLY)):
+        yield
+
+
+def split_in_two(tensor, first="cpu", second="cpu"):
+    """Copy a tensor into a MultiDeviceTensor, which transports stage even if its parts are on the CPU."""
+    head, tail = tensor.tensor_split(2, dim=-1)
+    return MultiDeviceTensor(
+        [head.contiguous().to(first, copy=True), tail.contiguous().to(second, copy=True)]
+    )
 
 
 LAWS = [

@@ -6,14 +6,12 @@ import numpy as np
 import pytest
 import torch
 from laws.membership_laws import law_a_revoked_group_can_be_replaced
-from laws.transport_laws import LAWS
+from laws.transport_laws import LAWS, split_in_two, staged_tensors
 from mpi4py import MPI
 
-from hpc_fl.comm.buffers import is_tensor
 from hpc_fl.comm.mpi import operations
 from hpc_fl.comm.mpi.transport import MpiTransport
 from hpc_fl.comm.runtime import guard, launched, set_threads
-from hpc_fl.comm.staging import StagedTransport
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError, TransportTimeout
 
@@ -35,8 +33,8 @@ def test_law_over_mpi_with_a_time_limit(law: Law) -> None:
 
 @pytest.mark.parametrize("law", LAWS)
 def test_law_with_staged_tensors(law: Law, transport: Transport) -> None:
-    """CPU tensors stand in for device tensors."""
-    law(StagedTransport(transport, is_device=is_tensor, pin=False))
+    with staged_tensors(split_in_two):
+        law(transport)
 
 
 def test_large_buffers_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,15 +6,22 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from laws.transport_laws import LAWS, MAKERS, MOVED_ONLY, bits, ranks_agree, values
+from laws.transport_laws import (
+    LAWS,
+    MAKERS,
+    MOVED_ONLY,
+    bits,
+    ranks_agree,
+    split_in_two,
+    staged_tensors,
+    values,
+)
 from mpi4py import MPI
 
-from hpc_fl.comm.buffers import is_tensor
 from hpc_fl.comm.horovod.transport import HorovodTransport
 from hpc_fl.comm.mpi import operations
 from hpc_fl.comm.mpi.transport import MpiTransport
 from hpc_fl.comm.runtime import guard, start
-from hpc_fl.comm.staging import StagedTransport
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError, TransportTimeout
 
@@ -41,8 +48,8 @@ def test_law(law: Law, transport: Transport) -> None:
 
 @pytest.mark.parametrize("law", LAWS)
 def test_law_with_staged_tensors(law: Law, transport: Transport) -> None:
-    """CPU tensors stand in for device tensors, of a Horovod without NCCL."""
-    law(StagedTransport(transport, is_device=is_tensor, pin=False))
+    with staged_tensors(split_in_two):
+        law(transport)
 
 
 @pytest.mark.parametrize("law", LAWS)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 sys.path[0] = str(Path(__file__).resolve().parents[1])
 
-from standin import UnavailableError, environment
+from standin import UnavailableError, environment  # noqa: E402 - needs the path above
 
 parser = argparse.ArgumentParser(prog="python tests/standin", description=__doc__)
 parser.add_argument("--gpus", type=int, help="number of devices (default: 2)")

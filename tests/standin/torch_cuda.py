@@ -1,6 +1,8 @@
 """Register the CUDA operators, and fill in the parts of torch.cuda that a CPU-only build lacks."""
 
+import os
 from types import SimpleNamespace
+from uuid import UUID
 
 import torch
 
@@ -27,7 +29,7 @@ def patch_torch():
     _register_operators()
     torch._C._cuda_getDevice = device_index
     torch._C._cuda_setDevice = _exchange_device
-    torch.UntypedStorage.clone = _clone_storage
+    torch.UntypedStorage.__new__ = _new_storage
     vars(torch.cuda).update(
         _initialized=True,
         _exchange_device=_exchange_device,
@@ -59,6 +61,9 @@ def patch_torch():
 
 def _register_operators():
     _python_kernels.impl("native_dropout", _dropout, "CUDA")
+    for key in ("CUDA", "AutogradCUDA"):  # torch's recurrent layers use these cells on CUDA only.
+        _python_kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
+        _python_kernels.impl("_thnn_fused_gru_cell", _gru_cell, key)
     registered = torch._C._dispatch_get_registrations_for_dispatch_key
     for operator in (set(registered("CPU")) | DEVICE_DEPENDENT) - set(registered("CUDA")):
         namespace, name = operator.split("::")
@@ -72,13 +77,35 @@ def _dropout(x, p, _train):
     return x * mask.div(1 - p), mask.bool()
 
 
+def _biased(gates, bias):
+    return gates if bias is None else gates + bias
+
+
+def _lstm_cell(inputs, hidden, cell, input_bias=None, hidden_bias=None):
+    gates = _biased(inputs, input_bias) + _biased(hidden, hidden_bias)
+    write, forget, candidate, output = gates.chunk(4, 1)
+    cell = forget.sigmoid() * cell + write.sigmoid() * candidate.tanh()
+    return output.sigmoid() * cell.tanh(), cell, gates
+
+
+def _gru_cell(inputs, hidden, state, input_bias=None, hidden_bias=None):
+    inputs, hidden = _biased(inputs, input_bias).chunk(3, 1), _biased(hidden, hidden_bias).chunk(3, 1)
+    reset, update = (inputs[0] + hidden[0]).sigmoid(), (inputs[1] + hidden[1]).sigmoid()
+    candidate = (inputs[2] + reset * hidden[2]).tanh()
+    return candidate + update * (state - candidate), candidate
+
+
 def _record_stream(tensor, _stream):
     if not tensor.is_cuda:
         raise NotImplementedError(f"Could not run 'aten::record_stream' on a tensor on {tensor.device}")
 
 
-def _clone_storage(storage):
-    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).clone().untyped_storage()
+def _new_storage(cls, *args, **kwargs):
+    """Allocate CUDA storage through a tensor, because a CPU-only build's constructor rejects the device."""
+    device = torch.device(kwargs.get("device") or "cpu")
+    if device.type != "cuda":
+        return torch._C.StorageBase.__new__(cls, *args, **kwargs)
+    return torch.empty(args or 0, dtype=torch.uint8, device=device).untyped_storage()
 
 
 def _exchange_device(index):
@@ -90,8 +117,14 @@ def _exchange_device(index):
 
 
 def _properties(device=None):
-    total = usage(device).capacity
-    return SimpleNamespace(name="stand-in", major=8, minor=0, total_memory=total, multi_processor_count=1)
+    return SimpleNamespace(
+        name="stand-in",
+        major=8,
+        minor=0,
+        multi_processor_count=1,
+        total_memory=usage(device).capacity,
+        uuid=UUID(int=os.getpid() << 8 | device_index(device)),  # Processes do not share their devices.
+    )
 
 
 def _reset_peak(device=None):

@@ -12,9 +12,8 @@ from laws.membership_laws import (
     law_a_revoked_group_can_be_replaced,
     law_the_others_average_on,
 )
-from laws.transport_laws import LAWS
+from laws.transport_laws import LAWS, split_in_two, staged_tensors
 
-from hpc_fl.comm.buffers import is_tensor
 from hpc_fl.comm.staging import StagedTransport
 from hpc_fl.comm.threads.hub import Hub
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
@@ -37,8 +36,8 @@ def test_law_alone(law: Law) -> None:
 
 @pytest.mark.parametrize("law", LAWS)
 def test_law_with_staged_tensors(law: Law) -> None:
-    """CPU tensors stand in for device tensors."""
-    run_ranks(3, lambda t: law(StagedTransport(t, is_device=is_tensor, pin=False)))
+    with staged_tensors(split_in_two):
+        run_ranks(3, law)
 
 
 def test_results_come_by_rank() -> None:
@@ -150,9 +149,7 @@ def test_nothing_is_left_in_the_hub() -> None:
 @pytest.mark.parametrize("staged", [False, True])
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_the_living_go_on_without_a_dead_rank(size: int, staged: bool) -> None:
-    run_ranks(
-        size, lambda t: law_the_others_average_on(StagedTransport(t, pin=False) if staged else t, t.leave)
-    )
+    run_ranks(size, lambda t: law_the_others_average_on(StagedTransport(t) if staged else t, t.leave))
 
 
 def test_a_party_that_lost_a_stage_leaves_together() -> None:

@@ -67,6 +67,21 @@ def test_laws(sites: int, keys: Path) -> None:
     assert over_tls(keys, sites, all_laws) == [None] * (sites + 1)
 
 
+def test_local_rank_counts_only_the_sites_on_the_same_machine(keys, monkeypatch) -> None:
+    """The local rank selects a site's GPU."""
+
+    def places(transport):
+        group = transport.split(0, key=-transport.rank)
+        return transport.local_rank, transport.local_size, group.local_rank
+
+    assert over_tls(keys, 1, places) == [(0, 2, 1), (1, 2, 0)]
+    lead = threading.get_ident()
+    monkeypatch.setattr(
+        "hpc_fl.comm.tls.transport.machine_id", lambda: b"a" if threading.get_ident() == lead else b"b"
+    )
+    assert over_tls(keys, 2, places) == [(0, 1, 0), (0, 2, 1), (1, 2, 0)]
+
+
 def test_a_site_that_fails_ends_the_wait_of_all(keys: Path) -> None:
     def fails(transport: Transport) -> None:
         if transport.rank == 2:

@@ -2,22 +2,27 @@
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Handle, Lane
-from hpc_fl.comm.buffers import host_array, unusable
+from hpc_fl.collectives.dense.chunked import ChunkedStaging
+from hpc_fl.comm.buffers import DeviceBufferError, host_array, is_device_buffer, is_split, unusable
+from hpc_fl.comm.mirror import device_tensor
+from hpc_fl.comm.staging import on_host
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
 Floats: TypeAlias = NDArray[np.float32]
 TAG: Final = 0x4446
 """Of all messages of these algorithms, so that they meet no others of the same transport."""
+_NOT_FLOAT32: Final = "this allreduce adds float32; convert it with x.float()"
 _WITHOUT_NAP: Final = 5
 _FIRST_NAP: Final = 10e-6
 _LONGEST_NAP: Final = 100e-6
@@ -38,51 +43,78 @@ def dense_bytes(n: int, ranks: int, itemsize: int = 4) -> int:
 
 
 class DenseAllreduce:
-    """The sum by :meth:`Transport.allreduce`: of any buffer and number that the transport takes.
+    """Sums with :meth:`Transport.allreduce`, for any buffer and dtype that the transport accepts.
 
-    The ledger is charged :func:`dense_bytes`: what MPI really sends is at least that, and depends on the
-    algorithm that it chose.
+    ``allreduce`` stages a long device buffer in chunks, unless the transport reads device memory directly.
+    ``start`` stages it whole. The ledger is charged :func:`dense_bytes`, a lower bound of what MPI sends.
     """
 
     name = "dense"
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
         self._transport, self._ledger = transport, ledger
+        self._staging = ChunkedStaging(transport)
+        self._needs_staging = is_split if getattr(transport, "direct_device", False) else is_device_buffer
 
     def allreduce(self, buffer: Tensor) -> None:
-        self._charge(buffer)
-        self._transport.allreduce(buffer)
+        n, staging = self._charge(buffer), self._staging
+        if n > staging.chunk and staging.cuts(n, staged=self._needs_staging(buffer)):
+            staging.reduce(buffer, self._transport.allreduce)
+        else:
+            self._transport.allreduce(buffer)
 
     def start(self, buffer: Tensor) -> Handle:
         self._charge(buffer)
         return self._transport.iallreduce(buffer)
 
-    def _charge(self, buffer: Tensor) -> None:
-        sent = dense_bytes(buffer.numel(), self._transport.size, buffer.element_size())
-        self._ledger.add("allreduce", sent)
+    def _charge(self, buffer: Tensor) -> int:
+        """Charge the ledger for one allreduce, and return the number of elements."""
+        n = buffer.numel()
+        self._ledger.add("allreduce", dense_bytes(n, self._transport.size, buffer.element_size()))
+        return n
 
 
 class Algorithm(ABC):
-    """An allreduce made of messages; see :class:`Collective`, which all of them are.
+    """Base class of the :class:`Collective` allreduces that are built from point-to-point messages.
 
-    Takes CPU tensors of float32 and raises :class:`TransportError` for others. ``start`` runs in a thread of
-    its own, after all that was started before. The ledger is charged exactly the bytes of the messages, as
-    "allreduce".
+    They accept contiguous float32 tensors on any devices, add on the host, and raise :class:`TransportError`
+    for other buffers. ``start`` runs in a background thread, after all earlier calls. The ledger is charged
+    the exact bytes of the messages, as "allreduce".
     """
 
     name: str
+    chunkable: ClassVar[bool] = False
+    """Whether ``_sum`` may be called on each chunk of a buffer, and be skipped on a single rank."""
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
         self._transport, self._ledger = transport, ledger
         self._lane = Lane(self.name)
+        self._staging = ChunkedStaging(transport)
 
     def allreduce(self, buffer: Tensor) -> None:
-        array = floats(buffer)
-        self._lane.run(lambda: self._sum(array))
+        self._lane.run(self._job(buffer))
 
     def start(self, buffer: Tensor) -> Handle:
-        array = floats(buffer)
-        return self._lane.submit(lambda: self._sum(array))
+        return self._lane.submit(self._job(buffer))
+
+    def _job(self, buffer: Tensor) -> Callable[[], None]:
+        """Validate the buffer in the calling thread, and return the function that sums it."""
+        try:
+            array = floats(buffer)
+        except DeviceBufferError:
+            if device_tensor(buffer).dtype != torch.float32:
+                raise unusable(buffer, _NOT_FLOAT32) from None
+        else:
+            if len(array) <= self._staging.chunk:
+                return lambda: self._sum(array)
+        return lambda: self._sum_staged(buffer)
+
+    def _sum_staged(self, buffer: Tensor) -> None:
+        if self.chunkable:
+            self._staging.reduce(buffer, lambda chunk: self._sum(floats(chunk)))
+        else:
+            with on_host(buffer) as host:
+                self._sum(floats(host))
 
     @abstractmethod
     def _sum(self, array: Floats) -> None:
@@ -99,7 +131,7 @@ def floats(buffer: Tensor) -> Floats:
     """The memory of a CPU tensor of float32, flat. Raises :class:`TransportError` for anything else."""
     array = host_array(buffer, written=True)
     if array.dtype != np.float32:
-        raise unusable(buffer, "this allreduce adds float32; convert it with x.float()")
+        raise unusable(buffer, _NOT_FLOAT32)
     return array.reshape(-1)
 
 

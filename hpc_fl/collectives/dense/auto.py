@@ -61,7 +61,7 @@ class AutoDense:
 
     See :class:`Collective`. Making one is collective: every rank must. A size is measured when it is first
     used, for about a second at 1 Gbit/s, and the choice kept: :class:`KeptAnswer`. What is sent for that is
-    charged as "measuring". Device tensors, and other numbers than float32, go MPI's own way. ``start`` runs
+    charged as "measuring". Buffers of other dtypes than float32 always use MPI's allreduce. ``start`` runs
     in a thread of its own, on a duplicate of the transport, with the same result.
     """
 
@@ -147,8 +147,8 @@ ALGORITHMS: Final[dict[str, Callable[[Transport, Ledger], Collective]]] = {
 
 
 def _is_ours(buffer: Tensor) -> bool:
-    """Whether the algorithms written in Python take it."""
-    return buffer.is_cpu and buffer.dtype == torch.float32
+    """Return whether the Python algorithms accept the buffer. Ranks on different devices must agree."""
+    return buffer.dtype == torch.float32
 
 
 def _close(algorithms: Mapping[str, Collective]) -> None:

@@ -32,6 +32,7 @@ class Doubling(Algorithm):
     """
 
     name = "doubling"
+    chunkable = True
     _scratch = np.empty(0, np.float32)
 
     def _sum(self, array: Floats) -> None:

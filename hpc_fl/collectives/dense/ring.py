@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, cut, kept_if_it_fails, length, wait_all
+from hpc_fl.collectives.dense.chunked import ChunkedStaging
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -78,6 +79,7 @@ class Ring(Algorithm):
     """
 
     name = "ring"
+    chunkable = True
     itemsize = 4
     """Bytes of an element on the wire."""
 
@@ -161,6 +163,9 @@ class Halves(Ring):
     time that it leaves, P times in all, and added as float32. The rank that has a whole sum rounds its own
     copy too: all ranks end with the same bits, of values that 16 bits can hold. IEEE 754-2008 (binary16);
     Kalamkar et al.: A Study of BFLOAT16 for Deep Learning Training, 2019.
+
+    A device buffer is rounded on the device, so only 2n bytes are copied each way. Its values are therefore
+    rounded once more than a CPU buffer's, before they are added.
     """
 
     itemsize = 2
@@ -177,6 +182,7 @@ class Halves(Ring):
         self.name = f"ring-{kind}"
         super().__init__(transport, ledger, segment=segment, ahead=ahead)
         self._dtype = _HALVES[kind]
+        self._staging = ChunkedStaging(transport, self._dtype)
         self._largest = torch.finfo(self._dtype).max
         self._halves: list[Tensor] = []
         self._wide = torch.empty(0)

@@ -34,6 +34,7 @@ class TwoLevel(Algorithm):
     """
 
     name = "twolevel"
+    chunkable = True
 
     def __init__(
         self,

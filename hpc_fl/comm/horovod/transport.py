@@ -11,6 +11,7 @@ from hpc_fl.comm import buffers
 from hpc_fl.comm.control import allgather_integers, broadcast_bytes
 from hpc_fl.comm.horovod.engine import WORDS, Finish, HorovodRequest, failed, flat_tensor, start_horovod
 from hpc_fl.comm.mpi.operations import Messages, TooLarge, pieces
+from hpc_fl.comm.staging import on_host, stages_device_buffers
 from hpc_fl.comm.transport import Buffer, Calls, Counts, ReduceOp, Repeated, Request, Several, Transport
 from hpc_fl.errors import TransportError
 
@@ -37,16 +38,17 @@ class HorovodTransport:
     group, and a group in another order, is a transport over MPI.
 
     Making one is collective and starts Horovod on a duplicate of `comm`, once in a process; `close` shuts it
-    down. `timeout`: as of MpiTransport. CUDA tensors need `direct_device=True` and a Horovod with NCCL, or a
-    StagedTransport around this one; neither has run on a GPU yet. Raises the errors of start_horovod.
+    down. `timeout`: as of MpiTransport. A Horovod with NCCL gets CUDA tensors directly, which has not run on
+    a GPU yet; all other device buffers are staged. Raises the errors of start_horovod.
     """
 
-    def __init__(
-        self, comm: "MPI.Comm", mpi: Transport, timeout: float | None = None, *, direct_device: bool = False
-    ) -> None:
+    accepts_device_buffers = True
+
+    def __init__(self, comm: "MPI.Comm", mpi: Transport, timeout: float | None = None) -> None:
         hvd = start_horovod(comm)
         sets = {tuple(range(mpi.size)): hvd.global_process_set}
-        self.timeout, self._messages = timeout, Messages(direct_device=direct_device)
+        self.direct_device = bool(hvd.nccl_built())
+        self.timeout, self._messages = timeout, Messages(direct_device=self.direct_device)
         self._own(hvd, mpi, tuple(range(mpi.size)), sets, "hpc_fl")
         self._root = True
 
@@ -87,6 +89,7 @@ class HorovodTransport:
     def allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> None:
         self.iallreduce(buf, op).wait()
 
+    @stages_device_buffers
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
         operation = getattr(self._hvd, _OPS[op])
         try:
@@ -110,17 +113,20 @@ class HorovodTransport:
             raise TransportError("adasum: Horovod has it for all ranks only, not for a part of them")
         if self.size & (self.size - 1):
             raise TransportError(f"adasum: {self.size} ranks, Horovod wants a power of two")
-        self._messages.reduced(buf)
-        if buffers.dtype_name(buf) not in ("float32", "float64"):
-            raise buffers.unusable(buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32")
-        self._begin("adasum", self._hvd.allreduce_async_, flat_tensor(buf), op=self._hvd.Adasum).wait()
+        with on_host(buf) as host:
+            self._messages.reduced(host)
+            if buffers.dtype_name(host) not in ("float32", "float64"):
+                raise buffers.unusable(buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32")
+            self._begin("adasum", self._hvd.allreduce_async_, flat_tensor(host), op=self._hvd.Adasum).wait()
 
     def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
         return Transport.repeated_allreduce(self, buf, op)
 
+    @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         self.allgatherv(send, recv, buffers.gather_counts(send, recv, None, self.rank, self.size))
 
+    @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
         part, whole = self._words(send), self._words(recv, written=True)
@@ -131,10 +137,12 @@ class HorovodTransport:
                 "allgather", self._hvd.allgather_async, part, finish=whole[: sum(counts)].copy_
             ).wait()
 
+    @stages_device_buffers
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
         counts = buffers.equal_parts(send, recv, self.size)
         self.alltoallv(send, counts, recv, counts)
 
+    @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = self._words(send), self._words(recv, written=True)
@@ -152,6 +160,7 @@ class HorovodTransport:
         parts = source[: sum(send_counts)], counts
         self._begin("alltoall", self._hvd.alltoall_async, *parts, finish=place).wait()
 
+    @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
         try:

@@ -23,6 +23,7 @@ from hpc_fl.comm.buffers import (
     check_reducible,
     elements,
     host_array,
+    is_split,
     is_tensor,
     unusable,
 )
@@ -79,14 +80,14 @@ class Messages:
             key = (tensor.data_ptr(), tensor.numel(), tensor.dtype)
         except (AttributeError, RuntimeError):  # no tensor, or one that is not a piece of memory
             raise self._refusal(tensor) from None
-        if not tensor.is_contiguous() or (self._direct_device and not self._device_ready(tensor)):
+        if not tensor.is_contiguous() or not (tensor.is_cpu or self._device_ready(tensor)):
             raise self._refusal(tensor)
         return known.get(key) or self._remember(key, tensor, known)
 
     def _remember(self, key: tuple[int, int, object], tensor: Any, known: dict[object, Message]) -> Message:
         address, elements, dtype = key
         reduced = known is self._reduced
-        if elements > MAX_ELEMENTS or not (tensor.is_cpu or self._direct_device):
+        if elements > MAX_ELEMENTS:
             raise self._refusal(tensor, reduced=reduced)
         if reduced:
             check_reducible(tensor)
@@ -98,17 +99,18 @@ class Messages:
         known[key] = message = MPI.buffer.fromaddress(address, elements * tensor.element_size()), datatype
         return message
 
-    @staticmethod
-    def _device_ready(tensor: Any) -> bool:
-        """Whether MPI may touch a tensor's memory; waits until the device has written it."""
-        if tensor.is_cuda:
-            sys.modules["torch"].cuda.current_stream(tensor.device).synchronize()
-        return bool(tensor.is_cuda or tensor.is_cpu)
+    def _device_ready(self, tensor: Any) -> bool:
+        """Return whether MPI can use a device tensor directly, and if so wait until it has been written."""
+        if not (self._direct_device and tensor.is_cuda):
+            return False
+        sys.modules["torch"].cuda.current_stream(tensor.device).synchronize()
+        return True
 
     def _refusal(self, buf: Buffer, *, written: bool = False, reduced: bool = False) -> TransportError:
-        """Why a buffer cannot be described."""
+        """Return or raise the error that says why MPI cannot take a buffer as it is."""
         tensor: Any = buf
-        if not (self._direct_device and is_tensor(tensor) and tensor.is_cuda and tensor.is_contiguous()):
+        direct = self._direct_device and is_tensor(tensor) and tensor.is_cuda and not is_split(tensor)
+        if not (direct and tensor.is_contiguous()):
             host_array(buf, written=written)
         if reduced:
             check_reducible(buf)

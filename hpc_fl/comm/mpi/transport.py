@@ -7,9 +7,18 @@ from weakref import WeakSet
 
 from mpi4py import MPI
 
-from hpc_fl.comm.buffers import Operations, check_alltoall, check_rank, equal_parts, gather_counts
+from hpc_fl.comm.buffers import (
+    DeviceBufferError,
+    Operations,
+    check_alltoall,
+    check_rank,
+    equal_parts,
+    gather_counts,
+    is_device_buffer,
+)
 from hpc_fl.comm.mpi import operations
 from hpc_fl.comm.mpi.window import MpiWindow
+from hpc_fl.comm.staging import StagedTransport, mpi_takes_device_memory, stages_device_buffers
 from hpc_fl.comm.transport import (
     Addressed,
     Buffer,
@@ -37,16 +46,21 @@ class MpiTransport(Transport):
     is collective. `timeout` (seconds) bounds every blocking call and wait; None waits for ever, in MPI's own
     calls. After a timeout the operation is still under way in MPI, and the transport is fit only for `abort`.
     What MPI reports becomes TransportError; under ULFM it names the ranks that died.
-    CUDA tensors need `direct_device=True` and a CUDA-aware MPI, or a StagedTransport around this one.
+
+    A CUDA-aware MPI gets CUDA tensors directly, except in nonblocking collectives, where Open MPI does not
+    support them. All other device buffers are staged. The latency-critical methods catch DeviceBufferError
+    themselves, which saves the call of the decorator.
     """
 
-    def __init__(
-        self, comm: MPI.Comm, timeout: float | None = None, *, direct_device: bool = False, own: bool = False
-    ) -> None:
-        """`own`: `comm` is nobody else's, and needs no duplicate."""
+    accepts_device_buffers = True
+
+    def __init__(self, comm: MPI.Comm, timeout: float | None = None, *, own: bool = False) -> None:
+        """With `own`, the transport takes ownership of `comm` instead of duplicating it."""
         self.comm = comm = comm if own else comm.Dup()
         comm.Set_errhandler(MPI.ERRORS_RETURN)
-        self.timeout, self._direct_device = timeout, direct_device
+        self.timeout = timeout
+        # With a time limit, every collective is a nonblocking one.
+        self.direct_device = timeout is None and mpi_takes_device_memory()
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
         self.local_rank, self.local_size = machine.Get_rank(), machine.Get_size()
@@ -54,7 +68,7 @@ class MpiTransport(Transport):
         vendor, version = MPI.get_vendor()
         self.name = f"{vendor} {'.'.join(map(str, version))}"
         self.concurrent = MPI.Query_thread() == MPI.THREAD_MULTIPLE
-        messages = operations.Messages(direct_device=direct_device)
+        messages = operations.Messages(direct_device=self.direct_device)
         self._moved, self._reduced, self._allreduce = messages.moved, messages.reduced, comm.Allreduce
         self._groups: WeakSet[MpiTransport] = WeakSet()
         group = bytearray(os.urandom(8))
@@ -95,17 +109,25 @@ class MpiTransport(Transport):
             raise operations.failure(self.comm, what, error) from None
         return operations.MpiRequest(self.comm, self.calls, request, what, self.timeout, (args, keep), length)
 
+    @stages_device_buffers
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
         check_rank(dest, self.size, "dest")
         self._message(f"send to rank {dest}", "Send", self._moved(buf), dest, tag)
 
     def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
         check_rank(dest, self.size, "dest")
-        return self._start(f"send to rank {dest}", self.comm.Isend, self._moved(buf), dest, tag, keep=buf)
+        try:
+            message = self._moved(buf)
+        except DeviceBufferError:
+            return StagedTransport(self).isend(buf, dest, tag)
+        return self._start(f"send to rank {dest}", self.comm.Isend, message, dest, tag, keep=buf)
 
     def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
         check_rank(source, self.size, "source")
-        message = self._moved(buf, written=True)
+        try:
+            message = self._moved(buf, written=True)
+        except DeviceBufferError:
+            return StagedTransport(self).irecv(buf, source, tag, shorter)
         length = operations.Length(buf, message[1], source, shorter)
         what = f"receive from rank {source}"
         return self._start(what, self.comm.Irecv, message, source, tag, keep=buf, length=length)
@@ -115,7 +137,7 @@ class MpiTransport(Transport):
     ) -> Persistent:
         for _, rank in (*sends, *receives):
             check_rank(rank, self.size, "rank")
-        if self.timeout is not None:
+        if self.timeout is not None or any(is_device_buffer(buf) for buf, _ in (*sends, *receives)):
             return super().persistent(sends, receives, tag, shorter)
         ranks = sorted({rank for _, rank in (*sends, *receives)})
         what = f"exchange with ranks {', '.join(map(str, ranks))}"
@@ -145,10 +167,14 @@ class MpiTransport(Transport):
         except operations.TooLarge:
             for piece in operations.pieces(buf):
                 self.allreduce(piece, op)
+        except DeviceBufferError:
+            StagedTransport(self).allreduce(buf, op)
         finally:
             calls.under_way = None
 
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
+        if is_device_buffer(buf):
+            return StagedTransport(self).iallreduce(buf, op)
         try:
             message = self._reduced(buf)
         except operations.TooLarge:
@@ -158,12 +184,15 @@ class MpiTransport(Transport):
         return self._start("allreduce", self.comm.Iallreduce, MPI.IN_PLACE, message, operation, keep=buf)
 
     def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
+        if is_device_buffer(buf):
+            return StagedTransport(self).repeated_allreduce(buf, op)
         try:
             request = self.comm.Allreduce_init(_IN_PLACE, self._reduced(buf), _OPS[op])
         except (NotImplementedError, MPI.Exception):  # it is new in MPI 4
             return super().repeated_allreduce(buf, op)
         return operations.repeated(self.comm, self.timeout, request)
 
+    @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         self._run("allgather", "Allgather", self._moved(send), self._of_all(send, recv))
 
@@ -173,11 +202,13 @@ class MpiTransport(Transport):
         memory, datatype = self._moved(recv, written=True)
         return memory, n, datatype
 
+    @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         gather_counts(send, recv, counts, self.rank, self.size)
         parts = self._moved(send), operations.in_parts(self._moved(recv, written=True), counts)
         self._run("allgather", "Allgatherv", *parts)
 
+    @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
         check_rank(root, self.size, "root")
         if self.rank == root and recv is None:
@@ -185,16 +216,19 @@ class MpiTransport(Transport):
         whole = None if recv is None or self.rank != root else self._of_all(send, recv)
         self._run(f"gather to rank {root}", "Gather", self._moved(send), whole, root)
 
+    @stages_device_buffers
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
         equal_parts(send, recv, self.size)
         self._run("alltoall", "Alltoall", self._moved(send), self._moved(recv, written=True))
 
+    @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = self._moved(send), self._moved(recv, written=True)
         parts = operations.in_parts(source, send_counts), operations.in_parts(target, recv_counts)
         self._run("alltoall", "Alltoallv", *parts)
 
+    @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         check_rank(root, self.size, "root")
         try:
@@ -220,7 +254,7 @@ class MpiTransport(Transport):
 
     def _made(self, what: str, make: Callable[[], MPI.Comm]) -> "MpiTransport":
         with operations.collective(self.comm, self.calls, what):
-            return MpiTransport(make(), self.timeout, direct_device=self._direct_device, own=True)
+            return MpiTransport(make(), self.timeout, own=True)
 
     def window(self, elements: int) -> MpiWindow:
         with self.calls.collective("window"):
@@ -247,7 +281,7 @@ class MpiTransport(Transport):
         with operations.collective(self.comm, self.calls, "shrink"):
             comm = self.comm.Shrink()
             try:
-                return MpiTransport(comm, self.timeout, direct_device=self._direct_device, own=True)
+                return MpiTransport(comm, self.timeout, own=True)
             except MPI.Exception:  # one more has died: others may wait for this rank in the new group
                 comm.Revoke()
                 raise

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.comm import buffers
+from hpc_fl.comm.staging import stages_device_buffers
 from hpc_fl.comm.threads.hub import Hub, InProcessWindow, Key, Pending, Shelf
 from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, Several, Shorter, Transport
 from hpc_fl.errors import TransportError, TransportTimeout
@@ -40,6 +41,7 @@ class InProcessTransport(Transport):
 
     name = "in-process"
     concurrent = True
+    accepts_device_buffers = True
 
     def __init__(self, hub: Hub, group: Hashable, members: Sequence[int], rank: int) -> None:
         """`members`: the group's ranks by their numbers in the whole run."""
@@ -53,6 +55,7 @@ class InProcessTransport(Transport):
         self._sent: defaultdict[Hashable, int] = defaultdict(int)
         self._posted: defaultdict[Hashable, int] = defaultdict(int)
 
+    @stages_device_buffers
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
         buffers.check_rank(dest, self.size, "dest")
         data = buffers.host_array(buf).tobytes()
@@ -64,6 +67,7 @@ class InProcessTransport(Transport):
         self.send(buf, dest, tag)
         return Several([])
 
+    @stages_device_buffers
     def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
         buffers.check_rank(source, self.size, "source")
         target = buffers.host_array(buf, written=True).reshape(-1).view(np.uint8)
@@ -98,6 +102,7 @@ class InProcessTransport(Transport):
         self._meet(kind, parcel, parcels.extend).wait()
         return parcels
 
+    @stages_device_buffers
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
         array = buffers.host_array(buf, written=True)
         combine = _OPS[op]
@@ -112,34 +117,42 @@ class InProcessTransport(Transport):
 
         return self._meet(f"allreduce {op} of {array.dtype}[{array.size}]", array.copy(), finish)
 
+    @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         self.allgatherv(send, recv, buffers.gather_counts(send, recv, None, self.rank, self.size))
 
+    @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
         whole = buffers.host_array(recv, written=True)
         _concatenate(self._everyone("allgather", buffers.host_array(send).copy()), whole)
 
+    @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
+        whole = None
         if self.rank == root:
             if recv is None:
                 raise TransportError("gather: the root must pass a receive buffer")
             buffers.gather_counts(send, recv, None, self.rank, self.size)
+            whole = buffers.host_array(recv, written=True)
         parts = self._everyone(f"gather to {root}", buffers.host_array(send).copy())
-        if self.rank == root and recv is not None:
-            _concatenate(parts, buffers.host_array(recv, written=True))
+        if whole is not None:
+            _concatenate(parts, whole)
 
+    @stages_device_buffers
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
         counts = buffers.equal_parts(send, recv, self.size)
         self.alltoallv(send, counts, recv, counts)
 
+    @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = buffers.host_array(send), buffers.host_array(recv, written=True)
         parts = np.split(source.reshape(-1)[: sum(send_counts)].copy(), np.cumsum(send_counts)[:-1])
         _concatenate([theirs[self.rank] for theirs in self._everyone("alltoall", parts)], target)
 
+    @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
         flat = buffers.host_array(buf, written=self.rank != root).reshape(-1)

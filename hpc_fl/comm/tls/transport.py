@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final, NoReturn
+import os
+from collections.abc import Hashable, Sequence
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, NoReturn, cast
 
+from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import InProcessTransport
 from hpc_fl.comm.tls.lead import LeadHub
 from hpc_fl.comm.tls.site import SiteHub
@@ -11,6 +16,7 @@ from hpc_fl.comm.window import Window
 from hpc_fl.errors import TransportError
 
 _WORLD: Final = "world"
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class TlsTransport(InProcessTransport):
@@ -22,6 +28,18 @@ class TlsTransport(InProcessTransport):
     apart = True
     """Each rank is read by people of its own, who do not see what others print."""
     who = ""
+
+    def locate(self, machines: Sequence[bytes]) -> None:
+        """Set `local_rank` and `local_size`, given an identifier of each rank's machine."""
+        self._machines = machines
+        self.local_rank = machines[: self.rank].count(machines[self.rank])
+        self.local_size = machines.count(machines[self.rank])
+
+    def _group_of(self, ranks: list[int], name: Hashable) -> TlsTransport:
+        group = cast("TlsTransport", super()._group_of(ranks, name))
+        group.who = self.who
+        group.locate([self._machines[rank] for rank in ranks])
+        return group
 
     def window(self, elements: int) -> Window:  # type: ignore[override]
         raise TransportError(
@@ -41,7 +59,17 @@ class TlsTransport(InProcessTransport):
 
 
 def transport_of(hub: LeadHub | SiteHub) -> TlsTransport:
-    """That of all ranks."""
+    """Create the transport of the lead and all sites. Every rank must call it."""
     made = TlsTransport(hub, _WORLD, range(hub.size), hub.rank)
     made.who = hub.who
+    made.locate(allgather_bytes(made, machine_id()))
     return made
+
+
+def machine_id() -> bytes:
+    """Return an opaque identifier of this machine. Host names alone are not unique across institutions."""
+    try:
+        boot = _BOOT_ID.read_bytes()
+    except OSError:
+        boot = b""
+    return sha256(boot + os.uname().nodename.encode()).digest()

@@ -23,14 +23,15 @@ static void report(const char* kind, const char* name, int device, int64_t bytes
 }
 
 struct DeviceGenerator final : GeneratorImpl {
+    static constexpr uint64_t SALT = 0x9E3779B9;  // As on a GPU, a seed gives other numbers than on the CPU.
     mutable at::Generator host = at::detail::createCPUGenerator(c10::detail::getNonDeterministicRandom());
 
     explicit DeviceGenerator(DeviceIndex index) : GeneratorImpl({kCUDA, index}, DispatchKeySet(DispatchKey::CUDA)) {}
-    void set_current_seed(uint64_t seed) override { host.set_current_seed(seed); }
+    void set_current_seed(uint64_t seed) override { host.set_current_seed(seed ^ SALT); }
     void set_offset(uint64_t) override { TORCH_CHECK(false, "the stand-in's generators have no offset"); }
     uint64_t get_offset() const override { TORCH_CHECK(false, "the stand-in's generators have no offset"); }
-    uint64_t current_seed() const override { return host.current_seed(); }
-    uint64_t seed() override { return host.seed(); }
+    uint64_t current_seed() const override { return host.current_seed() ^ SALT; }
+    uint64_t seed() override { return host.seed() ^ SALT; }
     void set_state(const TensorImpl& state) override { host.unsafeGetGeneratorImpl()->set_state(state); }
     intrusive_ptr<TensorImpl> get_state() const override { return host.unsafeGetGeneratorImpl()->get_state(); }
     DeviceGenerator* clone_impl() const override {
