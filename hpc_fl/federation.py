@@ -14,25 +14,25 @@ from __future__ import annotations
 import json
 import math
 import time
+import warnings
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 
 from hpc_fl.assemble import Site
+from hpc_fl.assemble.checkpointer import Checkpointer
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.config.pairing.parties import VERTICAL
 from hpc_fl.config.run import Stop
 from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import Mixed
-from hpc_fl.flat import tensors_of
 from hpc_fl.metrics import RoundRecords
-from hpc_fl.parallel.pieces import Pieces
 from hpc_fl.privacy.budget import PrivacyBudget
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot
-from hpc_fl.rounds import Rounds, RoundState
+from hpc_fl.rounds import Rounds
 from hpc_fl.rounds.balance import Balance, Placement
 from hpc_fl.rounds.goal import Goal
 from hpc_fl.telemetry.audit import Audit
@@ -86,8 +86,7 @@ class Federation:
         self.round, self.last = 0, site.config.rounds
         self.module: nn.Module = site.model.module
         self._site, self._config, self._transport = site, site.config, site.world
-        self._pieces = Pieces(site.model, site.party)
-        self._checkpoints, self._recorder = checkpoints, recorder
+        self.checkpointer, self._recorder = Checkpointer(site, rounds, checkpoints), recorder
         self._names = list(site.parties.store.names)
         self._goal = Goal(site.config.stop or Stop(), site.work.loss.classifies)
         self.privacy: PrivacyBudget | None = None
@@ -139,7 +138,8 @@ class Federation:
                 self._checkpoint(measured)
                 if self._balance is not None and not ends:
                     placement = self._balance.better(self.records.trained)
-        self.module = self._finished(self.params)
+        self.checkpointer.finish(self.round, self._meta())
+        self.module = self.checkpointer.module
         seconds = time.perf_counter() - began
         return Outcome(
             self.round,
@@ -238,44 +238,37 @@ class Federation:
             before = -math.inf if self._best is None else self._best
             best = self._config.checkpoint.best and value is not None and value > before
             self._best = value if best else self._best
-            path = self._checkpoints.write(self.snapshot(), self._transport, best=best)
+            path = self.checkpointer.write(self.round, self._meta(), best=best)
         self._recorder.emit(CheckpointWritten(self.round, path, best, time.perf_counter() - began))
 
     def snapshot(self) -> Snapshot:
-        """The model, and everything that the next round depends on besides the configuration."""
-        state, pieces = self.rounds.state(), self._pieces
-        module = self._finished(state.shared["params"])
+        """Return the model and all state that the next round depends on. Every rank must call this.
+
+        Unlike writing a checkpoint, this copies a model that is split over ranks to each of them.
+        """
+        return self.checkpointer.snapshot(self.round, self._meta())
+
+    def _meta(self) -> dict[str, Any]:
+        """Return the round loop's own state, as JSON."""
         found = self._site.parties
-        of_sites = {"names": self._names, "classes": found.dataset.classes, "samples": found.sizes.tolist()}
-        names = of_sites if self._names else {}
-        goal, elapsed = self._goal.state(), self.records.elapsed
-        layout = [(s.name, s.stop) for s in (*self.model.segments, *self.model.buffer_segments)]
         meta: dict[str, Any] = {
             "best": self._best,
-            "elapsed": elapsed,
-            "goal": goal,
-            "party_ranks": pieces.ranks,
-            **names,
+            "elapsed": self.records.elapsed,
+            "goal": self._goal.state(),
         }
-        meta["layout"] = layout if self._site.party is None else []
-        parties = {party: pieces.joined(kept) for party, kept in sorted(state.parties.items())}
-        hosted = self._site.parties.store.party_ids
-        if self._site.party is not None and self._site.party.rank:
-            parties, hosted = {}, ()  # one rank of the party writes for all
-        shared = pieces.joined(state.shared)
-        of_users = tensors_of(module) if self.rounds.whole else {}
-        return Snapshot(self.round, shared, parties, meta, hosted, of_users)
+        if self._names:
+            meta |= {"names": self._names, "classes": found.dataset.classes, "samples": found.sizes.tolist()}
+        return meta
 
-    def _finished(self, params: Tensor) -> nn.Module:
-        """The module as its users want it: with ``params``, and with the mean of what parties keep."""
-        self.model.load(params)
-        self._site.buffers.enter_mean(self._site.transport)
-        self.model.share.gather()
-        return self.rounds.module()
+    def restore(self, snapshot: Snapshot, warn: Callable[[str], None] = warnings.warn) -> None:
+        """Continue from a checkpoint. Every rank must call this.
 
-    def restore(self, snapshot: Snapshot) -> None:
-        """Continues from ``snapshot``, which holds the state of the parties hosted here. Raises
-        :class:`CheckpointError` where it is the state of parties with other names, or damaged.
+        Args:
+            snapshot: The shared state and that of the parties hosted here. Its tensors may be lazy.
+            warn: Receives a sentence about state that cannot follow a change of the model's split.
+
+        Raises:
+            CheckpointError: If the checkpoint is damaged, or belongs to parties with other names.
         """
         had, away = snapshot.meta.get("names", []), self._config.cohort.within is not None
         if had != (self._names[: len(had)] if away else self._names):
@@ -292,8 +285,6 @@ class Federation:
             )
         self.round, self._best, self._elapsed = snapshot.round, best, elapsed
         self._goal.restore(goal)
-        cut = partial(self._pieces.cut, ranks=snapshot.meta.get("party_ranks", 1))
-        parties = {party: cut(kept) for party, kept in snapshot.parties.items()}
         if (cohort := self._site.online.resumed(self.round)) is not None:
             self.rounds.renew(cohort)
-        self.rounds.restore(RoundState(cut(snapshot.tensors), parties))
+        self.checkpointer.restore(snapshot, warn)

@@ -21,7 +21,6 @@ from hpc_fl.errors import ConfigError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from hpc_fl.config import Config
     from hpc_fl.flat import FlatModel
 
 Tree = dict[str, Any]
@@ -49,7 +48,7 @@ class Step:
         """``model``: that of the run."""
 
     @staticmethod
-    def missing_noise(config: Config) -> str | None:  # noqa: ARG004
+    def missing_noise(config: Any) -> str | None:  # noqa: ARG004
         """Describe the privacy noise that runs of this format omitted under ``config``, if any."""
         return None
 
@@ -171,10 +170,13 @@ class From2(Step):
 
 
 class From3(Step):
-    """Format 3 has the keys and tensors of format 4, but some of its runs lacked their privacy noise."""
+    """Some runs of format 3 lacked their privacy noise.
+
+    Its checkpoints do not record how a model was split over ranks; ``resilience.split_state`` reads them.
+    """
 
     @staticmethod
-    def missing_noise(config: Config) -> str | None:
+    def missing_noise(config: Any) -> str | None:
         exchange = config.exchange
         if config.training.dp is not None and config.in_real_time:
             return "training.dp neither clipped gradients nor added noise in this synchronisation mode"
@@ -220,7 +222,7 @@ def checkpoint_of_today(snapshot: Checkpoint, model: FlatModel) -> None:
     snapshot.format = FORMAT
 
 
-def missing_noise(config: Config, first_format: int) -> str | None:
+def missing_noise(config: Any, first_format: int) -> str | None:
     """Describe the privacy noise that a run begun in ``first_format`` omitted, or return None."""
     return next(filter(None, (step.missing_noise(config) for step in STEPS[first_format - 1 :])), None)
 

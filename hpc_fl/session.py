@@ -25,6 +25,7 @@ from hpc_fl.assemble.student import Student
 from hpc_fl.comm import runtime
 from hpc_fl.comm.consortium import prove
 from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config
 from hpc_fl.data import Dataset
@@ -53,6 +54,7 @@ from hpc_fl.telemetry.spans import Spans, Trace
 from hpc_fl.telemetry.tensorboard import TensorBoardSink
 from hpc_fl.telemetry.trackers import TRACKERS
 from hpc_fl.telemetry.units import format_bytes, format_seconds
+from hpc_fl.training.determinism import deterministic_cudnn
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -60,8 +62,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Result:
-    """What a run gives back on every rank: the model with the final values, the scores, the folder (None
-    where none was kept), and the smaller model that was asked for.
+    """The result of a run, on every rank.
+
+    Attributes:
+        model: The whole trained module. If it was split over devices or ranks, it is on the CPU, as a private
+            memory map of the last checkpoint that takes memory only where it is used.
+        outcome: How the run ended, and its scores.
+        run_dir: The run's folder, or None if none was kept.
+        student: The distilled model, if one was configured.
     """
 
     model: nn.Module
@@ -205,6 +213,7 @@ class Session:
         held: ExitStack | None = None,
         placement: Placement | None = None,
     ) -> None:
+        transport = with_staging(transport)
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, one in objects.items() if one is not None)
         first, agreed = agree_on_folder(config, transport, run_dir, resume, given, held)
@@ -225,11 +234,11 @@ class Session:
         path, near = common_folder(first.path, own, transport, self._notes.append)
         self._folder = RunDir(path)
         # Of the values and of the module that its users take; parties may keep more.
-        least = 2 * self.site.model.values.nbytes
+        least = 2 * int(self.site.model.share.together(torch.tensor([4 * self.site.model.n])))
         require_space(path, least, agreed.checkpoint.keep, transport, self._notes.append)
         store = CheckpointStore(self._folder.checkpoints, agreed.checkpoint.keep, warn=self._notes.append)
         checkpoints = store if near is transport else SeparateStores(store, near)
-        read = partial(read_behind, store) if may_be_away(agreed) else checkpoints.read
+        read = partial(read_behind, store) if may_be_away(agreed) else partial(checkpoints.read, lazy=True)
         snapshot = read(transport, self.parties.store.party_ids) if resume else None
         if resume and snapshot is None:
             self._notes.append(f"no checkpoint in {path}: starting from the first round")
@@ -250,8 +259,10 @@ class Session:
         self._missing_noise = on_root(transport, self._folder.missing_noise) if resume else None
         self.federation.privacy = self._open_budget(transport)
         if snapshot is not None:
+            if snapshot.format == 1:  # its migration computes with the tensors
+                snapshot = snapshot.materialized()
             checkpoint_of_today(snapshot, self.site.model)
-            self.federation.restore(snapshot)
+            self.federation.restore(snapshot, self._warn)
             if not agreed.data.online:
                 self._notes += _changed(self.parties, snapshot.meta.get("samples", []))
             if transport.rank == 0:
@@ -271,14 +282,11 @@ class Session:
     def _open_budget(self, transport: Transport) -> PrivacyBudget | None:
         """Return the accountant, continued from earlier sessions, or None where no epsilon holds."""
         if self._missing_noise is not None:
-            warning = (
+            self._warn(
                 f"this run began with a release in which {self._missing_noise}. Noise is added from now "
                 "on, but the epsilons recorded so far are invalid, no epsilon is reported any more, and "
                 "privacy.epsilon is not enforced. Start a new run for a privacy guarantee."
             )
-            self.note(f"warning: {warning}")
-            if transport.rank == 0 and not self.site.config.telemetry.progress:  # no sink prints notes
-                logging.getLogger(__name__).warning(warning)
             return None
         account = self._folder.releases
         released = on_root(transport, lambda: int(account.read_text()) if account.exists() else 0)
@@ -286,6 +294,12 @@ class Session:
         if budget is not None and transport.rank == 0:
             budget.keep = lambda rounds: replace_durably(account, str(rounds).encode())
         return budget
+
+    def _warn(self, text: str) -> None:
+        """Record a warning, and show it even when the progress display is off."""
+        self.note(f"warning: {text}")
+        if self.site.world.rank == 0 and not self.site.config.telemetry.progress:
+            logging.getLogger(__name__).warning(text)
 
     def note(self, line: str) -> None:
         """Has the line shown and recorded when the run begins."""
@@ -302,7 +316,7 @@ class Session:
             from hpc_fl.report import import_plots, write_report
 
             import_plots()
-        with self._recorder:
+        with self._recorder, deterministic_cudnn(self.site.model.devices):
             self._emit_beginning()
             try:
                 outcome = self.federation.run(signals)
@@ -313,7 +327,7 @@ class Session:
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
                 return Result(self.federation.module, outcome, self._folder.path)
             if transport.rank == 0 and self.federation.rounds.whole:
-                write_model(tensors_of(self.federation.module), self._folder.model)
+                self.federation.checkpointer.write_model(self._folder.model)
             if self._trace is not None:
                 write_trace(self._trace, self._folder, transport)
             if self.site.stages is not None:
@@ -355,7 +369,7 @@ class Session:
         it.
         """
         self.federation.rounds.close()
-        self.site.model.release()
+        self.federation.checkpointer.release()
         if self._student is not None:
             self._student.model.release()
 

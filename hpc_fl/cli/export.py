@@ -34,22 +34,23 @@ def export(
     ] = None,
 ) -> None:
     """Write the model of a checkpoint as a file for module.load_state_dict, which needs no hpc_fl."""
-    from hpc_fl.models.small_weights import make_small
+    from hpc_fl.resilience.int8_export import quantize_lazily
     from hpc_fl.resilience.model_file import find_checkpoint, read_model, read_party, write_model
     from hpc_fl.rundir import RunDir
 
     run, checkpoint = RunDir(run_dir), find_checkpoint(run_dir, round_)
     if party is None:
-        found, name = read_model(checkpoint), checkpoint.name
+        found, name = read_model(checkpoint, lazy=True), checkpoint.name
         if found == {}:
             raise ConfigError(
                 f"{run_dir}: no site has the whole model; --party NAME gives the layers of this one"
             )
         state = _made_anew(run, checkpoint) if found is None else found
     else:
-        state, name = read_party(checkpoint, party), f"{checkpoint.name}-{party.replace('/', '-')}"
+        state = read_party(checkpoint, party, lazy=True)
+        name = f"{checkpoint.name}-{party.replace('/', '-')}"
     if small:
-        state, name = make_small(state), f"{name}-small"
+        state, name = quantize_lazily(state), f"{name}-small"
     kind = kind or ("pt" if output is not None and output.suffix in (".pt", ".pth") else "safetensors")
     written = write_model(state, output or run.output(f"{name}.{kind}"), kind)
     typer.echo(written)

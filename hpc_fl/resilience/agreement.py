@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
@@ -9,6 +10,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError
 
 T = TypeVar("T")
+Turn = Callable[[], AbstractContextManager[object]]
+"""Makes a context that every rank must enter exactly once, such as ``RemoteTensors.turn``."""
 
 
 def on_root(transport: Transport, action: Callable[[], T]) -> T:
@@ -23,12 +26,14 @@ def on_root(transport: Transport, action: Callable[[], T]) -> T:
     return value
 
 
-def on_every(transport: Transport, action: Callable[[], T]) -> list[T]:
+def on_every(transport: Transport, action: Callable[[], T], turn: Turn = nullcontext) -> list[T]:
     """Run `action` on every rank and return, on every rank, the results of all by rank; they must be JSON.
 
     Every rank must call it. Raises CheckpointError on every rank, naming the ranks where `action` failed.
+    `action` runs inside `turn`, whose own errors are raised as they are.
     """
-    reply, error = _attempt(action)
+    with turn():
+        reply, error = _attempt(action)
     outcomes = [json.loads(data) for data in allgather_bytes(transport, reply)]
     _raise_any(outcomes, error)
     return [outcome["value"] for outcome in outcomes]

@@ -16,8 +16,8 @@ import json
 import shutil
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -30,18 +30,20 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.formats import FORMAT
 from hpc_fl.resilience import layout
-from hpc_fl.resilience.agreement import on_every, on_root
+from hpc_fl.resilience.agreement import Turn, on_every, on_root
 from hpc_fl.resilience.files import (
     MANIFEST,
     DamagedError,
     FileRecord,
     Manifest,
-    read_tensors,
     replace_durably,
     sync_folder,
+    verify,
     write_durably,
     write_tensors,
 )
+from hpc_fl.resilience.lazy import materialize_all
+from hpc_fl.resilience.tensor_file import open_tensors
 
 SERVER: Final = "server.safetensors"
 MODEL: Final = "model.safetensors"
@@ -67,6 +69,15 @@ class Snapshot:
     model: dict[str, Tensor] = field(default_factory=dict)
     format: int = FORMAT
 
+    def materialized(self) -> "Snapshot":
+        """Return this snapshot with every lazy tensor read into host memory."""
+        return replace(
+            self,
+            tensors=materialize_all(self.tensors),
+            parties={party: materialize_all(state) for party, state in self.parties.items()},
+            model=materialize_all(self.model),
+        )
+
 
 class CheckpointStore:
     """The checkpoints of one run under `root`: the last `keep` and the best one.
@@ -90,17 +101,33 @@ class CheckpointStore:
         round = layout.best(self.root)
         return round if round in self.rounds() else None
 
-    def write(self, snapshot: Snapshot, transport: Transport, *, best: bool = False) -> Path:
-        """Write `snapshot` and return its folder, on every rank. Every rank must call it.
+    def write(
+        self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
+    ) -> Path:
+        """Write a checkpoint. Every rank must call this.
 
-        Rank 0's root, `tensors` and `meta` are used, and every rank's `parties`. A checkpoint of the same
-        round is replaced; those of later rounds, left by a run that was since resumed before them, are
-        removed. When any rank fails, all raise CheckpointError, and earlier checkpoints are as they were.
+        A checkpoint of the same round is replaced, and those of later rounds are removed.
+
+        Args:
+            snapshot: Rank 0's `tensors`, `model` and `meta` are written, and every rank's `parties`.
+            transport: The ranks that write. Rank 0's root is used.
+            best: Whether to mark this checkpoint as the best one.
+            turn: The context in which the snapshot's lazy tensors can be read.
+
+        Returns:
+            The checkpoint's folder.
+
+        Raises:
+            CheckpointError: On every rank, if any fails. Earlier checkpoints stay intact.
         """
         try:
-            temporary = Path(on_root(transport, lambda: str(layout.begin(self.root, snapshot.round))))
             try:
-                parts = on_every(transport, lambda: _write_part(temporary, snapshot, transport.rank))
+                temporary = Path(on_root(transport, lambda: str(layout.begin(self.root, snapshot.round))))
+            except CheckpointError:
+                with turn():  # ranks on other file systems still wait for this rank's tensors
+                    raise
+            try:
+                parts = on_every(transport, lambda: _write_part(temporary, snapshot, transport.rank), turn)
                 folder = on_root(transport, lambda: str(self._install(temporary, snapshot, parts)))
             except CheckpointError:
                 if transport.rank == 0:
@@ -115,19 +142,26 @@ class CheckpointStore:
         return Path(folder)
 
     def read(
-        self, transport: Transport, party_ids: Sequence[int], *, round: int | None = None
+        self, transport: Transport, party_ids: Sequence[int], *, round: int | None = None, lazy: bool = False
     ) -> Snapshot | None:
-        """Return the newest intact checkpoint, or None when there is none at all. Every rank must call it.
+        """Read the newest intact checkpoint, written by any number of ranks. Every rank must call this.
 
-        All ranks get the same round of rank 0's root, and each the state of its own `party_ids`, on the CPU,
-        whatever number of ranks wrote it. A damaged checkpoint is refused with a warning and the one before
-        is used; with `round`, only that one will do. CheckpointError is raised on every rank when there are
-        checkpoints but none is intact, when `round` is not there, or when it lacks a party.
+        Args:
+            transport: The ranks that read. All get the same round from rank 0's root.
+            party_ids: The parties whose state this rank needs.
+            round: The only round to accept. By default a damaged checkpoint is skipped with a warning.
+            lazy: Whether to leave large tensors in their verified files; see :mod:`hpc_fl.resilience.lazy`.
+
+        Returns:
+            The checkpoint on the CPU, or None if there is none at all.
+
+        Raises:
+            CheckpointError: On every rank, if no checkpoint is intact, or `round` or a party is missing.
         """
         folders = [Path(name) for name in on_root(transport, lambda: self._candidates(round))]
         if not folders:
             return None
-        found = self._newest_intact(folders, party_ids, transport)
+        found = self._newest_intact(folders, partial(_load, party_ids=party_ids, lazy=lazy), transport)
         on_every(transport, lambda: _require_parties(found, party_ids))
         return found
 
@@ -175,14 +209,14 @@ class CheckpointStore:
         return [str(self.root / layout.folder_name(candidate)) for candidate in chosen]
 
     def _newest_intact(
-        self, folders: Sequence[Path], party_ids: Sequence[int], transport: Transport
+        self, folders: Sequence[Path], load: Callable[[Path], Snapshot], transport: Transport
     ) -> Snapshot:
         """The first of `folders` in which every rank finds what it reads intact."""
         refused: list[str] = []
         for folder in folders:
             snapshot, problem = None, ""
             try:
-                snapshot = _load(folder, party_ids)
+                snapshot = load(folder)
             except (DamagedError, OSError) as error:
                 problem = str(error)
             problems = [data.decode() for data in allgather_bytes(transport, problem.encode())]
@@ -247,18 +281,21 @@ def read_manifest(folder: Path) -> Manifest:
     return manifest
 
 
-def _load(folder: Path, party_ids: Sequence[int]) -> Snapshot:
+def _load(folder: Path, party_ids: Sequence[int], lazy: bool = False) -> Snapshot:
     manifest = read_manifest(folder)
-    tensors = read_tensors(folder / SERVER, manifest.files[SERVER], lambda _: True)
+    verify(folder / SERVER, manifest.files[SERVER])
+    tensors = open_tensors(folder / SERVER)
     parties: dict[int, dict[str, Tensor]] = {party: {} for party in party_ids if party in manifest.parties}
     for name in dict.fromkeys(manifest.parties[party] for party in parties):
-        found = read_tensors(folder / name, manifest.files[name], lambda key: _party(key) in parties)
+        verify(folder / name, manifest.files[name])
+        found = open_tensors(folder / name, lambda key: _party(key) in parties)
         for key, tensor in found.items():
             parties[_party(key)][key.partition("/")[2]] = tensor
     stateless = np.concatenate([np.arange(0), *(np.arange(*numbers) for numbers in manifest.stateless)])
     known = np.union1d(stateless, list(parties)).astype(np.int64)
     hosted: list[int] = np.asarray(party_ids, np.int64)[np.isin(party_ids, known)].tolist()
-    return Snapshot(manifest.round, tensors, parties, manifest.meta, hosted, format=manifest.run_format)
+    snapshot = Snapshot(manifest.round, tensors, parties, manifest.meta, hosted, format=manifest.run_format)
+    return snapshot if lazy else snapshot.materialized()
 
 
 def _party(key: str) -> int:

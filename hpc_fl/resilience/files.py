@@ -8,19 +8,18 @@ from where it lies. The manifest is written last, so that a folder without an in
 import hashlib
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 import torch
 from pydantic import TypeAdapter
-from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from hpc_fl import formats
 from hpc_fl.errors import CheckpointError
-from hpc_fl.slots import as_bytes
+from hpc_fl.resilience.lazy import byte_chunks
 
 MANIFEST: Final = "manifest.json"
 FORMAT: Final = "hpc_fl checkpoint"
@@ -41,7 +40,7 @@ DTYPES: Final[Mapping[torch.dtype, str]] = {
     torch.complex64: "C64",
     torch.bool: "BOOL",
 }
-_RESERVED = "__metadata__"
+RESERVED_NAME: Final = "__metadata__"
 
 
 class DamagedError(CheckpointError):
@@ -105,7 +104,7 @@ def verify(path: Path, record: FileRecord) -> None:
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileRecord:
-    """Write `tensors` to `path` and wait for the disk.
+    """Write `tensors`, which may be lazy or on any device, to `path` in chunks and wait for the disk.
 
     Raises CheckpointError for a dtype not in DTYPES or the name that the format reserves, and OSError.
     """
@@ -117,26 +116,12 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileRecord:
 def require_writable(tensors: Mapping[str, Tensor]) -> None:
     """Raise CheckpointError, naming it, for a tensor that no checkpoint can hold."""
     for name, tensor in tensors.items():
-        if name == _RESERVED or tensor.dtype not in DTYPES:
+        if name == RESERVED_NAME or tensor.dtype not in DTYPES:
             allowed = ", ".join(str(dtype) for dtype in DTYPES)
             raise CheckpointError(
-                f"tensor {name!r} of {tensor.dtype} cannot be written: use another name than {_RESERVED!r} "
-                f"and one of {allowed}"
+                f"tensor {name!r} of {tensor.dtype} cannot be written: use another name than "
+                f"{RESERVED_NAME!r} and one of {allowed}"
             )
-
-
-def read_tensors(path: Path, record: FileRecord, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
-    """Verify all of `path` against `record`, then return the tensors whose names are `wanted`, on the CPU.
-
-    Raises DamagedError, naming the file, when anything differs; OSError when it cannot be read.
-    """
-    verify(path, record)
-    try:
-        with safe_open(path, framework="pt", device="cpu") as file:
-            # Cloned: the library maps the file, and a snapshot must outlive it.
-            return {name: file.get_tensor(name).clone() for name in file.keys() if wanted(name)}  # noqa: SIM118
-    except SafetensorError as error:
-        raise DamagedError(f"{path.name} is not a safetensors file: {error}") from error
 
 
 def _chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
@@ -156,7 +141,7 @@ def _chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
     text += b" " * (-len(text) % 8)
     yield len(text).to_bytes(8, "little") + text
     for tensor in tensors.values():
-        yield as_bytes(tensor.cpu()).numpy().data
+        yield from byte_chunks(tensor)
 
 
 @dataclass(frozen=True, slots=True)

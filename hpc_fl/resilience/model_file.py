@@ -1,12 +1,10 @@
-"""A module's state out of a checkpoint, for its users: that of the agreed model, or of one party."""
+"""Exporting the global model, or one party's model, from a checkpoint."""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import torch
-from safetensors.torch import load_file
 from torch import Tensor
 
 from hpc_fl.comm.threads.transport import solo
@@ -14,17 +12,14 @@ from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.resilience import layout
 from hpc_fl.resilience.checkpoint import MODEL, CheckpointStore, read_manifest
 from hpc_fl.resilience.files import DamagedError, verify, write_tensors
+from hpc_fl.resilience.lazy import Range, concatenated, materialize_all
+from hpc_fl.resilience.tensor_file import open_tensors
+from hpc_fl.resilience.torch_file import write_torch_file
 from hpc_fl.state import part_of
-
-
-def _save(path: Path, state: Mapping[str, Tensor]) -> None:
-    with path.open("wb") as file:  # given a path, torch does not say why it cannot write
-        torch.save(dict(state), file)
-
 
 FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
     "safetensors": write_tensors,
-    "pt": _save,
+    "pt": write_torch_file,
 }
 """By the format of an exported model: what writes it."""
 
@@ -39,7 +34,7 @@ def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetens
     try:
         FORMATS[kind](temporary, state)
         temporary.replace(output)
-    except (OSError, RuntimeError) as error:
+    except (OSError, RuntimeError, DamagedError) as error:
         with suppress(OSError):
             temporary.unlink()
         cause = error if isinstance(error, OSError) else error.__context__  # torch wraps it
@@ -60,16 +55,22 @@ def export_model(
     checkpoint, it was altered or the file cannot be written, ConfigError for another format.
     """
     folder = find_checkpoint(run_dir, round)
-    if (state := read_model(folder)) is None:
+    if (state := read_model(folder, lazy=True)) is None:
         raise CheckpointError(
             f"{folder} has the parties' state only: hpc-fl export {run_dir} makes the model"
         )
     return write_model(state, output or run_dir / f"{folder.name}.{kind}", kind)
 
 
-def read_model(folder: Path) -> dict[str, Tensor] | None:
-    """The module's state in a checkpoint: empty where each party has layers of its own, None in those of
-    format 1. Raises CheckpointError when it was altered, and ConfigError when a later release wrote it.
+def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
+    """Read the global model's `state_dict` from a checkpoint, leaving large tensors on disk if `lazy`.
+
+    Returns:
+        The tensors. The result is empty if each party has its own layers, and None for format 1.
+
+    Raises:
+        CheckpointError: If the checkpoint was altered.
+        ConfigError: If a later release wrote it.
     """
     try:
         files = read_manifest(folder).files
@@ -78,7 +79,8 @@ def read_model(folder: Path) -> dict[str, Tensor] | None:
         verify(folder / MODEL, files[MODEL])
     except DamagedError as error:
         raise CheckpointError(f"{folder.name}: {error}; choose another --round") from error
-    return load_file(folder / MODEL)
+    state = open_tensors(folder / MODEL)
+    return state if lazy else materialize_all(state)
 
 
 def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
@@ -100,13 +102,27 @@ _WHOLE: Final = (("strategy.model",), ("own.model", "own.statistics"))
 """Under which names a party keeps a whole model of its own, laid out in one buffer or two."""
 
 
-def read_party(folder: Path, party: str) -> dict[str, Tensor]:
-    """What `module.load_state_dict` takes: the agreed model, with what the party (its name or number) keeps
-    for itself; of a model that is divided over sites the party's layers alone. Raises CheckpointError where
-    there is no such party, or where it keeps nothing.
+def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Tensor]:
+    """Read the `state_dict` of one party's model.
+
+    Args:
+        folder: The checkpoint.
+        party: The party's name or number.
+        lazy: Whether to leave large tensors on disk.
+
+    Returns:
+        The global model overlaid with the party's own tensors; in a vertical run, the party's layers.
+
+    Raises:
+        CheckpointError: If there is no such party, or it has no tensors of its own.
     """
+    state = _open_party(folder, party)
+    return state if lazy else materialize_all(state)
+
+
+def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
     store, number = CheckpointStore(folder.parent), int(folder.name.removeprefix("round-"))
-    whole = store.read(solo(), (), round=number)
+    whole = store.read(solo(), (), round=number, lazy=True)
     assert whole is not None
     names: list[str] = whole.meta.get("names") or []
     known = {name: place for place, name in enumerate(names)}
@@ -115,7 +131,8 @@ def read_party(folder: Path, party: str) -> dict[str, Tensor]:
     if party not in known:
         raise CheckpointError(f"--party: got {party!r}, expected {', '.join(names) or 'a number from 0'}")
     try:
-        snapshot, state = store.read(solo(), [known[party]], round=number), read_model(folder)
+        snapshot = store.read(solo(), [known[party]], round=number, lazy=True)
+        state = read_model(folder, lazy=True)
     except CheckpointError as error:
         raise CheckpointError(
             f"--party: what {party} keeps is not in {folder}; is it at its own site?"
@@ -129,24 +146,35 @@ def read_party(folder: Path, party: str) -> dict[str, Tensor]:
     found = part_of(kept, "buffer")
     for parts in _WHOLE:
         if parts[0] in kept and state is not None:
-            found = (
-                _cut([kept[part] for part in parts if part in kept], snapshot.meta["layout"], state) | found
-            )
+            if not snapshot.meta.get("layout"):
+                raise CheckpointError(
+                    f"--party: {folder.name} does not record the layout of the parties' models. Resume the "
+                    "run for one more round, and export that checkpoint."
+                )
+            vectors = [kept[part] for part in parts if part in kept]
+            found = _unflatten(vectors, snapshot.meta["layout"], state) | found
     if state is None or not found:
         raise CheckpointError(
             f"party {party} has no model of its own in {folder.name}: it is the agreed one (without --party)"
         )
-    return {name: found.get(name, tensor) for name, tensor in state.items()}
+    aliases = snapshot.meta.get("aliases", {})
+    return {name: found.get(aliases.get(name, name), tensor) for name, tensor in state.items()}
 
 
-def _cut(parts: list[Tensor], layout: list[tuple[str, int]], like: dict[str, Tensor]) -> dict[str, Tensor]:
-    """The tensors by name of a model in one buffer, or in two between which personal parameters are missing.
-    ``layout``: names, and where they end.
+def _unflatten(
+    vectors: list[Tensor], layout: list[tuple[str, int]], like: dict[str, Tensor]
+) -> dict[str, Tensor]:
+    """Lazily cut a flat model into the tensors of ``like``; ``layout`` has each name and its end.
+
+    The first vector is the start of the flat model and a second one its end. The personal parameters in
+    between are omitted.
     """
-    first, found, missing = 0, {}, layout[-1][1] - sum(map(len, parts))
-    flat = torch.cat([parts[0], parts[0].new_empty(missing), *parts[1:]])
-    for name, end in layout:
-        if not len(parts[0]) <= first < len(parts[0]) + missing:
-            found[name] = flat[first:end].view(like[name].shape).to(like[name].dtype)
-        first = end
+    found: dict[str, Tensor] = {}
+    for vector, offset in zip(vectors, (0, layout[-1][1] - len(vectors[-1])), strict=False):
+        start = 0
+        for name, stop in layout:
+            if name in like and offset <= start and stop <= offset + len(vector):
+                part = Range(vector, start - offset, stop - offset)
+                found[name] = concatenated([part], like[name].shape, like[name].dtype)
+            start = stop
     return found

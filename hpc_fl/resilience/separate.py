@@ -12,18 +12,19 @@ what all ranks share, and the state of its site's parties, which does not leave 
 import os
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Final
 from zlib import crc32
 
 from torch import Tensor
 
+from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError
-from hpc_fl.resilience.agreement import on_every, on_root
+from hpc_fl.resilience.agreement import Turn, on_every, on_root
 from hpc_fl.resilience.checkpoint import CheckpointStore, Snapshot
-from hpc_fl.slots import as_bytes
+from hpc_fl.resilience.lazy import byte_chunks
 
 _MARK: Final = ".folder-mark"
 
@@ -77,13 +78,21 @@ class SeparateStores:
     def __init__(self, store: CheckpointStore, near: Transport) -> None:
         self._store, self._near = store, near
 
-    def write(self, snapshot: Snapshot, transport: Transport, *, best: bool = False) -> Path:
+    def neighbours(self, transport: Transport) -> list[int]:
+        """Return the ranks of `transport` that share this rank's folder. Every rank must call this."""
+        return allgather_json(self._near, transport.rank)
+
+    def write(
+        self, snapshot: Snapshot, transport: Transport, *, best: bool = False, turn: Turn = nullcontext
+    ) -> Path:
         """See :meth:`CheckpointStore.write`. A round that one folder lacks is not used by :meth:`read`."""
-        written = on_every(transport, lambda: str(self._store.write(snapshot, self._near, best=best)))
+        written = on_every(
+            transport, lambda: str(self._store.write(snapshot, self._near, best=best, turn=turn))
+        )
         return Path(written[transport.rank])
 
-    def read(self, transport: Transport, party_ids: Sequence[int]) -> Snapshot | None:
-        """The newest round that is intact in all folders, or None where none has any.
+    def read(self, transport: Transport, party_ids: Sequence[int], *, lazy: bool = False) -> Snapshot | None:
+        """Like :meth:`CheckpointStore.read`, for the newest round that is intact in all folders.
 
         Every rank must call it. Raises CheckpointError on every rank where there is no such round, where a
         party's state is in another folder, or where the folders are of different runs.
@@ -95,19 +104,19 @@ class SeparateStores:
         if not common:
             problems = [f"rank {rank} has rounds {found or 'none'}" for rank, found in enumerate(rounds)]
         for round in sorted(common, reverse=True):
-            snapshot, problem = self._read_round(transport, party_ids, round)
+            snapshot, problem = self._read_round(transport, party_ids, round, lazy)
             if not problem:
                 return snapshot
             problems.append(problem)
         raise CheckpointError(f"no round has an intact checkpoint at all sites: {'; '.join(problems)}")
 
     def _read_round(
-        self, transport: Transport, party_ids: Sequence[int], round: int
+        self, transport: Transport, party_ids: Sequence[int], round: int, lazy: bool
     ) -> tuple[Snapshot | None, str]:
         """The checkpoint, or, on every rank, what is wrong with it."""
         snapshot, checksum, problem = None, 0, ""
         try:
-            snapshot = self._store.read(self._near, party_ids, round=round)
+            snapshot = self._store.read(self._near, party_ids, round=round, lazy=lazy)
             checksum = 0 if snapshot is None else _checksum(snapshot.tensors)
         except CheckpointError as error:
             problem = f"{self._store.root}: {error}"
@@ -121,5 +130,6 @@ class SeparateStores:
 def _checksum(tensors: Mapping[str, Tensor]) -> int:
     total = 0
     for name in sorted(tensors):
-        total = crc32(as_bytes(tensors[name]).numpy().data, total)
+        for chunk in byte_chunks(tensors[name]):
+            total = crc32(chunk, total)
     return total

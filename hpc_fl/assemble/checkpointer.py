@@ -1,0 +1,139 @@
+"""Saving and restoring a run's tensors, and handing out its module, however the model is split."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from hpc_fl.assemble.site import Site
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.errors import listed
+from hpc_fl.flat import tensors_of
+from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot
+from hpc_fl.resilience.checkpoint import MODEL
+from hpc_fl.resilience.model_file import write_model
+from hpc_fl.resilience.remote import RemoteTensors
+from hpc_fl.resilience.resharding import EARLY
+from hpc_fl.resilience.split_state import SplitState
+from hpc_fl.resilience.tensor_file import open_tensors
+from hpc_fl.resilience.whole_module import first_names, host_tensors, whole_state
+from hpc_fl.rounds import Rounds, RoundState
+from hpc_fl.slots import named_tensors, replace_tensors
+from hpc_fl.strategies.streams import cut
+
+
+class Checkpointer:
+    """Moves tensors between a run and its checkpoints in chunks. Every rank must make the same calls.
+
+    Args:
+        site: The run's objects on this rank.
+        rounds: The owner of the run's state.
+        store: Where the checkpoints go.
+
+    Attributes:
+        module: The trained module, once :meth:`finish` has returned.
+    """
+
+    def __init__(self, site: Site, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
+        self._site, self._rounds, self._store = site, rounds, store
+        self.module = site.model.module
+        config = site.config
+        fragmenter = (
+            partial(cut, fragments=config.strategy.options()["fragments"]) if config.streams else None
+        )
+        self._split = SplitState(site.model, site.party, fragmenter)
+        self._writes_parties = _writes_parties(site, store)
+        spread = site.party is not None or len(site.model.devices) > 1
+        self._spread = site.stages is not None and any(allgather_json(site.world, spread))
+        self._model_file: Path | None = None
+        self._host_tensors: dict[str, Tensor] = {}
+
+    def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
+        """Write the checkpoint of a round with the given metadata, and return its folder."""
+        remote = RemoteTensors(self._site.party)
+        snapshot = self._lazy_snapshot(round_, meta, remote)
+        folder = self._store.write(snapshot, self._site.world, best=best, turn=remote.turn)
+        self._model_file = folder / MODEL if self._spread else None
+        return folder
+
+    def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
+        """Return what :meth:`write` would write, with the other ranks' tensors copied to this one."""
+        remote = RemoteTensors(self._site.party)
+        snapshot = self._lazy_snapshot(round_, meta, remote)
+        with remote.turn():
+            return snapshot.materialized()
+
+    def _lazy_snapshot(self, round_: int, meta: dict[str, Any], remote: RemoteTensors) -> Snapshot:
+        state = self._rounds.state()
+        module = self._global_module(state.shared["params"])
+        aliases = {key: name for key, name in first_names(module).items() if key != name}
+        meta = meta | self._split.meta() | {"aliases": aliases}
+        shared = self._split.join(state.shared, remote)
+        parties = self._split.join_parties(state.parties, remote)
+        model = whole_state(module, self._site.model.share, remote) if self._rounds.whole else {}
+        if not self._writes_parties:
+            return Snapshot(round_, shared, meta=meta, model=model)
+        return Snapshot(round_, shared, parties, meta, self._site.parties.store.party_ids, model)
+
+    def _global_module(self, params: Tensor) -> nn.Module:
+        """Return the module with ``params`` and the mean of the parties' local buffers."""
+        self._site.model.load(params)
+        self._site.buffers.enter_mean(self._site.transport)
+        self._site.model.share.gather()
+        return self._rounds.module()
+
+    def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:
+        """Read this rank's slices of ``snapshot``, and ``warn`` of what a change of the split affects."""
+        lost = set[str]()
+        select = partial(self._split.select, meta=snapshot.meta, lost=lost)
+        shared = select(snapshot.tensors)
+        parties = {party: select(state) for party, state in snapshot.parties.items()}
+        self._rounds.restore(RoundState(shared, parties))
+        if self._site.party is None and snapshot.meta.get("party_ranks", 1) == 1:
+            return
+        early = EARLY in shared and len(shared[EARLY]) > 0
+        reports = allgather_json(self._site.world, (sorted(lost), early))
+        changed = "the model is split over ranks differently than in the checkpoint"
+        if names := sorted({name for of_rank, _ in reports for name in of_rank}):
+            warn(f"{changed}, so this state is reset: {listed(names)}. parallel.cuts pins the split.")
+        if any(of_rank for _, of_rank in reports):
+            warn(f"{changed}, so the updates that were in flight are applied without their delay.")
+
+    def finish(self, round_: int, meta: dict[str, Any]) -> None:
+        """Make :attr:`module` the whole trained model; other ranks' layers are mapped from the checkpoint."""
+        site = self._site
+        if self._spread and self._model_file is None:  # a resumed run had no rounds left
+            self.write(round_, meta)
+        self.module = module = self._global_module(self._rounds.params)
+        if self._model_file is not None:
+            self._host_tensors = host_tensors(
+                module, site.model.share, self._model_file, site.world, site.party
+            )
+            absent = [name for name, tensor in named_tensors(module).items() if tensor.is_meta]
+            replace_tensors(module, {name: self._host_tensors[name] for name in absent})
+
+    def write_model(self, path: Path) -> None:
+        """Write the finished module's ``state_dict``. A single rank may call this."""
+        write_model(
+            tensors_of(self.module) if self._model_file is None else open_tensors(self._model_file), path
+        )
+
+    def release(self) -> None:
+        """Detach :attr:`module` from the run. A module that was split is then on the CPU."""
+        if self._host_tensors:
+            replace_tensors(self.module, self._host_tensors)
+        self._site.model.release()
+
+
+def _writes_parties(site: Site, store: CheckpointStore | SeparateStores) -> bool:
+    """Return whether this is its party's first rank on its file system, and so writes the party's state."""
+    if site.party is None:
+        return True
+    earlier = set(allgather_json(site.party, site.world.rank)[: site.party.rank])
+    if isinstance(store, SeparateStores):
+        earlier &= set(store.neighbours(site.world))
+    return not earlier
