@@ -139,7 +139,7 @@ class Compressed(Reduction):
 
     def state(self) -> dict[str, Tensor]:
         """``residual`` (n,): what was kept back here, in units of the input; empty where nothing is."""
-        residual = None if self._residual is None else self._residual.formed(self.codec)
+        residual = None if self._residual is None else self._residual.formed()
         return {} if residual is None else {RESIDUAL: residual}
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""What a rank's encoding leaves out of one buffer, piece by piece, until the next call adds it."""
+"""The error-feedback residual of a buffer that a collective encodes in pieces."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,6 +11,7 @@ from torch import Tensor
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.codec import faded, require_decay
 from hpc_fl.errors import CodecError
+from hpc_fl.multidevice import DeviceLayout, Span, layout_of, place_like
 
 RESIDUAL: Final = "residual"
 
@@ -30,94 +31,133 @@ class Piece:
 
 
 class Residual:
-    """Error feedback over a buffer of n elements that is encoded in pieces.
+    """Error feedback for a buffer of n elements that is encoded in pieces.
 
-    What was left out takes effect with :meth:`commit`: until every rank has encoded its whole buffer, a NaN
-    on one of them must cost nobody anything. Two buffers of n float32, which change places.
+    A new residual takes effect only at :meth:`commit`, so a NaN in a later piece leaves the old one intact.
+    This takes two float32 buffers that swap roles. Each element is stored on its device in the input buffer.
 
-    ``decay``: how much of it is added to the next buffer. Raises :class:`CodecError` outside of 0..1.
+    Args:
+        decay: The factor by which the residual is multiplied before it is added to the next buffer.
+
+    Raises:
+        CodecError: If ``decay`` is not in (0, 1].
     """
 
     def __init__(self, decay: float = 1.0) -> None:
         require_decay(decay)
         self.decay = decay
-        self._kept: dict[Piece, Kept] = {}
-        self._new: dict[Piece, Kept] = {}
+        self._kept: dict[Piece, tuple[Codec, Kept]] = {}
+        """For each piece, the codec that encoded it and that codec's state apart from the residual."""
+        self._new: dict[Piece, tuple[Codec, Kept]] = {}
+        self._layout: DeviceLayout | None = None
+        self._omitted = Piece(0, 0)
         self._buffers: tuple[Tensor, Tensor] | None = None
-        """What is kept back now, and where that of the next commit is written."""
         self._owed: Tensor | None = None
-        """What was restored, until a commit has paid it."""
+        """A restored residual, until the next commit. It waits on the host to save device memory."""
 
     def begin(self, x: Tensor, *, over: bool = False) -> None:
-        """Takes up the buffer ``x`` (n,), to which what was restored is added in place. Raises
-        :class:`CodecError` for another n than before.
+        """Start a call on the buffer ``x`` (n,), and add a restored residual to ``x`` in place.
 
-        ``over``: nobody needs a piece of ``x`` once it is encoded, and what is to be kept is written there;
-        the memory of the old values, after a commit the second of :meth:`both`, is free for the next ``x``.
+        Args:
+            x: The buffer that will be encoded.
+            over: Whether the new residual overwrites ``x``. After the commit, the second tensor of
+                :meth:`both` is then free to hold the next ``x``.
+
+        Raises:
+            CodecError: If n differs from that of earlier calls.
         """
         if self._owed is not None:
-            _same_length(x, self._owed)
-            x.add_(self._owed.to(x.device))
-        if self._buffers is None:
-            # Pieces that are never encoded keep nothing back.
-            self._buffers = _zeros_like(x), x if over else _zeros_like(x)
-        _same_length(x, self._buffers[0])
+            _require_length(x, self._owed.numel())
+            x.add_(place_like(self._owed, x))
+        if self._layout is None:
+            self._layout = layout_of(x)
+        _require_length(x, self._layout.n)
         if over:
-            self._buffers = self._buffers[0], x
+            self._buffers = _zeros(self._layout) if self._buffers is None else self._buffers[0], x
         self._new = {}
 
+    def omit(self, piece: Piece) -> None:
+        """Allocate no memory for a piece that is never encoded. This has no effect after the allocation."""
+        if self._buffers is None:
+            self._omitted = piece
+
     def encode(self, codec: Codec, x: Tensor, piece: Piece) -> Payload:
-        """The payload of that piece of ``x`` and what was kept back of it; every call has the same pieces."""
+        """Return the payload of a piece of ``x`` plus its residual. Every call must use the same pieces."""
         now, after = self.both()
-        kept = self._kept.get(piece)
-        before = None if kept is None else {RESIDUAL: piece.of(now), **kept}
-        payload, new = codec.encode_keeping(piece.of(x), before, piece.of(after))
+        stored = self._stored(piece)
+        before = {RESIDUAL: stored.of(now), **self._kept[piece][1]} if piece in self._kept else None
+        payload, new = codec.encode_keeping(piece.of(x), before, stored.of(after))
         new = faded(new, self.decay)
-        self._new[piece] = {name: tensor for name, tensor in new.items() if name != RESIDUAL}
+        self._new[piece] = codec, {name: tensor for name, tensor in new.items() if name != RESIDUAL}
         return payload
 
     def both(self) -> tuple[Tensor, Tensor]:
-        """What is kept back now, and where what the next commit keeps must be written, times ``decay``, by
-        those who encode without a codec.
+        """Return the current residual and the buffer for the next one.
+
+        A caller that bypasses :meth:`encode` writes the next residual itself, multiplied by ``decay``.
         """
-        assert self._buffers is not None
+        if self._buffers is None:
+            layout, omitted = self._layout, self._omitted
+            assert layout is not None
+            if len(omitted):
+                at, tail = omitted.start, layout[omitted.stop :].spans
+                moved = [Span(at + span.start, at + span.stop, span.device) for span in tail]
+                layout = DeviceLayout([*layout[:at].spans, *moved])
+            self._buffers = _zeros(layout), _zeros(layout)
         return self._buffers
 
     def commit(self) -> None:
-        """What was encoded since :meth:`begin` is now what was kept back; what was restored is paid."""
+        """Make the residual of everything encoded since :meth:`begin` the current one."""
         now, after = self.both()
         self._buffers, self._kept, self._owed = (after, now), self._new, None
 
-    def formed(self, codec: Codec) -> Tensor | None:
-        """What is kept back (n,): the tensor itself, good until the next call. None: nothing yet."""
-        if self._buffers is None:
+    def formed(self) -> Tensor | None:
+        """Return the residual (n,), or None if there is none yet.
+
+        The result shares memory with this object and is valid until the next call. If a piece is omitted, the
+        result is a copy on the host.
+        """
+        if self._layout is None:
             return self._owed
-        now, _ = self._buffers
-        for piece, kept in self._kept.items():
-            codec.form_residual({RESIDUAL: piece.of(now), **kept})
-        # What was restored and is not yet paid: every call that could have paid it was rolled back.
-        return now if self._owed is None else now + self._owed
+        now, _ = self.both()
+        for piece, (codec, kept) in self._kept.items():
+            codec.form_residual({RESIDUAL: self._stored(piece).of(now), **kept})
+        if len(self._omitted):
+            whole, start = torch.zeros(self._layout.n, dtype=now.dtype), self._omitted.start
+            whole[:start].copy_(now[:start])
+            whole[self._omitted.stop :].copy_(now[start:])
+            now = whole
+        # A restored residual is still pending if every call since the restore was rolled back.
+        return now if self._owed is None else now + place_like(self._owed, now)
 
     def restore(self, residuals: Sequence[Tensor]) -> None:
-        """Takes over what was kept back, by one rank or by several whose sums it was part of."""
-        self._buffers, self._kept, self._new = None, {}, {}
-        self._owed = None
+        """Replace the residual by the sum of ``residuals``, which may be on any devices."""
+        self._layout, self._buffers, self._kept, self._new = None, None, {}, {}
+        self._omitted, self._owed = Piece(0, 0), None
         for residual in residuals:
-            self._owed = residual.clone() if self._owed is None else self._owed.add_(residual)
+            if self._owed is None:
+                self._owed = torch.empty(residual.shape, dtype=residual.dtype).copy_(residual)
+            else:
+                self._owed.add_(place_like(residual, self._owed))
+
+    def _stored(self, piece: Piece) -> Piece:
+        """Return the position of a piece in the two buffers, which lack the omitted elements."""
+        shift = len(self._omitted) if piece.start >= self._omitted.stop else 0
+        return Piece(piece.start - shift, piece.stop - shift) if shift else piece
 
 
-def _zeros_like(x: Tensor) -> Tensor:
-    """Zeros whose memory is taken when it is written to, which that of torch's is at once. Aligned."""
-    if not x.is_cpu:
-        return torch.zeros_like(x)
-    room = np.zeros(x.numel() + 16, np.float32)
+def _zeros(layout: DeviceLayout) -> Tensor:
+    """Allocate zeros. On the host they are aligned, and take memory only once they are written."""
+    if len(layout.spans) > 1 or layout.devices[0].type != "cpu":
+        return layout.zeros()
+    room = np.zeros(layout.n + 16, np.float32)
     first = -room.ctypes.data % 64 // 4
-    return torch.from_numpy(room[first : first + x.numel()])
+    return torch.from_numpy(room[first : first + layout.n])
 
 
-def _same_length(x: Tensor, kept: Tensor) -> None:
-    if x.numel() != kept.numel():
+def _require_length(x: Tensor, n: int) -> None:
+    if x.numel() != n:
         raise CodecError(
-            f"buffer of {x.numel()} elements, what was kept back has {kept.numel()}: "
+            f"buffer of {x.numel()} elements, but the residual has {n}: "
             "use one collective object for each buffer"
         )

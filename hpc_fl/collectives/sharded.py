@@ -11,79 +11,34 @@ Both encodings have error feedback; that of the second one is kept by the owner.
 shards of n/P elements, whatever P is. Where some ranks are ``servers``, these own all shards: any other sends
 its buffer once, encoded, and gets the sums once.
 
+On a GPU the sign codecs process all pieces of a phase together: see :mod:`hpc_fl.collectives.sign_batch`.
+
 With 1 bit: Tang et al.: 1-bit Adam, ICML 2021; Zheng, Huang, Kwok: Communication-Efficient Distributed
 Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import pairwise
-from typing import Final, Self
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import Call, Compressed, too_large
+from hpc_fl.collectives.compressed import Call, too_large
 from hpc_fl.collectives.messages import Arrival, others, progress, send_payload, sent_by, wait_for
-from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
+from hpc_fl.collectives.ownership import Ownership
+from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.collectives.sharded_state import ShardedState
+from hpc_fl.collectives.sign_batch import SignBatch, can_batch, encode_pieces, join, receive
 from hpc_fl.comm.transport import Request
 from hpc_fl.compression import Codec, Payload
-from hpc_fl.compression.arrays import all_finite, as_array
-from hpc_fl.compression.specs import GRAIN
+from hpc_fl.compression.arrays import all_finite
+from hpc_fl.compression.signs import Signed
 from hpc_fl.errors import NotFiniteError
-
-_SERVER: Final = "server"
-_PLACE: Final = "place"
-_PIECE: Final = 1 << 20
-"""Elements encoded and sent at once: large enough for the memory's speed, small enough to overlap."""
-_PIECES: Final = 16
+from hpc_fl.multidevice import MultiDeviceTensor
 
 Found = dict[int, Payload | None]
 """A piece as encoded by each rank; None where it was not finite, or is taken as it is."""
-
-
-@dataclass(frozen=True)
-class Ownership:
-    """``of[rank]``: the pieces of the shard that this rank owns; none where n is too small for all."""
-
-    of: tuple[tuple[Piece, ...], ...]
-
-    @classmethod
-    def cut(cls, n: int, ranks: int, servers: int = 0, grain: int = GRAIN) -> Self:
-        """Shards of ceil(n / 8P) * 8 elements, the last ones shorter or empty; pieces of about a million.
-        ``servers``: so many ranks, the last ones, own all; 0: each owns one. ``grain``: in place of the 8,
-        what is encoded together, unless there is too little for all.
-        """
-        owners = servers or ranks
-        grain = grain if n >= grain * owners else GRAIN
-        width = -(-n // (grain * owners)) * grain
-        count = min(max(1, width // _PIECE), _PIECES)
-        step = max(grain, -(-width // (grain * count)) * grain)
-        shards = pairwise(min(rank * width, n) for rank in range(owners + 1))
-        pieces = (
-            [Piece(at, min(at + step, stop)) for at in range(start, stop, step)] for start, stop in shards
-        )
-        return cls(((),) * (ranks - owners) + tuple(map(tuple, pieces)))
-
-    def start(self, rank: int) -> int:
-        """Where a rank's shard begins; 0 for an empty one."""
-        return self.of[rank][0].start if self.of[rank] else 0
-
-    def length(self, rank: int) -> int:
-        """How many elements a rank owns."""
-        return sum(map(len, self.of[rank]))
-
-    def turns(self, first: int) -> list[tuple[int, Piece]]:
-        """All pieces with their owners: the first one of each, the second, ...; owners from ``first`` on."""
-        ranks = len(self.of)
-        return [
-            (owner, self.of[owner][index])
-            for index in range(max(map(len, self.of), default=0))
-            for owner in ((first + step) % ranks for step in range(ranks))
-            if index < len(self.of[owner])
-        ]
 
 
 def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0) -> int:
@@ -116,24 +71,17 @@ def add_up(
 
 
 @dataclass(eq=False)
-class Sharded(Compressed):
-    """The reduction above, for any codec that takes buffers of any length. ``servers``: so many ranks, the
-    last ones and at most half of all, own the shards, and bring no buffer of their own; 0: all do both.
-    """
+class Sharded(ShardedState):
+    """A compressed reduce-scatter and allgather, for any codec that accepts buffers of any length.
 
-    servers: int = field(default=0, kw_only=True)
+    See :class:`hpc_fl.collectives.compressed.Compressed` for the other arguments and for errors.
+
+    Args:
+        servers: If positive, the last ``servers`` ranks (at most half of all) own the shards and contribute
+            no buffer. With 0, every rank does both.
+    """
 
     name = "sharded"
-    encodes_own = False
-    """Whether an owner encodes its own pieces too, adds what they decode to, and keeps nothing back of
-    sums.
-    """
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._server = Residual(self.decay) if self.feedback and not self.encodes_own else None
-        self._sums = torch.empty(0)
-        self._shards = Ownership(())
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -141,16 +89,74 @@ class Sharded(Compressed):
         return codec.divisible if cls is Sharded else super().carries(codec)
 
     def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+        self._shards = self._cut(x.numel())
+        split = isinstance(x, MultiDeviceTensor)
+        if split and self._residual is not None and not self.encodes_own:
+            # The devices of the own shard hold its sums and their residual instead. Every element then costs
+            # two floats on its own device, wherever the shard lies.
+            self._residual.omit(self._shards.shard(self._transport.rank))
+        if (split or x.is_cuda) and x.numel() and can_batch(self.codec):
+            left_out, sums = self._scatter_batched(self.codec, x, call)
+            self._spread_batched(self.codec, x, sums)
+            return left_out
+        return self._reduce_piecewise(x, call)
+
+    def _scatter_batched(self, codec: Signed, x: Tensor, call: Call) -> tuple[tuple[int, ...], Tensor]:
+        """Run phase 1 on all pieces at once. Return the excluded ranks and the sums of the own shard."""
         transport, rank = self._transport, self._transport.rank
-        self._shards = Ownership.cut(x.numel(), transport.size, self.servers, self.codec.grain)
-        own = self._shards.of[rank]
-        if self._sums.numel() != self._shards.length(rank) or self._sums.device != x.device:
-            self._sums = torch.empty(self._shards.length(rank), device=x.device)
+        own, shard = self._shards.of[rank], self._shards.shard(rank).of(x)
+        arrivals = {source: [self._expect(source, piece) for piece in own] for source in others(transport)}
+        pieces = [
+            piece for owned in self._shards.of for piece in owned if self.encodes_own or piece not in own
+        ]
+        takes_part = call.shares()[rank] > 0
+        encodes = takes_part and (self.encodes_own or all_finite(shard))
+        encoded = encode_pieces(codec, x, pieces, self._residual) if encodes else None
+        payloads, sends = encoded or {}, []
+        for owner, piece in self._shards.turns(rank + 1):
+            if owner != rank:
+                sends += send_payload(transport, self.ledger, payloads.get(piece), [owner], "allreduce")
+                progress(sends)
+        received = {source: [receive(codec, one) for one in coming] for source, coming in arrivals.items()}
+        received[rank] = [payloads.get(piece) for piece in own]
+        wait_for(sends)
+        left_out = self._not_finite(encoded is not None or not takes_part, commit=takes_part)
+        # The shares are final, so sums that do not become a residual can overwrite the input.
+        sums = shard if self._server is None else self._allocate_sums(x)
+        if own:
+            found = {source: join(messages) for source, messages in received.items()}
+            self._add_up(SignBatch(codec, own), shard, found, call.shares(left_out), sums)
+        return left_out, sums
+
+    def _spread_batched(self, codec: Signed, x: Tensor, sums: Tensor) -> None:
+        """Run phase 2 on all pieces at once."""
+        transport, shards, peers = self._transport, self._shards.of, others(self._transport)
+        arrivals = {piece: self._expect(owner, piece) for owner in peers for piece in shards[owner]}
+        own = {piece: self._within(piece) for piece in shards[transport.rank]}
+        if self._server is not None:
+            self._server.begin(sums, over=True)
+        encoded = encode_pieces(codec, sums, list(own.values()), self._server) or {}
+        payloads, sends = {piece: encoded.get(local) for piece, local in own.items()}, []
+        for payload in payloads.values():
+            sends += send_payload(transport, self.ledger, payload, peers, "allreduce")
+            progress(sends)
+        payloads |= {piece: receive(codec, arrival) for piece, arrival in arrivals.items()}
+        wait_for(sends)
+        result = join([payloads[piece] for owned in shards for piece in owned])
+        if result is None:
+            raise too_large()
+        SignBatch.decode(result, x)
+        self._commit_sums()
+
+    def _reduce_piecewise(self, x: Tensor, call: Call) -> tuple[int, ...]:
+        """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
+        transport, rank = self._transport, self._transport.rank
+        own, sums = self._shards.of[rank], self._allocate_sums(x)
         expected = deque((piece, [self._expect(one, piece) for one in others(transport)]) for piece in own)
         found: dict[Piece, Found] = {}
 
         def add_up(piece: Piece, shares: Sequence[float]) -> None:
-            self._add_up(piece.of(x), found[piece], shares, self._within(piece).of(self._sums))
+            self._add_up(self.codec, piece.of(x), found[piece], shares, self._within(piece).of(sums))
 
         def take(wait: bool) -> None:
             """Adds up, in order, the pieces that all ranks have sent; all of them with ``wait``."""
@@ -168,7 +174,7 @@ class Sharded(Compressed):
         left_out = self._not_finite(sound, commit=call.shares()[rank] > 0)
         for piece in own if left_out else ():
             add_up(piece, call.shares(left_out))
-        self._spread(x, self._sums, call)
+        self._spread(x, sums, call)
         return left_out
 
     def _within(self, piece: Piece) -> Piece:
@@ -182,14 +188,16 @@ class Sharded(Compressed):
     def _scatter(
         self, x: Tensor, call: Call, found: dict[Piece, Found], take: Callable[[], None]
     ) -> tuple[list[Request], bool]:
-        """Sends the pieces, and meanwhile takes up what has arrived. Returns what is under way, and whether
-        all was finite. After the first that is not, and without a share in the result, messages are empty.
+        """Encode and send each piece, calling ``take`` in between to add the pieces that have arrived.
+
+        Return the sends in flight and whether the buffer was finite. Messages are empty from the first
+        non-finite piece on, and on a rank whose weight is 0.
         """
         rank = self._transport.rank
         sends: list[Request] = []
         takes_part = call.shares()[rank] > 0
         own = self._shards.of[rank]
-        sound = not takes_part or self.encodes_own or all(all_finite(as_array(one.of(x))) for one in own)
+        sound = not takes_part or self.encodes_own or all(all_finite(one.of(x)) for one in own)
         # A rank begins with its neighbour, or all would send to rank 0 first.
         for owner, piece in self._shards.turns(rank + 1):
             encodes = takes_part and sound and (owner != rank or self.encodes_own)
@@ -215,17 +223,17 @@ class Sharded(Compressed):
         except NotFiniteError:
             return None
 
-    def _add_up(self, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
-        """out = the sum over the ranks of share * decoded piece: the own one first, the others by rank."""
+    def _add_up(self, codec: Codec, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
+        """Write the weighted sum of the ranks' pieces to ``out``: ``own`` first, then the others by rank."""
         rank = self._transport.rank
         begun = shares[rank] > 0 and not self.encodes_own
         if begun:
             torch.mul(own, shares[rank], out=out)
         came = [(source, payload) for source, payload in sorted(found.items()) if payload is not None]
-        add_up(self.codec, [(one, shares[one], payload) for one, payload in came], out, begun=begun)
+        add_up(codec, [(one, shares[one], payload) for one, payload in came], out, begun=begun)
 
     def _spread(self, x: Tensor, sums: Tensor, call: Call) -> None:
-        """Sends the own sums, encoded, and decodes everybody's to ``x``."""
+        """Encode and send the own sums, and decode the sums of all owners into ``x``."""
         rank, peers = self._transport.rank, others(self._transport)
         turns = [(owner, piece) for owner, piece in self._shards.turns(rank + 1) if owner != rank]
         arrivals = deque((self._expect(owner, piece), piece) for owner, piece in turns)
@@ -256,75 +264,4 @@ class Sharded(Compressed):
         wait_for(sends)
         if not sound:
             raise too_large()
-        if self._server is not None:
-            self._server.commit()
-            self._sums = self._server.both()[1]
-
-    def state(self) -> dict[str, Tensor]:
-        """Also ``server``: what the owner's encoding kept back, and ``place``: of which elements (start).
-        Servers host no party, under whose name it could be kept: another rank has it for each.
-        """
-        kept = super().state()
-        server = None if self._server is None else self._server.formed(self.codec)
-        if self.servers:
-            server = self._hand_over(server, to_servers=False)
-        if server is not None:
-            start = self._shards.start(self._keeps_of)
-            kept |= {_SERVER: server, _PLACE: torch.tensor([start, self._transport.size])}
-        return kept
-
-    @property
-    def _keeps_of(self) -> int:
-        """The rank whose sums this one has in its checkpoints: itself, or a server."""
-        return self._transport.rank + (self._transport.size - self.servers if self.servers else 0)
-
-    def _hand_over(self, kept: Tensor | None, *, to_servers: bool) -> Tensor | None:
-        """Brings what servers keep back to the ranks that have it in their checkpoints, or to the servers.
-        Every rank must call it.
-        """
-        transport, first = self._transport, self._transport.size - self.servers
-        serves = transport.rank >= first
-        if not serves and transport.rank >= self.servers:
-            return None
-        other = transport.rank - first if serves else self._keeps_of
-        length = np.array([0 if kept is None else len(kept)])
-        if serves != to_servers:
-            transport.send(length, other)
-            if kept is not None:
-                transport.send(kept.cpu(), other)
-            return None
-        transport.recv(length, other)
-        found = torch.empty(int(length[0]))
-        if len(found):
-            transport.recv(found, other)
-        return found if len(found) else None
-
-    def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """Of another world, what owners kept back is added to what this rank keeps: it travels once more."""
-        if self._residual is None or self._server is None:
-            super().restore(*states)
-            return
-        owned = [state for state in states if _SERVER in state]
-        home = len(states) == 1 and bool(owned) and self._is_home(states[0])
-        server = states[0][_SERVER] if home else None
-        if self.servers:
-            server = self._hand_over(server, to_servers=True)
-        self._server.restore([] if server is None else [server])
-        again = [] if home else [self._as_residual(state) for state in owned]
-        self._residual.restore([state[RESIDUAL] for state in states if RESIDUAL in state] + again)
-
-    def _is_home(self, state: Mapping[str, Tensor]) -> bool:
-        """Whether an owner's state is of the shard that this rank owns here."""
-        owner, size = self._keeps_of, self._transport.size
-        if owner >= size:
-            return False
-        shards = Ownership.cut(state[RESIDUAL].numel(), size, self.servers, self.codec.grain)
-        same = state[_PLACE].tolist() == [shards.start(owner), size]
-        return same and len(state[_SERVER]) == shards.length(owner)
-
-    def _as_residual(self, state: Mapping[str, Tensor]) -> Tensor:
-        """What an owner kept back, over the whole buffer, in units of a rank's input."""
-        start, size = map(int, state[_PLACE].tolist())
-        whole = torch.zeros_like(state[RESIDUAL])
-        whole[start : start + len(state[_SERVER])] = state[_SERVER] * (size if self.mean else 1)
-        return whole
+        self._commit_sums()

@@ -7,14 +7,15 @@ signSGD with Majority Vote is Communication Efficient and Fault Tolerant, ICLR 2
 
 from collections.abc import Sequence
 
+import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import backend_of
+from hpc_fl.backends import backend_of, upload
 from hpc_fl.collectives.compressed import Call
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.sharded import Found, Sharded
-from hpc_fl.compression import Payload
-from hpc_fl.compression.arrays import as_array, module_of
+from hpc_fl.compression import Codec, Payload
+from hpc_fl.compression.arrays import HOST, brought
 
 
 class Vote(Sharded):
@@ -27,22 +28,23 @@ class Vote(Sharded):
     name = "vote"
     encodes_own = True
 
-    def _add_up(self, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
-        like = as_array(out)
+    def _add_up(self, codec: Codec, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
+        """Write the majority's signs to ``out``, counting the votes on its first device."""
         ballots = []
         for source, payload in sorted(found.items()):
             if payload is not None and shares[source] > 0:
                 with sent_by(source):
-                    self.codec.read(payload, like)  # refuses what no peer of ours sends
+                    codec.read(payload, HOST)  # Validates the payload.
                 ballots.append(payload)
         out.zero_()
         if ballots:
-            first, module = ballots[0], module_of(like)
-            rows = module.stack([module.asarray(ballot.parts[1]) for ballot in ballots])
-            winner = module.empty(rows.shape[1], "uint8")
-            backend_of(winner).majority(rows, winner)
-            majority = Payload(first.codec, first.n, (first.parts[0], winner), first.meta)
-            self.codec.accumulate(majority, 1.0, out)
+            (rows,) = upload([np.stack([brought(ballot.parts[1], HOST) for ballot in ballots])], out.device)
+            backend = backend_of(rows)
+            winner = backend.empty(rows.shape[1], "uint8")
+            backend.majority(rows, winner)
+            first = ballots[0]
+            parts = first.parts[0], winner, *first.parts[2:]
+            codec.accumulate(Payload(first.codec, first.n, parts, first.meta), 1.0, out)
 
     def _alone(self, x: Tensor, call: Call) -> tuple[int, ...]:
         left_out = super()._alone(x, call)

@@ -20,15 +20,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
 from hpc_fl.collectives.agreement import compare
 from hpc_fl.collectives.compressed import Call, Compressed, too_large
 from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Load, Peers, Scheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, Split
-from hpc_fl.collectives.sparse.vector import SparseVector, growth_of, write
+from hpc_fl.collectives.sparse.vector import SparseVector, growth_of
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
-from hpc_fl.compression.arrays import as_array, as_tensor, module_of
+from hpc_fl.compression.arrays import HOST
 from hpc_fl.compression.sparse import Sparse, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError
 
@@ -82,7 +82,7 @@ class SparseSum(Compressed):
         self._schemes = {name: makers[name](self._peers) for name in names}
 
     def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
-        rank, out = self._transport.rank, as_array(x)
+        rank, output = self._transport.rank, output_for(x)
         mine, code = self._selected(x, call)
         counts = self._peers.allgather(code)[:, 0].tolist()
         if _TOO_LARGE in counts:
@@ -92,20 +92,22 @@ class SparseSum(Compressed):
         load = Load(x.numel(), brought, call.number, self._growth, max(brought) if self.global_k else None)
         if any(load.counts):
             scaled = mine.scaled(call.shares(left_out)[rank])
-            union = self.choose(load).reduce(scaled, load, lambda piece, parts: write(parts, piece.of(out)))
+            union = self.choose(load).reduce(scaled, load, output.put)
+            output.flush()
             if union is not None:
                 self._growth = growth_of(union, load.most, load.ranks)
         else:
             x.zero_()
         if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
-            self._give_back(mine, out)
+            if self.global_k or Regions.name in self._schemes:
+                output.return_dropped(mine, self._residual.both()[1], self.decay)
             self._residual.commit()
         return left_out
 
     def _selected(self, x: Tensor, call: Call) -> tuple[SparseVector, int]:
-        """What this rank brings, and for the others: how many elements, or why none."""
-        like, weight = as_array(x), call.weights[self._transport.rank]
-        none = SparseVector.none(x.numel(), like)
+        """Select on the devices of ``x``. Return the selection on the host, and its size or an error code."""
+        weight = call.weights[self._transport.rank]
+        none = SparseVector.none(x.numel(), HOST)
         if weight == 0:
             return none, 0
         codec = self.codec.at(call.number, self._transport.rank)
@@ -113,7 +115,7 @@ class SparseSum(Compressed):
             payload = self._encode(codec, x)
         except NotFiniteError:
             return none, _NOT_FINITE
-        mine = SparseVector(payload.n, *sparse_parts(payload, like))
+        mine = SparseVector(payload.n, *sparse_parts(payload, HOST))
         # The shares of a mean are 1 at most.
         if not call.mean and mine.peak() * weight > _LARGEST:
             return none, _TOO_LARGE
@@ -122,15 +124,6 @@ class SparseSum(Compressed):
     def choose(self, load: Load) -> Scheme:
         """The scheme for such a call: the same on every rank, as all that it depends on is."""
         return min(self._schemes.values(), key=lambda scheme: scheme.seconds(load, self.link))
-
-    def _give_back(self, mine: SparseVector, out: Array) -> None:
-        """Gives back to what is kept of this rank's elements those that the result ``out`` does not have."""
-        if self._residual is None or not (self.global_k or Regions.name in self._schemes):
-            return
-        dropped = module_of(out).flatnonzero(out[mine.indices] == 0)
-        indices, values = mine.indices[dropped], mine.values[dropped]
-        kept = self._residual.both()[1]
-        kept.index_add_(0, as_tensor(indices), as_tensor(values), alpha=self.decay)
 
     def state(self) -> dict[str, Tensor]:
         """Also ``agreed``: what the ranks found in earlier calls and build upon, so that a run that is

@@ -10,7 +10,6 @@ from hpc_fl.collectives.compressed import too_large
 from hpc_fl.collectives.messages import wait_for
 from hpc_fl.collectives.sparse.scheme import Peers, sound
 from hpc_fl.collectives.sparse.vector import SparseVector, joined
-from hpc_fl.compression.arrays import brought, module_of
 
 _MAGNITUDE: Final = 0x7FFFFFFF
 _DIGIT: Final = 8
@@ -55,10 +54,10 @@ class Largest:
         return sum_.at(passes), counts, sum(sizes)
 
     def _exact(self, magnitudes: Array, k: int) -> tuple[Array, list[int]]:
-        """Which of the own ones are among the k largest, and how many each rank has of these."""
+        """Return a mask of the local elements among the global k largest, and each rank's count."""
         self.threshold, ties = self._kth(magnitudes, k)
         passes = magnitudes > self.threshold
-        equal = module_of(magnitudes).flatnonzero(magnitudes == self.threshold)
+        equal = np.flatnonzero(magnitudes == self.threshold)
         above, even = self._peers.allgather(int(passes.sum()), equal.size).T
         # Parts ascend with the ranks: so do the indices by which ties are decided.
         taken = np.clip(ties - (np.cumsum(even) - even), 0, even)
@@ -66,14 +65,14 @@ class Largest:
         return passes, (above + taken).tolist()
 
     def _kth(self, magnitudes: Array, k: int) -> tuple[int, int]:
-        """The k-th largest of all ranks' magnitudes, and how many that equal it are among the k.
+        """Return the global k-th largest magnitude, and how many of its ties belong to the k largest.
 
-        By its digits, the highest first: all ranks count theirs, of those that still may be it.
+        This is a radix selection: the ranks sum a histogram of each digit, starting with the highest.
         """
         found, left = 0, k
         for shift in range(32 - _DIGIT, -1, -_DIGIT):
             digits = (magnitudes >> np.uint32(shift)) & np.uint32((1 << _DIGIT) - 1)
-            counts = brought(module_of(digits).bincount(digits, minlength=1 << _DIGIT), np.empty(0))
+            counts = np.bincount(digits, minlength=1 << _DIGIT)
             self._peers.allreduce(counts)
             reach = np.cumsum(counts[::-1])[::-1]
             digit = int(np.flatnonzero(reach >= left)[-1])

@@ -1,4 +1,4 @@
-"""Some elements of a buffer, the others being 0: what sparse reductions cut, add up and send."""
+"""Sparse vectors in host memory, which the sparse reductions cut, add and send."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 from hpc_fl.backends import Array, backend_of
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.compression import Identity, Payload, TopK
-from hpc_fl.compression.arrays import CHUNK, all_finite, module_of
+from hpc_fl.compression.arrays import CHUNK, all_finite
 from hpc_fl.compression.indices import most_bytes
 from hpc_fl.compression.reading import parts_of, require_id, require_values
 from hpc_fl.compression.sparse import sparse_parts, sparse_payload
@@ -36,17 +36,16 @@ class SparseVector:
 
     @classmethod
     def made(cls, n: int, indices: Array, values: Array) -> Self:
-        """All n elements, zeros among them, where these are so many that all take no more bytes.
+        """Build a vector, and make it dense if all n values take no more bytes than the sparse form.
 
-        That is from 31/32 n on, as an index then costs a bit of a mask; int32 indices would make it n/2.
+        That happens from 31/32 n elements on, where an index costs one bit of a mask.
         """
         k = indices.size
         if k == n or 4 * n > 4 * k + most_bytes(k, n):
             return cls(n, indices, values)
-        module, dense = module_of(values), backend_of(values).empty(n, "float32")
-        dense.fill(0)
+        dense = np.zeros(n, np.float32)
         dense[indices] = values
-        return cls(n, module.arange(n, dtype="int32"), dense)
+        return cls(n, np.arange(n, dtype="int32"), dense)
 
     @classmethod
     def none(cls, n: int, like: Array) -> Self:
@@ -60,7 +59,7 @@ class SparseVector:
         if payload.codec == Identity.id and not payload.meta:
             (values,) = parts_of(payload, like, ("float32", payload.n))
             require_values(values, payload)
-            return cls(payload.n, module_of(values).arange(payload.n, dtype="int32"), values)
+            return cls(payload.n, np.arange(payload.n, dtype="int32"), values)
         require_id(payload, TopK.id, TopK.name)
         return cls(payload.n, *sparse_parts(payload, like))
 
@@ -105,13 +104,12 @@ class SparseVector:
         return SparseVector.made(self.n, indices[:k], values[:k])
 
     def largest(self, k: int) -> SparseVector:
-        """The ``k`` of largest magnitude, ties by lower index; all where there are no more."""
+        """Return at most ``k`` elements of the largest magnitudes. Ties go to the lower index."""
         if len(self) <= k:
             return self
         backend = backend_of(self.values)
         places, values = backend.empty(k, "int32"), backend.empty(k, "float32")
         backend.add_topk(self.values, None, None, places, values, 0.0)
-        backend.check()
         return SparseVector(self.n, self.indices[places], values)
 
     def is_finite(self) -> bool:
@@ -123,9 +121,8 @@ class SparseVector:
         return float(abs(self.values).max()) if len(self) else 0.0
 
     def edges(self, bounds: Sequence[int]) -> list[int]:
-        """Where among the indices these bounds lie, which ascend."""
-        module = module_of(self.indices)
-        edges: list[int] = module.searchsorted(self.indices, module.asarray(bounds, dtype="int32")).tolist()
+        """Return the number of indices below each bound."""
+        edges: list[int] = np.searchsorted(self.indices, np.asarray(bounds, dtype="int32")).tolist()
         return edges
 
 
@@ -138,10 +135,9 @@ def added(parts: Sequence[SparseVector]) -> SparseVector:
 
 
 def joined(parts: Sequence[SparseVector]) -> SparseVector:
-    """Elements of one buffer that follow each other, at least one part."""
-    module = module_of(parts[0].values)
-    indices = module.concatenate([part.indices for part in parts])
-    return SparseVector(parts[0].n, indices, module.concatenate([part.values for part in parts]))
+    """Concatenate one or more vectors of the same buffer whose indices ascend from one to the next."""
+    indices = np.concatenate([part.indices for part in parts])
+    return SparseVector(parts[0].n, indices, np.concatenate([part.values for part in parts]))
 
 
 def sum_is_finite(parts: Sequence[SparseVector]) -> bool:
@@ -153,17 +149,15 @@ def sum_is_finite(parts: Sequence[SparseVector]) -> bool:
 
 
 def write(parts: Sequence[SparseVector], out: Array) -> None:
-    """out (n,) = the sum of the parts, by a block that stays in the cache: memory is touched once."""
+    """Write the sum of ``parts`` to the host array ``out`` (n,), in blocks that stay in the cache."""
     n = out.size
     if len(parts) == 1 and len(parts[0]) == n:
         out[:] = parts[0].values
         return
-    # On a GPU a block is a launch of its own.
-    step = CHUNK if isinstance(out, np.ndarray) else max(n, 1)
-    starts = range(0, n, step)
+    starts = range(0, n, CHUNK)
     edges = [part.edges([*starts, n]) for part in parts]
     for block, start in enumerate(starts):
-        out[start : start + step] = 0
+        out[start : start + CHUNK] = 0
         for part, edge in zip(parts, edges, strict=True):
             some = part.at(slice(edge[block], edge[block + 1]))
             if len(some):

@@ -1,0 +1,63 @@
+"""The division of a buffer into one shard per owner, and of each shard into the pieces that are sent."""
+
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final, Self
+
+from hpc_fl.collectives.residual import Piece
+from hpc_fl.compression.specs import GRAIN
+
+_PIECE: Final = 1 << 20
+"""Elements encoded and sent at once: large enough for the memory's speed, small enough to overlap."""
+_PIECES: Final = 16
+
+
+@dataclass(frozen=True)
+class Ownership:
+    """``of[rank]`` holds the pieces of that rank's shard. It is empty for a rank that owns nothing."""
+
+    of: tuple[tuple[Piece, ...], ...]
+
+    @classmethod
+    def cut(cls, n: int, ranks: int, servers: int = 0, grain: int = GRAIN) -> Self:
+        """Cut a buffer into equal shards, the last ones shorter or empty, and those into pieces.
+
+        Args:
+            n: The number of elements.
+            ranks: The number of ranks.
+            servers: If positive, only this many ranks, the last ones, own shards.
+            grain: Pieces start at multiples of this, or of 8 if n is too small to give every owner as many.
+        """
+        owners = servers or ranks
+        grain = grain if n >= grain * owners else GRAIN
+        width = -(-n // (grain * owners)) * grain
+        count = min(max(1, width // _PIECE), _PIECES)
+        step = max(grain, -(-width // (grain * count)) * grain)
+        shards = pairwise(min(rank * width, n) for rank in range(owners + 1))
+        pieces = (
+            [Piece(at, min(at + step, stop)) for at in range(start, stop, step)] for start, stop in shards
+        )
+        return cls(((),) * (ranks - owners) + tuple(map(tuple, pieces)))
+
+    def start(self, rank: int) -> int:
+        """Return the first element of a rank's shard, or 0 if the shard is empty."""
+        return self.of[rank][0].start if self.of[rank] else 0
+
+    def length(self, rank: int) -> int:
+        """Return the number of elements that a rank owns."""
+        return sum(map(len, self.of[rank]))
+
+    def shard(self, rank: int) -> Piece:
+        """Return the range of elements that a rank owns."""
+        pieces = self.of[rank]
+        return Piece(pieces[0].start, pieces[-1].stop) if pieces else Piece(0, 0)
+
+    def turns(self, first: int) -> list[tuple[int, Piece]]:
+        """Return all (owner, piece) pairs in round-robin order, starting with the owner ``first``."""
+        ranks = len(self.of)
+        return [
+            (owner, self.of[owner][index])
+            for index in range(max(map(len, self.of), default=0))
+            for owner in ((first + step) % ranks for step in range(ranks))
+            if index < len(self.of[owner])
+        ]

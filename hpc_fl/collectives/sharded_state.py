@@ -1,0 +1,124 @@
+"""The state of a sharded reduction: the sums of the own shard, their residual, and their checkpoint form."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.ownership import Ownership
+from hpc_fl.collectives.residual import RESIDUAL, Residual
+from hpc_fl.multidevice import MultiDeviceTensor, layout_of
+
+_SERVER: Final = "server"
+_PLACE: Final = "place"
+
+
+@dataclass(eq=False)
+class ShardedState(Compressed):
+    """The part of :class:`hpc_fl.collectives.Sharded` that persists between calls."""
+
+    servers: int = field(default=0, kw_only=True)
+
+    encodes_own = False
+    """Whether an owner also encodes its own pieces. Its sums then have no residual."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._server = Residual(self.decay) if self.feedback and not self.encodes_own else None
+        self._sums = torch.empty(0)
+        self._shards = Ownership(())
+
+    def _cut(self, n: int) -> Ownership:
+        return Ownership.cut(n, self._transport.size, self.servers, self.codec.grain)
+
+    def _allocate_sums(self, x: Tensor) -> Tensor:
+        """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""
+        shard, sums = self._shards.shard(self._transport.rank), self._sums
+        if isinstance(x, MultiDeviceTensor) or isinstance(sums, MultiDeviceTensor):
+            fits = layout_of(sums) == layout_of(shard.of(x))
+        else:
+            fits = sums.numel() == len(shard) and sums.device == x.device
+        if not fits:
+            self._sums = torch.empty_like(shard.of(x))
+        return self._sums
+
+    def _commit_sums(self) -> None:
+        """Keep the residual of the encoded sums, and reuse the previous one's memory for the next sums."""
+        if self._server is not None:
+            self._server.commit()
+            self._sums = self._server.both()[1]
+
+    def state(self) -> dict[str, Tensor]:
+        """Return ``residual``, the residual ``server`` of the own sums, and its ``place`` (start, ranks).
+
+        A server rank hosts no party under which its state could be saved, so another rank returns that state.
+        """
+        kept = super().state()
+        server = None if self._server is None else self._server.formed()
+        if self.servers:
+            server = self._hand_over(server, to_servers=False)
+        if server is not None:
+            start = self._cut(kept[RESIDUAL].numel()).start(self._keeps_of)
+            kept |= {_SERVER: server, _PLACE: torch.tensor([start, self._transport.size])}
+        return kept
+
+    @property
+    def _keeps_of(self) -> int:
+        """The owner whose residual this rank saves in its checkpoints: itself, or a server."""
+        return self._transport.rank + (self._transport.size - self.servers if self.servers else 0)
+
+    def _hand_over(self, kept: Tensor | None, *, to_servers: bool) -> Tensor | None:
+        """Move the servers' residuals to the ranks that save them, or back. Every rank must call this."""
+        transport, first = self._transport, self._transport.size - self.servers
+        serves = transport.rank >= first
+        if not serves and transport.rank >= self.servers:
+            return None
+        other = transport.rank - first if serves else self._keeps_of
+        length = np.array([0 if kept is None else len(kept)])
+        if serves != to_servers:
+            transport.send(length, other)
+            if kept is not None:
+                transport.send(kept.cpu(), other)
+            return None
+        transport.recv(length, other)
+        found = torch.empty(int(length[0]))
+        if len(found):
+            transport.recv(found, other)
+        return found if len(found) else None
+
+    def restore(self, *states: Mapping[str, Tensor]) -> None:
+        """Load the :meth:`state` of one or several ranks, from any devices.
+
+        If the number of ranks has changed, the owners' residuals are added to this rank's input residual.
+        """
+        if self._residual is None or self._server is None:
+            super().restore(*states)
+            return
+        owned = [state for state in states if _SERVER in state]
+        home = len(states) == 1 and bool(owned) and self._is_home(states[0])
+        server = states[0][_SERVER] if home else None
+        if self.servers:
+            server = self._hand_over(server, to_servers=True)
+        self._server.restore([] if server is None else [server])
+        again = [] if home else [self._as_residual(state) for state in owned]
+        self._residual.restore([state[RESIDUAL] for state in states if RESIDUAL in state] + again)
+
+    def _is_home(self, state: Mapping[str, Tensor]) -> bool:
+        """Return whether ``state`` belongs to the shard whose residual this rank saves."""
+        owner, size = self._keeps_of, self._transport.size
+        if owner >= size:
+            return False
+        shards = self._cut(state[RESIDUAL].numel())
+        same = state[_PLACE].tolist() == [shards.start(owner), size]
+        return same and len(state[_SERVER]) == shards.length(owner)
+
+    def _as_residual(self, state: Mapping[str, Tensor]) -> Tensor:
+        """Convert an owner's residual to a host tensor of the buffer's length, scaled like a rank's input."""
+        start, size = map(int, state[_PLACE].tolist())
+        whole = torch.zeros(state[RESIDUAL].shape, dtype=torch.float32)
+        whole[start : start + len(state[_SERVER])].copy_(state[_SERVER]).mul_(size if self.mean else 1)
+        return whole
