@@ -1,0 +1,78 @@
+"""Configured exchanges in whole runs: on a model split across GPUs, with a user's codec, and without CuPy."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import standin
+import torch
+from matrix_cases import BASE, CASES, Case, merge
+from matrix_runner import CPU, GPU, run_leg
+from split_buffers import MARKS
+
+from hpc_fl.compression import OneBit
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.errors import ConfigError
+from hpc_fl.multidevice import HostFallbackWarning
+
+pytestmark = MARKS
+
+SPLIT = GPU | {"parallel": {"stages": 2, "devices": ["cuda:0", "cuda:1"], "balance": "parameters"}}
+
+
+@dataclass(frozen=True)
+class NumpyOnly(OneBit):
+    """A user's codec that cannot work on device memory."""
+
+    def _encode(self, inputs):
+        assert isinstance(inputs.g, np.ndarray)
+        return super()._encode(inputs)
+
+
+def case_with(**changes):
+    return Case("exchange", merge(BASE, {"rounds": 2, **changes}))
+
+
+def assert_resumed_run_matches_cpu(case, devices, folder, tolerance=1e-5):
+    run_leg(case, devices, folder / "gpu", one_round=True)
+    found, expected = run_leg(case, devices, folder / "gpu")[0], run_leg(case, CPU, folder / "cpu")[0]
+    assert found.device.type == "cuda"
+    torch.testing.assert_close(found.values, expected.values, rtol=tolerance, atol=tolerance)
+
+
+@pytest.mark.parametrize("name", ["exchange-unsent", "exchange-personal", "mode-secure-sparse"])
+def test_selected_elements_of_a_split_model_match_the_cpu(name, tmp_path):
+    (case,) = (case for case in CASES if case.name == name)
+    assert_resumed_run_matches_cpu(case, SPLIT, tmp_path)
+
+
+@pytest.mark.parametrize("codec", ["identity", "onebit"])
+def test_streaming_fragments_on_one_or_both_gpus_match_the_cpu(codec, tmp_path):
+    strategy = {"name": "diloco", "fragments": 3, "delay": 1}
+    case = case_with(strategy=strategy, training={"steps": 3}, exchange={"codec": codec})
+    assert_resumed_run_matches_cpu(case, SPLIT, tmp_path)
+
+
+@pytest.mark.parametrize("exchange", [{}, {"topology": "ring"}], ids=["allgather", "gossip"])
+def test_users_codec_gets_host_copies_of_a_split_model_with_a_warning(exchange, tmp_path):
+    case = case_with(exchange={"codec": f"{__name__}:NumpyOnly", **exchange})
+    with pytest.warns(HostFallbackWarning, match="NumpyOnly runs on host copies"):
+        assert_resumed_run_matches_cpu(case, SPLIT, tmp_path)
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize(
+    "exchange", [{}, {"codec": "fp16"}, {"aggregator": "median"}, {"topology": "ring"}], ids=str
+)
+def test_run_without_kernels_needs_no_cupy(exchange, tmp_path):
+    with standin.without_cupy():
+        assert_resumed_run_matches_cpu(case_with(exchange=exchange), GPU, tmp_path, tolerance=1e-4)
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize("name", [name for name, kind in CODECS.items() if kind.uses_kernels])
+def test_missing_cupy_is_a_configuration_error_that_says_what_to_install(name, tmp_path):
+    (case,) = (case for case in CASES if case.name == f"codec-{name}")
+    message = rf"exchange.codec: {name} cannot run on cuda:\d.*pip install 'hpc_fl\[gpu\]'"
+    with standin.without_cupy(), pytest.raises(ConfigError, match=message):
+        run_leg(case, GPU, tmp_path / "run")

@@ -1,0 +1,120 @@
+"""Gossip mixers give the CPU's rows when the rows are split across GPUs, in half the memory per GPU."""
+
+from contextlib import closing
+from functools import partial
+
+import pytest
+import standin
+import torch
+from split_buffers import MARKS, ODD, N, assert_split_saves_memory, codec_named, normal, on_host, unsplit
+
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.compression import BF16, OneBit
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.gossip import (
+    MIXERS,
+    ClippedMixer,
+    HierarchicalMixer,
+    PairwiseMixer,
+    PushSumWindow,
+    mixing,
+    neighbor_allreduce,
+)
+from hpc_fl.multidevice import layout_of
+from hpc_fl.telemetry import Ledger
+from hpc_fl.topology import MixingMatrix
+
+pytestmark = MARKS
+
+PAIRS = [(method, name) for name in CODECS for method in codec_named(name, N).mixed_by]
+
+
+def encoded(method, name, n=N):
+    codec = codec_named(name, n)
+    return lambda transport, _, nodes: mixing(transport, codec, placement=nodes, method=method)
+
+
+TWO_GROUPS = partial(
+    HierarchicalMixer, groups=((0, 3), (1, 2)), inner=partial(MIXERS["choco"], codec=OneBit())
+)
+OTHERS = {
+    "clipped": (partial(ClippedMixer, codec=BF16(), radius=1.0), ((0, 1), (2,))),
+    "pairwise": (partial(PairwiseMixer, timeout=60), ((0,), (1,))),
+    "group leader": (TWO_GROUPS, ((0, 1, 2), (3,))),
+    "group member": (TWO_GROUPS, ((3,), (0, 1, 2))),
+}
+
+
+def mixed(make, layout, placement=((0,), (1,)), rounds=2):
+    """Return all rows after some rounds with resumes between them. Only rank 0 uses ``layout``."""
+    nodes = sum(map(len, placement))
+    matrix = MixingMatrix.from_dense(torch.full((nodes, nodes), 1 / nodes, dtype=torch.float64).numpy())
+
+    def rank(transport):
+        own = unsplit("cpu", layout.n) if transport.rank else layout
+        rows = own.distribute(normal(transport.rank, len(placement[transport.rank]), own.n))
+        with closing(make(transport, Ledger(), placement)) as mixer:
+            for round_ in range(rounds):
+                mixer.restore(on_host(mixer.state()))
+                assert mixer.start(rows, matrix, round_).wait(60) == ()
+            state = [one for kept in mixer.state().values() for one in kept.values()]
+            assert all(layout_of(one) == own for one in state if len(one) == own.n)
+        return rows.cpu()
+
+    return torch.cat(run_ranks(len(placement), rank))
+
+
+def assert_matches_cpu(make, layout, *placement):
+    found, expected = (mixed(make, one, *placement) for one in (layout, unsplit("cpu")))
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
+
+
+def test_pairs_cover_the_registry():
+    assert {method for method, _ in PAIRS} == {"dense", *MIXERS}
+
+
+@pytest.mark.parametrize(("method", "name"), PAIRS)
+def test_rows_match_the_cpu(method, name):
+    assert_matches_cpu(encoded(method, name), ODD)
+
+
+@pytest.mark.parametrize("layout", [ODD, unsplit("cuda:1")], ids=["split", "second GPU"])
+@pytest.mark.parametrize("kind", OTHERS)
+def test_other_mixers_match_the_cpu(kind, layout):
+    make, placement = OTHERS[kind]
+    assert_matches_cpu(make, layout, placement)
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize(("method", "name"), [pair for pair in PAIRS if not CODECS[pair[1]].uses_kernels])
+def test_codecs_without_kernels_mix_without_cupy(method, name):
+    with standin.without_cupy():
+        assert_matches_cpu(encoded(method, name), unsplit("cuda:1"))
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize(
+    ("method", "name"), [pair for pair in PAIRS if pair[1] in ("identity", "bf16", "topk", "onebit")]
+)
+def test_each_gpu_peaks_at_most_at_six_tenths_of_one(method, name):
+    assert_split_saves_memory(lambda layout: mixed(encoded(method, name, layout.n), layout, rounds=1))
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize("kind", OTHERS)
+def test_other_mixers_save_memory(kind):
+    make, placement = OTHERS[kind]
+    assert_split_saves_memory(lambda layout: mixed(make, layout, placement, rounds=1))
+
+
+def test_neighbor_allreduce_and_push_sum_average_split_buffers():
+    def rank(transport):
+        peer = 1 - transport.rank
+        summed, pushed = (ODD.distribute(normal(transport.rank, N)) for _ in range(2))
+        neighbor_allreduce(summed, transport, src_weights={peer: 0.5}, dst_weights=[peer])
+        with closing(PushSumWindow(transport, Ledger(), N)) as window:
+            window.win_accumulate(pushed, {peer: 0.5})
+            window.drain(pushed)
+        return [summed.cpu(), pushed.cpu()]
+
+    torch.testing.assert_close(run_ranks(2, rank), [[(normal(0, N) + normal(1, N)) / 2] * 2] * 2)
