@@ -112,7 +112,9 @@ class FlatModel:
         if changing is None:
             changing = running_statistics(module)
         _check_rules(rules or {}, module)
-        by_rule = _by_rule(buffers, rules or {}, changing, own)
+        everywhere = _by_rule(dict(module.named_buffers()), rules or {}, changing, own)
+        by_rule = {rule: {k: b for k, b in named.items() if holds(k)} for rule, named in everywhere.items()}
+        self._has_local_buffers = bool(everywhere["local"])
         averaged = by_rule["mean"]
         _check_tensors(parameters, buffers, by_rule["constant"])
         self.segments = _layout(parameters)
@@ -300,8 +302,8 @@ class FlatModel:
 
     @property
     def has_local_state(self) -> bool:
-        """Whether parties keep something for themselves."""
-        return bool(self._local or self._personal_segments)
+        """Whether parties keep tensors for themselves; the same on all ranks that share the module."""
+        return self._has_local_buffers or bool(self._personal_segments)
 
     @property
     def _personal_segments(self) -> tuple[Segment, ...]:
