@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from hpc_fl import data
-from hpc_fl.assemble.exchange import make_codec, make_exchange, make_transforms
+from hpc_fl.assemble.codec import make_codec
+from hpc_fl.assemble.exchange import make_exchange, make_transforms
 from hpc_fl.assemble.live import make_live
 from hpc_fl.assemble.parts import make_decentralised, make_strategy, no_rows
 from hpc_fl.assemble.site import Site

@@ -22,7 +22,7 @@ from hpc_fl.multidevice import concatenate
 from hpc_fl.rounds.clock import Clock
 from hpc_fl.rounds.distil import Distiller
 from hpc_fl.rounds.pace import Pace
-from hpc_fl.rounds.placement import exchange_placement, model_placement
+from hpc_fl.rounds.placement import model_placement
 from hpc_fl.rounds.prune import Pruning
 from hpc_fl.rounds.registry import RoundState
 from hpc_fl.rounds.rounds import Rounds
@@ -96,7 +96,7 @@ class AgreedRounds(Rounds):
         registry.add_party_dict("strategy", self._parties, placement, rollback=True)
         self._register_local_training(self.work.optimizer)
         self._register_transforms(exchange.transforms)
-        registry.add_parties("exchange", exchange.state, exchange.restore, exchange_placement(model))
+        registry.add_parties("exchange", exchange.state, exchange.restore)
         if (pruning := self.pruning) is not None:
             registry.add_tensor("mask", lambda: pruning.mask)
             registry.add_tensor("rewound", lambda: pruning.rewound)

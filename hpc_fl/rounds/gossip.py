@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -19,7 +20,8 @@ from hpc_fl.exchange import GossipExchange, Mixed, Transforms
 from hpc_fl.exchange.outbox import all_finite, finite_rows
 from hpc_fl.flat import STATISTICS
 from hpc_fl.multidevice import concatenate
-from hpc_fl.rounds.placement import exchange_placement, model_placement
+from hpc_fl.resilience.lazy import copy_into, materialize
+from hpc_fl.rounds.placement import model_placement
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.strategies import earlier
 from hpc_fl.strategies.decentralised import MODEL, Decentralised, Local, Own, rows_of
@@ -66,7 +68,9 @@ class GossipRounds(Rounds):
 
     def _register_state(self) -> None:
         registry, model, exchange = self.registry, self.model, self.exchange
-        registry.add_tensor("params", lambda: self.evaluator.mean(self._models()), self.params.copy_)
+        registry.add_tensor(
+            "params", lambda: self.evaluator.mean(self._models()), partial(copy_into, self.params)
+        )
         registry.add_tensor(
             "gone", lambda: torch.tensor(sorted(self._gone), dtype=torch.int64), self._restore_gone
         )
@@ -77,10 +81,10 @@ class GossipRounds(Rounds):
         kept = {party: own.kept for party, own in self._own.items()}
         placement = model_placement(model, self.strategy.host_state)
         registry.add_party_dict("strategy", kept, placement, in_place=True, rollback=True)
-        registry.add_parties("exchange", exchange.state, exchange.restore, exchange_placement(model))
+        registry.add_parties("exchange", exchange.state, exchange.restore)
 
     def _restore_gone(self, parties: Tensor) -> None:
-        self._gone = frozenset(parties.tolist())
+        self._gone = frozenset(materialize(parties).tolist())
 
     def remove(self, parties: Iterable[int]) -> None:
         """Goes on without ``parties`` from the next round: weights are those of the graph without them. Every

@@ -1,9 +1,12 @@
-"""The device placement of each kind of restored state, for models on one device or on several."""
+"""The device placement of each kind of restored state, for models on one device or on several.
+
+Exchanges need no rule here. They take restored residuals from the host and move them to the buffer that they
+are added to on first use, which saves a model-sized copy on the device.
+"""
 
 from collections.abc import Sequence
 from functools import cache, partial
 
-import torch
 from torch import Tensor
 
 from hpc_fl.flat import FlatModel
@@ -13,38 +16,22 @@ from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import host_state_names
 
 
-def model_placement(model: FlatModel, host: Sequence[str] = ()) -> Placement:
+def model_placement(model: FlatModel, host: Sequence[str] = (), fragment: slice | None = None) -> Placement:
     """Lay out model-sized tensors like the model, and put all others on the model's first device.
 
     Args:
         model: The model that the state belongs to.
         host: Patterns of the names that stay in host memory.
+        fragment: The range of the flat model that the component works on, if it does not see all of it.
 
     Returns:
         The placement for strategies and transforms, including a user's own.
     """
-    return Placement(lambda _, tensor: model.place(tensor), host, detect_host=model.device.type != "cpu")
-
-
-def exchange_placement(model: FlatModel, fragment: slice | None = None) -> Placement:
-    """Put an exchange's float32 state, such as residuals, with the model, and its bookkeeping on the host.
-
-    Args:
-        model: The model whose updates are exchanged.
-        fragment: The part of the flat vector that the exchange carries, if it does not carry all of it.
-
-    Returns:
-        The placement for the exchange.
-    """
 
     def move(_: str, tensor: Tensor) -> Tensor:
-        if tensor.dtype != torch.float32:
-            return tensor.cpu()
-        if fragment is not None and tensor.shape == (fragment.stop - fragment.start,):
-            return place_like(tensor, model.values[fragment])
-        return model.place(tensor)
+        return model.place(tensor) if fragment is None else place_like(tensor, model.values[fragment])
 
-    return Placement(move)
+    return Placement(move, host, detect_host=model.device.type != "cpu")
 
 
 def optimizer_placement(model: FlatModel, optimizer: OptimizerSpec) -> Placement:

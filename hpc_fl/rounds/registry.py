@@ -5,7 +5,8 @@ restoring onto the right devices, and the rollback of parties whose update did n
 
 State is either *shared* (identical on every rank) or belongs to a *party* hosted on this rank. A tensor that
 exists before the first round is restored in place and so keeps its device. Any other tensor goes where its
-component's :class:`Placement` puts it. On the CPU such a tensor is adopted without a copy.
+component's :class:`Placement` puts it. On the CPU such a tensor is adopted without a copy. Lazy
+tensors (:mod:`hpc_fl.resilience.lazy`) are read one at a time, and in chunks when they are restored in place.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.errors import CheckpointError
+from hpc_fl.resilience.lazy import copy_into, materialize
 from hpc_fl.rounds.kept import Kept
 from hpc_fl.state import PartyStates, State, part_of, part_of_parties, parties_together, together
 
@@ -47,7 +49,7 @@ class Placement:
 
     Attributes:
         move: Takes a tensor's name within the component and the tensor, and returns the tensor on its device.
-            The default leaves tensors unchanged, for components that copy them into their own memory.
+            The default leaves tensors unchanged, for components that copy or move them by themselves.
         host: :mod:`fnmatch` patterns of the names that stay in host memory.
         detect_host: Whether a checkpoint marks the other tensors that are found in host memory, so that they
             stay there too. This serves user code on a GPU that does not declare its host state.
@@ -70,11 +72,11 @@ class Placement:
         placed = {}
         for name, tensor in state.items():
             if existing is not None and name in existing:
-                placed[name] = existing[name].copy_(tensor)
+                placed[name] = copy_into(existing[name], tensor)
             elif self._declares(name) or _ON_HOST + name in state:
-                placed[name] = tensor.cpu()
+                placed[name] = materialize(tensor).cpu()
             elif not name.startswith(_ON_HOST):
-                placed[name] = self.move(name, tensor)
+                placed[name] = self.move(name, materialize(tensor))
         return placed
 
     def _declares(self, name: str) -> bool:
@@ -114,9 +116,9 @@ class StateRegistry:
         Args:
             name: The tensor's name in a checkpoint.
             save: Returns the current tensor.
-            load: Receives the restored tensor. By default its values are copied into ``save()``.
+            load: Receives the restored tensor, which may be lazy. By default it is copied into ``save()``.
         """
-        _add(self._tensors, name, _Entry(save, load or (lambda tensor: save().copy_(tensor))))
+        _add(self._tensors, name, _Entry(save, load or (lambda tensor: copy_into(save(), tensor))))
 
     def add_shared(
         self,
@@ -166,7 +168,7 @@ class StateRegistry:
             placement: Assigns the restored tensors their devices.
         """
         entry = _Entry[PartyStates](
-            lambda: {party: placement.mark(state) for party, state in save().items()},
+            lambda: _marked(save(), placement),
             lambda states: load({party: placement.apply(state) for party, state in states.items()}),
         )
         _add(self._parties, prefix, entry)
@@ -203,7 +205,7 @@ class StateRegistry:
                 existing.update(placement.apply(state, existing))
 
         if in_place:
-            self.add_parties(prefix, lambda: states, overwrite)
+            _add(self._parties, prefix, _Entry(partial(_marked, states, placement), overwrite))
         else:
             self.add_parties(prefix, lambda: states, replace, placement)
         if rollback:
@@ -246,6 +248,10 @@ def _add(entries: dict[str, _Entry[T]], name: str, entry: _Entry[T]) -> None:
     if name in entries:
         raise ValueError(f"state {name!r} is already registered. Give each component a name of its own.")
     entries[name] = entry
+
+
+def _marked(states: PartyStates, placement: Placement) -> PartyStates:
+    return {party: placement.mark(state) for party, state in states.items()}
 
 
 def _missing(name: str) -> CheckpointError:

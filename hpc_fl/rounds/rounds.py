@@ -48,8 +48,10 @@ class Rounds(ABC):
         add("buffer", self.buffers.state(), Placement(self.buffers.place), rollback=True)
         add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer), rollback=True)
 
-    def _register_transforms(self, transforms: Transforms, prefix: str = "transforms") -> None:
-        placement = model_placement(self.model, transforms.host_state)
+    def _register_transforms(
+        self, transforms: Transforms, prefix: str = "transforms", fragment: slice | None = None
+    ) -> None:
+        placement = model_placement(self.model, transforms.host_state, fragment)
         self.registry.add_shared(prefix, transforms.state, transforms.restore, placement)
 
     def renew(self, cohort: Cohort) -> None:

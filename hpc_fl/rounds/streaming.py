@@ -17,7 +17,10 @@ from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange import Exchange, Mixed
 from hpc_fl.exchange.outbox import names_everywhere, share_facts
-from hpc_fl.rounds.placement import exchange_placement, model_placement
+from hpc_fl.resilience.lazy import read_range
+from hpc_fl.resilience.resharding import EARLY
+from hpc_fl.rounds.placement import model_placement
+from hpc_fl.rounds.registry import RoundState
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.state import PartyStates
 from hpc_fl.strategies.streams import Local, Streams
@@ -59,9 +62,9 @@ class StreamingRounds(Rounds):
         registry.add_parties("own", self._local_models, self._restore_local_models, model_placement(model))
         self._register_local_training(self.work.optimizer)
         for number, fragment in enumerate(self.streams.fragments):
-            exchange, placement = fragment.exchange, exchange_placement(model, fragment.place)
-            registry.add_parties(f"exchange.{number}", exchange.state, exchange.restore, placement)
-            self._register_transforms(exchange.transforms, f"transforms.{number}")
+            exchange = fragment.exchange
+            registry.add_parties(f"exchange.{number}", exchange.state, exchange.restore)
+            self._register_transforms(exchange.transforms, f"transforms.{number}", fragment.place)
 
     def _local_models(self) -> PartyStates:
         return {party: {"model": own.model} for party, own in self._own.items()}
@@ -135,6 +138,14 @@ class StreamingRounds(Rounds):
     def evaluate(self) -> Scores:
         self.model.load(self.params)
         return self.evaluator()
+
+    def restore(self, state: RoundState) -> None:
+        """Restore, then apply the updates in flight whose fragments are gone under a new model split."""
+        super().restore(state)
+        if EARLY in state.shared:
+            for start, stop in state.shared[EARLY].tolist():
+                update = read_range(state.shared["streams.update"], start, stop)
+                self.streams.apply_now(slice(start, stop), update, self._own)
 
     def close(self) -> None:
         """Nothing is held."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -33,6 +34,7 @@ from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import Mixed, Transforms
 from hpc_fl.exchange.activations import Activations
 from hpc_fl.models.towers import as_towers
+from hpc_fl.resilience.lazy import copy_into
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.slots import fitting_input
 from hpc_fl.state import PartyStates
@@ -101,7 +103,7 @@ class VerticalRounds(Rounds):
         self._x = [self._own(self.store[party][0], place) for place, party in enumerate(self.hosted)]
         x, self._test_y = read_samples(self.test, np.arange(len(self.test)), device)
         self._test_x = [self._own(x, place) for place in range(len(self.hosted))]
-        self.registry.add_tensor("params", self._gather_params, self.params.copy_)
+        self.registry.add_tensor("params", self._gather_params, partial(copy_into, self.params))
         self.registry.add_parties(_TOWER, self._tower_states, self._restore_towers)
         self.registry.add_parties(_TOP, self._top_state, self._restore_top)
         self._register_transforms(self.transforms)

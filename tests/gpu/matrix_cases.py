@@ -12,11 +12,10 @@ from typing import Literal, get_args, get_origin
 
 import yaml
 
-from hpc_fl.collectives.dense.auto import ALGORITHMS
 from hpc_fl.collectives.sparse import SCHEMES
 from hpc_fl.compression.specs import SPECS as CODECS
 from hpc_fl.config import Config
-from hpc_fl.config.exchange import ExchangeSection, GossipSection
+from hpc_fl.config.exchange import Dense, ExchangeSection, GossipSection
 from hpc_fl.config.privacy import NoiseSection, Secure
 from hpc_fl.config.run import Attack
 from hpc_fl.config.section import Named, name_of
@@ -65,7 +64,12 @@ CONTEXT = yaml.safe_load("""
 strategy-fedsgd: {training: {batch_size: null, optimizer: null}}
 strategy-diloco: {training: {steps: 2, optimizer: {name: AdamW, lr: 0.01}}}
 strategy-adpsgd: {parties: 2, deterministic: false}
+# A GPU rounds each rank's update to 16 bits before the sum, and the CPU only what it sends.
+codec-fp16: {tolerance: 1.0e-4}
+codec-bf16: {tolerance: 1.0e-3}
+collective-halves: {tolerance: 1.0e-4}
 collective-vote: {parties: 2}
+attack-inner_product: {exchange: {aggregator: median}}
 cohort-lazy: {exchange: {collective: allgather}}
 secure-paillier: {ranks: 4, comm: {servers: 1}, model: {name: mlp, hidden: [2]}}
 secure-ckks: {ranks: 4, comm: {servers: 1}, deterministic: false}
@@ -79,12 +83,17 @@ VIRTUAL_TIME = {"simulate": {"periods": [1, 2, 1, 3]}}
 
 @dataclass(frozen=True)
 class Case:
-    """A configuration, the number of ranks to run it on, and whether two runs of it give the same model."""
+    """A configuration and the number of ranks to run it on.
+
+    If the case is deterministic, every weight and the test loss must match the CPU within ``tolerance``,
+    absolute plus relative. Otherwise they only have to be finite.
+    """
 
     name: str
     settings: dict
     ranks: int = 2
     deterministic: bool = True
+    tolerance: float = 1e-5
 
 
 def merge(settings, changes):
@@ -103,7 +112,7 @@ def merge(settings, changes):
 def make_case(name, **changes):
     """Return the base configuration with ``changes``, which may include the other fields of ``Case``."""
     settings = merge(merge(BASE, changes), CONTEXT.get(name, {}))
-    fields = {key: settings.pop(key) for key in ("ranks", "deterministic") if key in settings}
+    fields = {key: settings.pop(key) for key in ("ranks", "deterministic", "tolerance") if key in settings}
     return Case(name, settings, **fields)
 
 
@@ -155,7 +164,7 @@ def exchange_cases():
     for name in choices(ExchangeSection, "collective"):
         exchange = {"collective": name, "codec": codec_for("carried_by", name)}
         yield make_case(f"collective-{name}", exchange=exchange)
-    for name in ALGORITHMS:
+    for name in choices(Dense, "algorithm"):
         yield make_case(f"dense-{name}", exchange={"dense": {"algorithm": name}})
     for name in SCHEMES:
         sparse = {"scheme": name, "global_k": name == "regions"}

@@ -35,7 +35,7 @@ exchange-auto-codec: {exchange: {codec: auto}, deterministic: false}
 
 training-adam: {training: {keep_optimizer: true, optimizer: {name: Adam, lr: 0.01}}}
 training-asgd: {training: {keep_optimizer: true, optimizer: {name: ASGD, lr: 0.01}}}
-training-autocast: {training: {autocast: bfloat16}, deterministic: false}
+training-autocast: {training: {autocast: bfloat16}, tolerance: 1.0e-2}
 training-personal: {training: {personal: ['*bias']}, evaluate: {parties: true}}
 training-balanced: {training: {balance_classes: true, clip_norm: 0.1, accumulate: 2}}
 training-whole-gradient: {strategy: {name: scaffold, option: 1}}

@@ -13,8 +13,6 @@ from hpc_fl.session import Session
 
 CPU = {"device": "cpu"}
 GPU = {"device": "auto"}
-TOLERANCE = 1e-5
-"""The largest accepted difference from the CPU, absolute plus relative, in a weight or the test loss."""
 
 
 @dataclass(frozen=True)
@@ -35,12 +33,16 @@ class Leg:
 
 
 def state_devices(session):
-    """Return the devices of each registered tensor, by party (None for shared state) and name."""
+    """Return the devices of each registered tensor, by party (None for shared state) and name.
+
+    The state of the exchange is left out, because it moves to its device only on first use.
+    """
     state = session.federation.rounds.state()
     return {
         (party, name): {part.device for part in parts_of(tensor)}
         for party, tensors in {None: state.shared, **state.parties}.items()
         for name, tensor in tensors.items()
+        if not name.startswith("exchange.")
     }
 
 
@@ -61,7 +63,7 @@ def run_leg(case, changes, folder, *, one_round=False, **objects):
     return run_ranks(case.ranks, work, timeout=300)
 
 
-def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=TOLERANCE):
+def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=None):
     """Train one round each on GPU, GPU, CPU and GPU, resuming from a checkpoint in between.
 
     Args:
@@ -69,7 +71,7 @@ def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=TOLERANCE):
         folder: An empty directory.
         gpu: Changes to the configuration for the rounds on a GPU.
         cpu: Changes for the round on the CPU, and for the uninterrupted run that the result must match.
-        tolerance: See ``TOLERANCE``. The result of a case that is not deterministic only has to be finite.
+        tolerance: Replaces the tolerance of the case.
     """
     legs = [run_leg(case, changes, folder / "resumed", one_round=True) for changes in (gpu, gpu, cpu, gpu)]
     for first, second, third, last in zip(*legs, strict=True):
@@ -81,6 +83,7 @@ def check_case(case, folder, gpu=GPU, cpu=CPU, tolerance=TOLERANCE):
     assert actual["loss"] != legs[-2][0].result.loss, "the last round did not train"
     if case.deterministic:
         expected = run_leg(case, cpu, folder / "uninterrupted")[0].values
+        tolerance = case.tolerance if tolerance is None else tolerance
         torch.testing.assert_close(actual, expected, atol=tolerance, rtol=tolerance)
 
 
