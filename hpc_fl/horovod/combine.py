@@ -62,7 +62,7 @@ def scaled(tensor: Tensor, factor: float) -> Tensor:
 
 
 def sum_up(engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor], options: Options) -> None:
-    """Writes what the ranks' ``sources``, of one dtype, come to into ``targets``, which may be the same."""
+    """Reduce ``sources``, which have one dtype, over all ranks into ``targets``. The two may be identical."""
     kind, op, ranks = sources[0].dtype, options.op, engine.transport.size
     before, after = options.before, options.after / ranks if op is Average else options.after
     if kind.is_floating_point and op in (Sum, Average):
@@ -76,7 +76,10 @@ def sum_up(engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor],
         elif flat is not sources[0]:
             flat.copy_(sources[0])
     else:
-        flat = torch.cat([one.reshape(-1) for one in sources]).to(WIDER.get(kind, kind))
+        rows = [one.reshape(-1) for one in sources]
+        if not all(row.is_cpu for row in rows):  # A group may span the devices of a model-parallel module.
+            rows = [row.to(rows[0].device) for row in rows]
+        flat = torch.cat(rows).to(WIDER.get(kind, kind))
     if flat is not targets[0] or not kind.is_floating_point:
         scaled(flat, before)
     if ranks > 1 and flat.dtype == torch.float32 and op in (Sum, Average) and flat.numel() > SMALL:

@@ -22,6 +22,7 @@ from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.reduce import grouped_allreduce_
 from hpc_fl.horovod.request import Request
 from hpc_fl.horovod.world import ProcessSet, engine_of
+from hpc_fl.multidevice import concatenate
 from hpc_fl.optimizers.local import ranks_with_other
 from hpc_fl.optimizers.neighbours import Neighbours
 from hpc_fl.strategies import DPSGD
@@ -87,7 +88,7 @@ class Parameters:
         self._engine, self._steps, engine.joinable = engine, 0, False
 
     def _flat(self) -> Tensor:
-        return torch.cat([tensor.detach().reshape(-1) for tensor in self.parameters])
+        return concatenate([tensor.detach().reshape(-1) for tensor in self.parameters])
 
     @torch.no_grad()
     def mix(self) -> None:

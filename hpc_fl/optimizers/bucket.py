@@ -1,7 +1,7 @@
 """The gradients of some parameters in one flat buffer, and which of them there are."""
 
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -125,6 +125,14 @@ class Bucket:
             self._kept.pop(parameter, None)
             gradient = view if view.dtype == parameter.dtype else view.to(parameter.dtype)
             parameter.grad = gradient.to_sparse(1) if kind == SPARSE else gradient
+
+    def state(self) -> dict[str, Tensor]:
+        """Return the carry-over of parameters without a gradient (see ``share``), named by their index."""
+        return {str(index): self._kept[p] for index, p in enumerate(self.parameters) if p in self._kept}
+
+    def restore(self, state: Mapping[str, Tensor]) -> None:
+        """Load a result of :meth:`state` from any device."""
+        self._kept = {self.parameters[int(i)]: tensor.to(self.flat, copy=True) for i, tensor in state.items()}
 
 
 def strides_of(parameter: Tensor) -> tuple[int, ...]:

@@ -18,7 +18,7 @@ from hpc_fl.compression import Codec
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
 from hpc_fl.flat import FlatModel
-from hpc_fl.optimizers.local import require_one_start
+from hpc_fl.optimizers.local import require_one_device, require_one_start
 from hpc_fl.robust import SendersMean
 from hpc_fl.state import part_of
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
@@ -65,6 +65,7 @@ class DiLoCo:
 
     def __post_init__(self) -> None:
         self._flat = self.model if isinstance(self.model, FlatModel) else FlatModel(self.model)
+        require_one_device(self._flat, "DiLoCo")
         transport = runtime.start() if self.comm is None else transport_of(self.comm)
         self._transport = transport
         if not 1 <= self.fragments <= self.every:

@@ -13,7 +13,7 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.reduction import Ranks, transport_of
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import CheckpointError, ConfigError, few
+from hpc_fl.errors import CheckpointError, ConfigError, ModelError, few
 from hpc_fl.exchange import Transforms
 from hpc_fl.flat import FlatModel
 from hpc_fl.telemetry.ledger import Ledger
@@ -30,6 +30,7 @@ class PerStep:
     """
 
     def __init__(self, model: FlatModel, transforms: Transforms | None, rank: int) -> None:
+        require_one_device(model, type(self).__name__)
         self.model, self._transforms, self._rank = model, transforms or Transforms(), rank
         self.steps = 0
 
@@ -76,6 +77,15 @@ def ranks_with_other(values: Tensor, transport: Transport) -> list[int]:
     """The ranks whose ``values`` have other bits than those of rank 0. Every rank must call it."""
     digests = allgather_integers(transport, crc32(values.cpu().numpy().data))
     return np.flatnonzero(digests != digests[0]).tolist()
+
+
+def require_one_device(model: FlatModel, who: str) -> None:
+    """Raise :class:`ModelError`, naming the optimiser ``who``, if the model is on several devices."""
+    if len(devices := model.layout.devices) > 1:
+        raise ModelError(
+            f"{who}: the model is on several devices ({', '.join(map(str, devices))}). Move it to one, "
+            "or train it with hpc_fl.train and parallel.stages."
+        )
 
 
 def require_one_start(model: FlatModel, transport: Transport, who: str) -> None:
@@ -125,10 +135,11 @@ class LocalOptimizer(PerStep):
 
     @torch.no_grad()
     def consensus(self) -> Tensor:
-        """The mean of all ranks' models (n,), the same bits on every rank; the models stay as they are. Every
-        rank must call it: ``model.load(optimizer.consensus())`` ends a training.
+        """Return the mean of all ranks' models (n,), bitwise identical on every rank.
+
+        Every rank must call it. No model changes: end a training with ``model.load(optimizer.consensus())``.
         """
-        mean = self.model.values.clone().cpu()
+        mean = self.model.values.to("cpu", copy=True)
         self._transport.allreduce(mean)
         return mean.div_(self._transport.size).to(self.model.device)
 

@@ -3,15 +3,18 @@
 Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed Synchronous SGD, 2016.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import torch
+from torch import Tensor
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.collective import Reduced
 from hpc_fl.compression import Codec
 from hpc_fl.optimizers.bucket import Bucket
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
+from hpc_fl.state import part_of, together
 
 
 @dataclass(eq=False)
@@ -44,7 +47,7 @@ class SynchronousOptimizer(LocalOptimizer):
         bucket.fill()
         gradient = bucket.flat
         self._transforms.per_party({GRADIENT: gradient.unsqueeze(0)}, [self._rank], self.steps)
-        reduced = self._reduction.allreduce(gradient, weight, note=bucket.kinds.encode())
+        reduced = self._reduction.allreduce(gradient, weight, self.steps, bucket.kinds.encode())
         if reduced.weight > 0:
             self._transforms.aggregate({GRADIENT: gradient})
             entered = (kinds for rank, kinds in enumerate(reduced.notes) if rank not in reduced.left_out)
@@ -53,6 +56,29 @@ class SynchronousOptimizer(LocalOptimizer):
         self.zero_grad()
         self.steps += 1
         return reduced
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return copies of this rank's step count and error-feedback state.
+
+        Every rank saves its own, together with the state of the model and of the wrapped optimiser.
+        """
+        state = together({"reduction": self._reduction.state(), "carry": self._bucket.state()})
+        return {"steps": torch.tensor(self.steps)} | {name: tensor.clone() for name, tensor in state.items()}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Continue from a saved state. Every rank must call it, with states of the same step.
+
+        Args:
+            state: This rank's :meth:`state_dict`, on any device.
+
+        Raises:
+            CheckpointError: If ``state`` has no step count of this optimiser.
+        """
+        steps = torch.tensor(0)
+        self._fill({"steps": steps}, state)
+        self.steps = int(steps)
+        self._reduction.restore(part_of(state, "reduction"))
+        self._bucket.restore(part_of(state, "carry"))
 
     def close(self) -> None:
         """Frees what it holds (collective)."""
