@@ -4,6 +4,7 @@ import platform
 import subprocess
 import sys
 import time
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
@@ -26,8 +27,9 @@ def versions() -> dict[str, Any]:
     }
 
 
+@cache
 def version_of(package: str) -> str | None:
-    """The installed version of a distribution; None without it."""
+    """Return the installed version of a distribution, or None if it is not installed."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
