@@ -2,8 +2,10 @@
 
 from hpc_fl.assemble.codec import make_codec as make_codec
 from hpc_fl.assemble.exchange import EXCHANGES as EXCHANGES
+from hpc_fl.assemble.memory import MemoryPlan as MemoryPlan
 from hpc_fl.assemble.memory import memory_table as memory_table
 from hpc_fl.assemble.memory import plan_memory as plan_memory
+from hpc_fl.assemble.memory import plan_stages as plan_stages
 from hpc_fl.assemble.parties import make_partition as make_partition
 from hpc_fl.assemble.parts import COHORTS as COHORTS
 from hpc_fl.assemble.parts import make_dataset as make_dataset
@@ -13,4 +15,3 @@ from hpc_fl.assemble.parts import read_data as read_data
 from hpc_fl.assemble.rounds import make_rounds as make_rounds
 from hpc_fl.assemble.site import Site as Site
 from hpc_fl.assemble.site import make_site as make_site
-from hpc_fl.assemble.stages import plan_stages as plan_stages

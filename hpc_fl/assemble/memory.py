@@ -1,97 +1,253 @@
-"""How much memory the buffers of a run take on a rank: by formula, before anything is trained."""
+"""Predict the peak memory of a run in one process, without holding the whole model."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import ctypes
+import gc
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Final
 
+import numpy as np
 import torch
 from rich.table import Table
+from torch import Tensor
 
+from hpc_fl.assemble.devices import main_device, make_workers
+from hpc_fl.assemble.fit import build_within_memory, require_whole_fit, single_layers_fit
+from hpc_fl.assemble.footprint import Need, RunBuffers
 from hpc_fl.assemble.parties import make_parties
-from hpc_fl.assemble.parts import make_decentralised, make_model, make_strategy, read_data
-from hpc_fl.assemble.work import optimizer_of
+from hpc_fl.assemble.parts import no_rows, personal_of, read_data
+from hpc_fl.assemble.stages import example_batch, plan_split, require_party_size
+from hpc_fl.assemble.work import check_outputs, make_loss
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
-from hpc_fl.strategies import MODEL, Own
-from hpc_fl.telemetry.units import format_bytes
-from hpc_fl.training.optimizer_state import moved_by, numbers_kept
+from hpc_fl.flat import _by_rule as buffers_by_rule
+from hpc_fl.flat import personal_names
+from hpc_fl.models.activations import step_memory
+from hpc_fl.parallel.capacity import free_bytes, read_counters
+from hpc_fl.parallel.memory import tensor_sizes
+from hpc_fl.parallel.plan import Plan
+from hpc_fl.parallel.profile import measure_layers
+from hpc_fl.parallel.workers import Workers
+from hpc_fl.slots import fitting_input
+from hpc_fl.telemetry.units import format_bytes, plain_table
+from hpc_fl.training.measure import BATCH_BYTES, read_samples
 
-_FEW = 8
-"""Parameters of the model with which an algorithm's own buffers are counted."""
+_CPU: Final = torch.device("cpu")
+_EVALUATION_TENSORS: Final = 2
+"""Without autograd, only the input and the output of the widest layer exist at the same time."""
 
 
-class Need(NamedTuple):
-    """So many float32 buffers of the model's size for each ``rank``, and for each ``party`` that it hosts."""
+@dataclass(frozen=True)
+class Peak:
+    """The predicted peak on one device of one rank of a party, in bytes.
 
-    what: str
-    rank: float = 0
-    party: float = 0
+    Attributes:
+        rank: The rank within the party.
+        device: The device.
+        model: Weights, gradients, all state and buffers, and activations.
+        other: The samples and, on the CPU, the libraries that a run loads beyond an idle process.
+    """
+
+    rank: int
+    device: torch.device
+    model: int
+    other: int
+
+    @property
+    def total(self) -> int:
+        return self.model + self.other
+
+
+class MemoryPlan:
+    """The memory that a configuration needs on its busiest ranks.
+
+    Args:
+        config: The run's configuration.
+        ranks: The number of ranks of the run; by default the fewest possible.
+
+    Raises:
+        ConfigError: If the ranks cannot be divided into parties.
+        ModelError: If the model cannot take the data, or not even one layer fits.
+
+    Example:
+        ``max(peak.total for peak in MemoryPlan(config, ranks=4).peaks)``
+    """
+
+    def __init__(self, config: Config, ranks: int | None = None) -> None:
+        self._idle = _resident()
+        self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
+        require_party_size(config, self.ranks)
+        self._device, self._workers = main_device(config, 0), make_workers(config, 0)
+        alone = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
+        self._parties = make_parties(alone, read_data(config), solo(), _CPU)
+        self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
+        self._built = build_within_memory(config, self._parties.dataset, self._device, None, deferred=True)
+        self.fallback = self._built.fallback
+        peers = self.ranks // config.parallel.party_ranks
+        hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
+        self.buffers = RunBuffers(
+            self._config, self._built, self._device, -(-self._config.parties // hosts), peers
+        )
+
+    @property
+    def is_split(self) -> bool:
+        """Whether the model runs in pipeline stages or shards."""
+        return self._workers is not None
+
+    @property
+    def elements(self) -> int:
+        """The number of trainable parameters and averaged buffers."""
+        module = self._built.module
+        rules, personal = self._config.training.buffers, personal_names(personal_of(self._config), module)
+        averaged = buffers_by_rule(dict(module.named_buffers()), rules, self._built.trial.changing, personal)[
+            "mean"
+        ]
+        trained = (one for one in module.parameters() if one.requires_grad)
+        return sum(one.numel() for one in (*trained, *averaged.values()))
+
+    @cached_property
+    def stages(self) -> Plan:
+        """The division of the model into stages."""
+        workers = self._workers or Workers.on([self._device])
+        return plan_split(
+            self._config, self._built.module, self._parties, workers, self.buffers.footprint(), world=solo()
+        )
+
+    def unsplit_seconds(self) -> float:
+        """Return the time that a batch would take on one device: the sum over the layers."""
+        module, layers = self._built.module, [cost.layer for cost in self.stages.costs]
+        example = example_batch(self._config, module, self._parties, self._device)
+        with single_layers_fit(self._device):
+            costs = measure_layers(self.stages.capture, layers, module, example, self._device)
+        return sum(cost.forward + cost.backward for cost in costs)
+
+    @cached_property
+    def peaks(self) -> list[Peak]:
+        """The peak of each device of each rank of a party, over training, evaluation and checkpoints."""
+        model = self._split_peaks() if self.is_split else {(0, self._device): self._unsplit_peak()}
+        store, test = self._parties.store, self._parties.test
+        loaded = store.x.nbytes + store.y.nbytes
+        sample = sum(rows.itemsize * int(np.prod(rows.shape[1:])) for rows in no_rows(self._parties.dataset))
+        held_out = 0 if test is None else len(test) * sample // self.buffers.ranks
+        data = loaded * self.buffers.hosted // self._config.parties + held_out
+        # Planning has loaded the libraries and the data source that a rank loads, so their size is measured.
+        weights = sum(one.nbytes for one in self._built.module.parameters()) if self.fallback else 0
+        libraries = max(0, _resident() - self._idle - loaded - weights)
+        return [
+            Peak(rank, device, nbytes, data * (device == self._device) + libraries * (device == _CPU))
+            for (rank, device), nbytes in model.items()
+        ]
+
+    def require_fit(self) -> None:
+        """Raise ModelError if a rank would not fit even with this machine's devices to itself."""
+        if not self.is_split:
+            require_whole_fit(self._built.module, self.buffers.footprint(), self._device, solo())
+            return
+        for rank in range(self._config.parallel.party_ranks):
+            self.stages.require_fit(self._built.module, rank, solo())
+
+    def buffer_table(self) -> Table:
+        """Return the model-sized buffers by purpose. A split model divides them among its devices."""
+        n = self.elements
+        table = Table("memory", title=f"{n} parameters and averaged buffers", title_justify="left")
+        for column in ("a rank", "each of its parties"):
+            table.add_column(column, justify="right")
+        needs = [need for need in self.buffers.needs() if need.rank or need.party]
+        total = Need("in all", sum(need.rank for need in needs), sum(need.party for need in needs))
+        for need in (*needs, total):
+            cells = (format_bytes(4 * n * count) if count else "" for count in (need.rank, need.party))
+            table.add_row(need.what, *cells, end_section=need is needs[-1])
+        return table
+
+    def peak_table(self) -> Table:
+        """Return the predicted peaks next to the memory that is free on this machine."""
+        table = plain_table("rank", "device", "model and state", "data, libraries", "peak", "free", words=2)
+        for peak in self.peaks:
+            sizes = peak.model, peak.other, peak.total, free_bytes(peak.device)
+            table.add_row(str(peak.rank), str(peak.device), *map(format_bytes, sizes))
+        return table
+
+    @property
+    def _batch_size(self) -> int:
+        largest = int(self._parties.sizes.max())
+        return min(self._config.training.batch_size or largest, largest)
+
+    def _evaluation(self, widest: float) -> float:
+        """Return the bytes of activations in an evaluation, given the widest layer's bytes per sample."""
+        test, own = self._parties.test, int(self._parties.sizes.sum())
+        samples = own if test is None else max(len(test), own * self._config.evaluate.parties)
+        batch = max(BATCH_BYTES, widest * self._batch_size)
+        return _EVALUATION_TENSORS * min(batch, widest * samples / self.buffers.ranks)
+
+    def _split_peaks(self) -> dict[tuple[int, torch.device], int]:
+        microbatch = -(-self._batch_size // self.stages.options.microbatches)
+        widest = max(cost.given for cost in self.stages.costs) / microbatch
+        return self.stages.device_memory(self._evaluation(widest))
+
+    def _unsplit_peak(self) -> int:
+        module, dataset, cast = (
+            self._built.module.train(),
+            self._parties.dataset,
+            self._config.training.autocast,
+        )
+        loss = make_loss(self._config, dataset)
+        check_outputs(self._built.trial.outputs.float(), loss, dataset)
+
+        def batch_loss(count: int) -> Tensor:
+            x, y = read_samples(dataset.train, np.arange(count) % len(dataset.train), self._device)
+            with nullcontext() if cast is None else torch.autocast(self._device.type, getattr(torch, cast)):
+                outputs = module(fitting_input(module, x))
+            return loss.per_sample(outputs.float(), y).sum()
+
+        with single_layers_fit(self._device):
+            step = step_memory(module, batch_loss, self._batch_size, self._config.training.accumulate > 1)
+        sizes = list(tensor_sizes(module).values())
+        return self.buffers.footprint().peak(sizes, step.peak, self._evaluation(step.widest))
 
 
 def plan_memory(config: Config) -> tuple[int, list[Need]]:
-    """The size of the configured model, averaged buffers included, and what parties need that train one after
-    the other. Activations, data and payloads come on top.
+    """List the model-sized buffers of a rank whose parties train one after the other.
+
+    Args:
+        config: The run's configuration.
+
+    Returns:
+        The number of trainable parameters and averaged buffers, and the buffers of that size.
+        :class:`MemoryPlan` adds temporaries, activations, frozen weights and data.
     """
-    alone, device = solo(), torch.device("cpu")
-    parties = make_parties(config, read_data(config), alone, device)
-    model = make_model(config, parties.dataset, alone, device, None)[0]
-    optimizer = optimizer_of(config.training)
-    kept = 0.0
-    if not optimizer.searches:
-        kept = sum(numbers_kept(one) * moved for one, moved in moved_by(optimizer, model)) / model.n
-    return model.n, _needs(config, kept)
-
-
-def _needs(config: Config, kept: float) -> list[Need]:
-    """``kept``: numbers that local optimisers remember of an element."""
-    training, exchange, spec = config.training, config.exchange, config.strategy.spec
-    flat = training.clip_norm is not None or spec.corrects or config.strategy.name == "fedsgd"
-    found = [
-        Need("the model in training, gradients", 3 if flat else 2),
-        Need("local optimisers", *((0, kept) if config.keeps_optimizer else (kept, 0))),
-    ]
-    if exchange.topology is not None:
-        return [*found, *_of_gossip(config)]
-    strategy = make_strategy(config)
-    server = sum(one.numel() for one in strategy.init(_FEW, torch.device("cpu")).values()) // _FEW
-    sums, singly = len(strategy.travels), exchange.carrier == "allgather"
-    at_once = getattr(config.cohort, "size", config.parties)
-    apart = exchange.own_elements or exchange.aggregator.name != "mean"
-    feedback = 0 if exchange.carrier in ("dense", "halves") or not exchange.keeps else sums
-    return [
-        *found,
-        Need("the agreed model and the strategy's state", 1 + server),
-        Need("kept by the strategy", party=spec.keeps + (config.streams or bool(exchange.own_elements))),
-        Need("sums that travel", sums),
-        Need("all parties' updates, side by side", at_once * sums if apart else 0),
-        Need("error feedback", feedback if singly else 2 * feedback, feedback if singly else 0),
-    ]
-
-
-def _of_gossip(config: Config) -> list[Need]:
-    strategy = make_decentralised(config)
-    mixed = {MODEL: torch.zeros(_FEW)}
-    mixed |= {name: torch.zeros(length) for name, length in strategy.travels(_FEW).items()}
-    own = Own(mixed, {})
-    strategy.init(own)
-    kept = sum(one.numel() for one in own.kept.values() if one.numel() == _FEW) // _FEW
-    travelling = sum(one.numel() == _FEW for one in mixed.values())
-    return [
-        Need("the consensus model", 1),
-        Need("models and what is mixed beside them", party=travelling),
-        Need("kept by the strategy", party=kept),
-    ]
+    plan = MemoryPlan(config)
+    return plan.elements, plan.buffers.needs()
 
 
 def memory_table(config: Config) -> Table:
-    """What a rank needs, in bytes."""
-    n, needs = plan_memory(config)
-    table = Table("memory", title=f"{n} parameters and averaged buffers", title_justify="left")
-    for column in ("a rank", "each of its parties"):
-        table.add_column(column, justify="right")
-    found = [need for need in needs if need.rank or need.party]
-    whole = Need("in all", sum(need.rank for need in found), sum(need.party for need in found))
-    for need in (*found, whole):
-        cells = (format_bytes(4 * n * count) if count else "" for count in (need.rank, need.party))
-        table.add_row(need.what, *cells, end_section=need is found[-1])
-    return table
+    """Return the buffers of :func:`plan_memory` as a table of bytes."""
+    return MemoryPlan(config).buffer_table()
+
+
+def plan_stages(config: Config) -> tuple[Plan, float]:
+    """Plan the configured split in this process alone, loading one layer at a time.
+
+    Args:
+        config: The run's configuration.
+
+    Returns:
+        The plan, and the seconds that a batch would take on one device.
+
+    Raises:
+        ModelError: If the module cannot be traced or does not fit.
+    """
+    plan = MemoryPlan(config)
+    plan.require_fit()
+    return plan.stages, plan.unsplit_seconds()
+
+
+def _resident() -> int:
+    """Return this process's resident bytes, without the freed memory that the C library retains."""
+    gc.collect()
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
+    return read_counters(Path("/proc/self/status")).get("VmRSS", 0)

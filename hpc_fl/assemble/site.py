@@ -15,10 +15,12 @@ from torch import nn
 from hpc_fl import data
 from hpc_fl.assemble.before import NOTHING, Before
 from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
+from hpc_fl.assemble.fit import build_within_memory, materialized, require_whole_fit
+from hpc_fl.assemble.footprint import RunBuffers
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.pace import make_pace
 from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import flatten_whole, make_cohort, make_module, make_schedule, read_data, takes
+from hpc_fl.assemble.parts import flatten_whole, make_cohort, make_schedule, read_data, takes
 from hpc_fl.assemble.stages import data_on, divide_ranks, is_distributed, make_stages, require_apart
 from hpc_fl.assemble.work import make_executor, make_work, steps_of_each, with_speeds
 from hpc_fl.collectives.cost import choose_codec
@@ -201,12 +203,20 @@ def make_site(
         return dataset or read_data(asked, round_)
 
     parties = make_parties(asked, read(0), transport, device, placement, before)
-    built = make_module(asked, parties.dataset, device, model, deferred=is_distributed(asked, workers))
+    distributed = is_distributed(asked, workers)
+    built = build_within_memory(
+        asked, parties.dataset, device, model, deferred=distributed, local_ranks=world.local_size
+    )
     config, why_codec = _decided(asked, parties, built.shared_shapes, world)
+    footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
     if workers is None:
+        require_whole_fit(built.module, footprint, device, world)
+        built = materialized(built)
         flat, stages = flatten_whole(config, built, world), None
     else:
-        flat, stages = make_stages(config, built, parties, workers, world=world, peers=transport, party=party)
+        flat, stages = make_stages(
+            config, built, parties, workers, footprint, world=world, peers=transport, party=party
+        )
         parties = data_on(parties, flat.device)
     require_writable(flat.state_dict())
     drawn = make_cohort(_with_secret(config, world), parties.sizes)

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from functools import partial
+from itertools import chain
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.assemble.devices import main_device, make_workers
-from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import BuiltModule, flatten_whole, initial_values, make_module, read_data
-from hpc_fl.comm.threads.transport import solo
+from hpc_fl.assemble.fit import materialized, single_layers_fit
+from hpc_fl.assemble.parties import Parties
+from hpc_fl.assemble.parts import BuiltModule, flatten_whole, initial_values
+from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Dataset, PartyStore
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
-from hpc_fl.parallel.plan import Options, Plan, make_plan
-from hpc_fl.parallel.profile import measure_layers
+from hpc_fl.parallel.memory import Footprint
+from hpc_fl.parallel.plan import Options, Plan, free_per_group, make_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.slots import fitting_input
 from hpc_fl.training.executor import LocalWork
@@ -30,19 +32,22 @@ from hpc_fl.training.measure import read_samples
 
 
 def divide_ranks(config: Config, world: Transport) -> tuple[Transport, Transport | None]:
-    """The ranks that have the same stages as this one, one of each party; and those that share this one's
-    party, None where it has no other. Every rank must call it.
-    """
+    """Return the ranks with this rank's stages, and those of its party (None if it is alone; collective)."""
     size = config.parallel.party_ranks
     if size == 1:
         return world, None
-    if world.size % size:
-        raise ConfigError(
-            f"parallel.party_ranks: {world.size} ranks cannot be divided into parties of {size}: start a "
-            f"multiple of {size}"
-        )
+    require_party_size(config, world.size)
     party, place = divmod(world.rank, size)
     return world.split(place, party), world.split(party, place)
+
+
+def require_party_size(config: Config, ranks: int) -> None:
+    """Raise ConfigError unless ``ranks`` is a multiple of ``parallel.party_ranks``."""
+    if ranks % (size := config.parallel.party_ranks):
+        raise ConfigError(
+            f"parallel.party_ranks: {ranks} ranks cannot be divided into parties of {size}: start a "
+            f"multiple of {size}"
+        )
 
 
 def is_distributed(config: Config, workers: Workers | None) -> bool:
@@ -56,6 +61,7 @@ def make_stages(
     built: BuiltModule,
     parties: Parties,
     workers: Workers,
+    footprint: Footprint,
     *,
     world: Transport,
     peers: Transport,
@@ -67,12 +73,12 @@ def make_stages(
         ModelError: If the module cannot be traced or does not fit.
         ConfigError: If the split leaves a rank nothing to train.
     """
-    module, example = built.module.train(), _example(config, built.module, parties, workers.devices[0])
-    groups = [group for group in (peers, party) if group is not None]
-    plan = make_plan(module, example, _options(config, workers), workers, groups)
+    module, groups = built.module, [group for group in (peers, party) if group is not None]
+    plan = plan_split(config, module, parties, workers, footprint, world=world, groups=groups)
+    plan.require_fit(module, 0 if party is None else party.rank, world)
     stages = Split(module, plan, workers, party)
     if not is_distributed(config, workers):
-        return flatten_whole(config, built, world), stages
+        return flatten_whole(config, materialized(built), world), stages
     owners = {stages.pipeline.owner[name] for name, p in module.named_parameters() if p.requires_grad}
     if idle := set(range(config.parallel.party_ranks)) - owners:
         raise ConfigError(
@@ -100,27 +106,31 @@ def data_on(parties: Parties, device: torch.device) -> Parties:
     return replace(parties, store=store, judged=judged)
 
 
-def plan_stages(config: Config) -> tuple[Plan, float]:
-    """Plan the configured split in this process alone, loading one layer at a time.
+def plan_split(
+    config: Config,
+    module: nn.Module,
+    parties: Parties,
+    workers: Workers,
+    footprint: Footprint,
+    *,
+    world: Transport,
+    groups: Sequence[Transport] = (),
+) -> Plan:
+    """Choose cuts that suit the free memory of every party's devices. Every rank must call this."""
+    options, device = replace(_options(config, workers), footprint=footprint), workers.devices[0]
+    by_rank = allgather_json(world, free_per_group(module, workers, world))
+    if world.size == 1:  # A process that plans alone stands for every rank of a party.
+        by_rank *= config.parallel.party_ranks
+    size = config.parallel.party_ranks
+    by_party = [list(chain(*by_rank[first : first + size])) for first in range(0, len(by_rank), size)]
+    free = [min(theirs[place % len(theirs)] for theirs in by_party) for place in range(len(options.devices))]
+    with single_layers_fit(device):
+        example = example_batch(config, module, parties, device)
+        return make_plan(module.train(), example, options, workers, groups, free=free)
 
-    Returns:
-        The plan, and the seconds that a batch would take on one device: the sum over the layers.
 
-    Raises:
-        ModelError: If the module cannot be traced or does not fit.
-    """
-    device = main_device(config, 0)
-    workers = make_workers(config, 0) or Workers.on([device])
-    parties = make_parties(config, read_data(config), solo(), device)
-    module = make_module(config, parties.dataset, device, None, deferred=True).module.train()
-    example = _example(config, module, parties, device)
-    plan = make_plan(module, example, _options(config, workers), workers)
-    costs = measure_layers(plan.capture, [cost.layer for cost in plan.costs], module, example, device)
-    return plan, sum(cost.forward + cost.backward for cost in costs)
-
-
-def _example(config: Config, module: nn.Module, parties: Parties, device: torch.device) -> tuple[Tensor]:
-    """A batch as a party trains on."""
+def example_batch(config: Config, module: nn.Module, parties: Parties, device: torch.device) -> tuple[Tensor]:
+    """Return a batch of the size that a party trains on."""
     count = max(config.training.batch_size or int(parties.sizes.max()), config.parallel.microbatches)
     chosen = np.arange(count) % len(parties.dataset.train)
     x = read_samples(parties.dataset.train, chosen, device)[0]

@@ -25,7 +25,7 @@ BENCHMARKS: Final[Mapping[str, tuple[float, str]]] = {
     "parallel": (8, "case=piece,chain times=3"),
     "startup": (2, "ranks=2 times=1"),
     "predict": (4, "points=4:20mbit times=1"),
-    "memory": (4, "executor=loop ranks=1 times=1"),
+    "memory": (8, "executor=loop ranks=1 times=1 features=512"),
     "preempt": (4, "times=6"),
     "scaling": (12, "case=parties rounds=5"),
 }

@@ -1,8 +1,8 @@
-"""``hpc-fl bench memory``: peak memory of a rank that hosts 1,000 parties, above that of a plain process that
-trains the same model on the same samples.
+"""``hpc-fl bench memory``: peak memory with many parties, and with a split model (see ``split_memory``).
 
-A model-sized buffer (80 MB) is the unit. A plain process has two of them: values and gradients. Ours needs
-the agreed values and the message besides, however many parties it hosts.
+The case ``parties`` measures a rank that hosts 1,000 parties, above a plain process that trains the same
+model on the same samples. The unit is a model-sized buffer (80 MB). A plain process holds two of them, the
+weights and the gradients. A rank also needs the global model and the message, however many parties it hosts.
 """
 
 from collections.abc import Iterator
@@ -12,6 +12,7 @@ from typing import Any, Final
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
+from hpc_fl.bench.split_memory import FEATURES, over_gpus, over_ranks
 from hpc_fl.telemetry.track import track
 
 BAR: Final = 4.0
@@ -21,7 +22,16 @@ _ROUNDS: Final = 2
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("memory", options, "executor=loop,auto ranks=1,2 width=4096 times=3")
+    """Yield the records of the selected cases."""
+    defaults = "case=parties,ranks,gpus executor=loop,auto ranks=1,2 width=4096 times=3"
+    got = BenchmarkOptions("memory", options, defaults, features=str(FEATURES))
+    features = got.number("features", least=10)
+    cases = {"parties": _many_parties(got), "ranks": over_ranks(features), "gpus": over_gpus(features)}
+    for name in got.names("case", cases):
+        yield from cases[name]
+
+
+def _many_parties(got: BenchmarkOptions) -> Iterator[list[Record]]:
     width, times = got.number("width"), got.number("times")
     cases = {
         f"{executor} (ranks: {count})": (executor, count)

@@ -6,11 +6,12 @@ from typing import Annotated
 import typer
 
 from hpc_fl.cli.app import Folder, Settings, app, load
-from hpc_fl.errors import EXIT_FAILURE, listed
+from hpc_fl.errors import EXIT_FAILURE, ModelError, listed
 from hpc_fl.telemetry.units import terminal
 
 REQUIRE = 'What each row must be: "accuracy>=0.9"; also loss, rounds_done, bytes, seconds. May be repeated.'
 BASELINE = "A run or sweep, whose accuracy no row may be further below than --tolerance."
+RANKS = "The number of ranks of the run, among which the parties are divided; default: the fewest possible."
 BY = "comm.threads or training.executor: a row for each, though hpc-fl may have chosen them. May be repeated."
 
 
@@ -107,23 +108,34 @@ def data(
 
 
 @app.command()
-def plan(settings: Settings = None) -> None:
-    """Show how much memory a rank needs and, with parallel.stages, how the model would be divided into them,
-    what each needs, and whether that pays.
-    """
-    from hpc_fl import assemble
+def plan(
+    settings: Settings = None,
+    ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
+) -> None:
+    """Predict the run's peak memory on each device and, for a split model, show its stages."""
+    from hpc_fl.assemble import MemoryPlan
     from hpc_fl.parallel import picture
+    from hpc_fl.parallel.split import host_memory_warning
 
-    config = load(settings)
-    if config.parallel.total == 1:
-        terminal(highlight=False).print(assemble.memory_table(config))
-        return
-    found, whole = assemble.plan_stages(config)
-    options, step = found.options, picture.planned(found)
-    typer.echo(f"{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
-    terminal(highlight=False).print(picture.table(found))
-    for line in ("", *picture.layers(found), "", *picture.lines(step), "", picture.advice(found, whole)):
-        typer.echo(line)
+    memory, console = MemoryPlan(load(settings), ranks), terminal(highlight=False)
+    if memory.fallback is not None:
+        typer.echo(f"warning: {host_memory_warning(memory.fallback)}", err=True)
+    console.print(memory.buffer_table())
+    typer.echo(f"\npeak of the whole run (ranks: {memory.ranks}, parties per rank: {memory.buffers.hosted})")
+    console.print(memory.peak_table())
+    try:
+        memory.require_fit()
+    except ModelError as error:
+        if memory.is_split:  # The cuts depend on this machine's memory, so there is no plan to show.
+            raise
+        typer.echo(f"warning: on this machine, {error}", err=True)
+    if memory.is_split:
+        found, options = memory.stages, memory.stages.options
+        typer.echo(f"\n{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
+        console.print(picture.table(found))
+        step, advice = picture.planned(found), picture.advice(found, memory.unsplit_seconds())
+        for line in ("", *picture.layers(found), "", *picture.lines(step), "", advice):
+            typer.echo(line)
 
 
 @app.command()

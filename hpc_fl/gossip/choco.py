@@ -167,9 +167,16 @@ class ChocoMixer(EncodedMixer):
         self._kept = {node: _Copies(-values, torch.zeros_like(values)) for node in self._nodes}
 
     def state(self) -> PartyStates:
-        """``public`` and ``pull``, h_i and z_i of each node hosted here (n,), and ``energy`` (2,)."""
+        """Return each hosted node's ``public`` h_i and ``pull`` z_i, both (n,), and ``energy`` (2,).
+
+        The tensors are formed in host memory, so that a checkpoint does not double the state on a GPU.
+        """
         return {
-            node: {_PUBLIC: -kept.minus_h, _PULL: 2 * kept.pull, _ENERGY: kept.energy}
+            node: {
+                _PUBLIC: kept.minus_h.to("cpu", copy=True).neg_(),
+                _PULL: kept.pull.to("cpu", copy=True).mul_(2),
+                _ENERGY: kept.energy,
+            }
             for node, kept in self._kept.items()
         }
 

@@ -65,6 +65,20 @@ def balance(
     return tuple(ends)
 
 
+def relaxed_limits(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> list[float]:
+    """Raise ``limits`` in steps of 2% until the layers fit with no stage empty; see :func:`balance`."""
+    held, layers = [_sums(row) for row in memory], len(memory[0])
+    relaxed = [max(1.0, limit) for limit in limits]
+    while layers >= len(limits):
+        ends = [0]
+        for stage, (sums, limit) in enumerate(zip(held, relaxed, strict=True), 1):
+            ends.append(min(bisect_right(sums, sums[ends[-1]] + limit) - 1, layers - len(limits) + stage))
+        if ends[-1] == layers and len(set(ends)) == len(ends):
+            break
+        relaxed = [1.02 * limit for limit in relaxed]
+    return relaxed
+
+
 def _sums(values: Iterable[float]) -> list[float]:
     return list(accumulate(values, initial=0.0))
 

@@ -1,25 +1,29 @@
 """How a model is divided: which layers each stage has, and what that is expected to take."""
 
-import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from random import Random
 from statistics import mean
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
 
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError
-from hpc_fl.parallel.balance import balance
+from hpc_fl.parallel.balance import balance, relaxed_limits
+from hpc_fl.parallel.capacity import Demand, allocated_on, fair_shares, require_fit
 from hpc_fl.parallel.capture import Arguments, Capture, capture
 from hpc_fl.parallel.cut import Layer, layers_by_hand, layers_of
-from hpc_fl.parallel.profile import Cost, profile
+from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
+from hpc_fl.parallel.profile import Cost, measure_layers
+from hpc_fl.parallel.proof import require_same
 from hpc_fl.parallel.schedule import Kind, Schedule, Task, Timeline, bubble, make_schedule, timeline
+from hpc_fl.parallel.shards import shardable
 from hpc_fl.parallel.workers import Workers
 
 Checkpointing = Literal["never", "except_last", "always"]
@@ -44,7 +48,8 @@ class Options:
     :mod:`hpc_fl.parallel.schedule`; ``balance``: of :data:`BALANCES`, unless ``cuts`` names the modules with
     which the stages after the first begin. ``deferred_batchnorm``: see :mod:`hpc_fl.parallel.batchnorm`; else
     running statistics move with each micro-batch. ``samples``: the names of the module's arguments that have
-    an element for each sample, where its code does not tell.
+    an element for each sample, where its code does not tell. ``footprint``: what a run holds besides
+    weights and gradients.
     """
 
     stages: int
@@ -56,16 +61,38 @@ class Options:
     cuts: tuple[str, ...] = ()
     deferred_batchnorm: bool = True
     samples: tuple[str, ...] = ()
+    footprint: Footprint = field(default_factory=Footprint)
+
+
+class _Place(NamedTuple):
+    """The part of a stage on one of its devices."""
+
+    stage: int
+    shard: int = 0
+    shards: int = 1
 
 
 @dataclass(frozen=True)
 class Plan:
-    """``costs``: of the layers, for one micro-batch; ``ends`` (stages,): where each stage ends in them."""
+    """The division of a model into pipeline stages.
+
+    Attributes:
+        options: The settings of the pipeline.
+        capture: The traced model.
+        costs: The cost of each layer for one micro-batch.
+        ends: The index after the last layer of each stage.
+        sizes: The sizes of the module's tensors by name.
+        groups: This rank's devices, one group of shards for each of its places in ``options.devices``.
+        room: Each stage's share of the free bytes on its devices.
+    """
 
     options: Options
     capture: Capture
     costs: tuple[Cost, ...]
     ends: tuple[int, ...]
+    sizes: Mapping[str, TensorSize] = field(default_factory=dict)
+    groups: tuple[tuple[torch.device, ...], ...] = ()
+    room: Sequence[float] = ()
 
     @cached_property
     def stages(self) -> list[tuple[Cost, ...]]:
@@ -112,14 +139,59 @@ class Plan:
         seconds = [replace(self, ends=ends).step_seconds for ends in (equal, *anywhere)]
         return {"equal numbers of layers": seconds[0], "cuts at random (mean)": mean(seconds[1:])}
 
-    @property
-    def room(self) -> list[float]:
-        """Bytes that are free for each stage on its device."""
-        return [_room(self.options, stage) for stage in range(self.options.stages)]
-
     def memory(self, stage: int) -> int:
-        """Bytes that a stage needs at most: parameters, gradients, and what it keeps of micro-batches."""
-        return round(sum(_memory(self.options, stage, self.stages[stage])))
+        """Return the peak bytes of a stage over all of its shards."""
+        return self._peak([_Place(stage)])
+
+    def device_memory(self, evaluation: float = 0.0) -> dict[tuple[int, torch.device], int]:
+        """Return the peak bytes by rank in the party and device, with devices named as on this rank.
+
+        Args:
+            evaluation: The bytes of activations during an evaluation.
+        """
+        return {key: self._peak(places, evaluation) for key, places in self._places().items()}
+
+    def require_fit(self, module: nn.Module, rank: int, world: Transport) -> None:
+        """Check the stages of ``rank`` in its party against the free memory. Every rank must call this.
+
+        Raises:
+            ModelError: On all ranks of ``world``, if the stages of any of them cannot fit.
+        """
+        bound = self.options.footprint.lower_bound
+        demands = {
+            device: Demand(bound(self._tensors(places)[0]), self._peak(places), allocated_on(module, device))
+            for (owner, device), places in self._places().items()
+            if owner == rank
+        }
+        require_fit(demands, sum(size.nbytes for size in self.sizes.values()), world)
+
+    def _places(self) -> dict[tuple[int, torch.device], list[_Place]]:
+        places: dict[tuple[int, torch.device], list[_Place]] = {}
+        for stage in range(self.options.stages):
+            rank, group = divmod(stage % len(self.options.devices), len(self.groups))
+            for shard, device in enumerate(self.groups[group]):
+                places.setdefault((rank, device), []).append(_Place(stage, shard, len(self.groups[group])))
+        return places
+
+    def _tensors(self, places: Sequence[_Place]) -> tuple[list[TensorSize], list[TensorSize]]:
+        """Return the tensors that ``places`` store, and their copies of tied weights of earlier stages."""
+        used = [{name for cost in layers for name in cost.tensors} for layers in self.stages]
+        stored, tied = list[TensorSize](), list[TensorSize]()
+        for stage, shard, shards in places:
+            for name in used[stage]:
+                earlier = any(name in names for names in used[:stage])
+                (tied if earlier else stored).append(self.sizes[name].on_shard(shard, shards))
+        return stored, tied
+
+    def _peak(self, places: Sequence[_Place], evaluation: float = 0.0) -> int:
+        stored, tied = self._tensors(places)
+        gradients = [size.gradient for size in (*stored, *tied)]
+        backward = sum(gradients) + sum(size.nbytes for size in tied)
+        if self.options.microbatches > 1:  # A new gradient exists briefly next to the accumulated one.
+            backward += max(gradients, default=0)
+        for stage, _, shards in places:
+            backward += sum(_activations(self.options, stage, self.stages[stage])) / shards
+        return self.options.footprint.peak(stored, backward, evaluation)
 
 
 def keeps_little(checkpointing: Checkpointing, last: bool) -> bool:
@@ -127,16 +199,16 @@ def keeps_little(checkpointing: Checkpointing, last: bool) -> bool:
     return checkpointing == "always" or (checkpointing == "except_last" and not last)
 
 
-def _memory(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
-    """Bytes that each of the layers needs at most if it is in this stage."""
+def _activations(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
+    """Return the bytes that each layer would save for the backward passes in this stage."""
     devices = len(options.devices)
     tasks = make_schedule(options.schedule, options.stages, devices, options.microbatches)[stage % devices]
     finish = max(task.kind for task in tasks)
     steps = [(task.kind == Kind.FORWARD) - (task.kind == finish) for task in tasks if task.stage == stage]
-    under_way = max(accumulate(steps))
+    in_flight = max(accumulate(steps))
     if options.checkpointing == "never":
-        return [2 * cost.weights + cost.kept * under_way for cost in costs]
-    return [2 * cost.weights + cost.kept + cost.given * under_way for cost in costs]
+        return [cost.kept * in_flight for cost in costs]
+    return [cost.kept + cost.given * in_flight for cost in costs]
 
 
 def make_plan(
@@ -145,11 +217,26 @@ def make_plan(
     options: Options,
     workers: Workers,
     groups: Sequence[Transport] = (),
+    *,
+    free: Sequence[float] | None = None,
 ) -> Plan:
-    """Divides ``module`` for arguments like ``example``, a whole batch. ``groups``: of ranks that must divide
-    it alike, each of which must call it; rank 0 of each in turn decides for the others. Raises
-    :class:`ModelError` where it cannot be divided so, or does not fit, and :class:`ConfigError` for options
-    that do not go together.
+    """Trace and measure a module, and choose the cuts that balance its stages within the free memory.
+
+    Args:
+        module: The module, which may be deferred.
+        example: The arguments of a whole batch.
+        options: The settings of the pipeline.
+        workers: This rank's devices.
+        groups: Ranks that must agree on the cuts. All of them must call this, and each rank 0 decides.
+        free: The bytes available at each of ``options.devices``. A caller that passes them also calls
+            :meth:`Plan.require_fit`. By default, every rank is taken to have this rank's free memory.
+
+    Returns:
+        The plan. If no cuts are expected to fit, it has those that exceed the memory least.
+
+    Raises:
+        ModelError: If the module cannot be divided, or if it cannot fit and ``free`` is not given.
+        ConfigError: If the options contradict each other.
     """
     make_schedule(options.schedule, options.stages, len(options.devices), options.microbatches)
     if options.balance not in BALANCES:
@@ -159,22 +246,52 @@ def make_plan(
     found = capture(module, example, options.samples)
     layers = layers_by_hand(found, options.cuts) if options.cuts else layers_of(found)
     microbatch = found.divide(example, options.microbatches)[1][0]
+    require_same(found, module, microbatch)
     costs = _costs(found, layers, module, microbatch, workers)
+    sizes = tensor_sizes(module, shardable(found, module, workers.shards) if workers.sharded else ())
+    places, ranks = len(options.devices), len(options.devices) // len(workers.groups)
+    available = free or free_per_group(module, workers, solo()) * ranks
+    room = [
+        available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
+    ]
     if options.cuts:
         ends = tuple(range(1, options.stages + 1))
     else:
+        stored = _stored_bytes(costs[0], sizes, options.footprint)
+        memory = [np.add(stored, _activations(options, s, costs[0])).tolist() for s in range(options.stages)]
         ends = balance(
             list(map(BALANCES[options.balance], costs[0])),
             options.stages,
             speeds=[_total(costs[0]) / _total(costs[stage % len(costs)]) for stage in range(options.stages)],
-            memory=[_memory(options, stage, costs[0]) for stage in range(options.stages)],
-            limits=[_room(options, stage) for stage in range(options.stages)],
+            memory=memory,
+            limits=relaxed_limits(memory, room),
         )
     for group in groups:
         agreed = np.array(ends)  # ranks have measured different times
         group.broadcast(agreed)
         ends = tuple(agreed.tolist())
-    return Plan(options, found, tuple(costs[0]), ends)
+    plan = Plan(options, found, tuple(costs[0]), ends, sizes, workers.groups, room)
+    if free is None:
+        for rank in range(ranks):
+            plan.require_fit(module, rank, solo())
+    return plan
+
+
+def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> list[float]:
+    """Return the bytes that each group of ``workers`` may use for the module. Every rank must call this."""
+    devices = [device for group in workers.groups for device in group]
+    shares = zip(devices, fair_shares(devices, world), strict=True)
+    free = {device: share + allocated_on(module, device) / devices.count(device) for device, share in shares}
+    return [len(group) * min(free[device] for device in group) for group in workers.groups]
+
+
+def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footprint: Footprint) -> list[int]:
+    """Return each layer's peak bytes for the tensors that no earlier layer uses."""
+    seen, stored, additive = set[str](), [], replace(footprint, scratch=0)
+    for cost in costs:
+        stored.append(additive.peak([sizes[name] for name in cost.tensors - seen], 0))
+        seen |= cost.tensors
+    return stored
 
 
 def _costs(
@@ -188,7 +305,7 @@ def _costs(
 
     def measure(number: int) -> None:
         if kinds.index(kinds[number]) == number:
-            measured[number] = profile(found, layers, module, example, workers.devices[number])
+            measured[number] = measure_layers(found, layers, module, example, workers.devices[number])
 
     workers.run(measure)
     return [measured[kinds.index(kind)] for kind in kinds]
@@ -196,12 +313,3 @@ def _costs(
 
 def _total(costs: Sequence[Cost]) -> float:
     return sum(cost.forward + cost.backward for cost in costs)
-
-
-def _room(options: Options, stage: int) -> float:
-    """Bytes that the stage may take: its share of what is free on its device."""
-    device = options.devices[stage % len(options.devices)]
-    sharing = sum(options.devices[s % len(options.devices)] == device for s in range(options.stages))
-    if device.type == "cuda":
-        return torch.cuda.mem_get_info(device)[0] / sharing
-    return os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / sharing

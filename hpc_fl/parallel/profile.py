@@ -13,7 +13,6 @@ from hpc_fl.models.deferred import materialize
 from hpc_fl.parallel.capture import Arguments, Capture
 from hpc_fl.parallel.cut import Layer, Part, parts_of
 from hpc_fl.parallel.operations import RANDOM
-from hpc_fl.parallel.proof import require_same
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.slots import named_tensors
 
@@ -36,14 +35,6 @@ class Cost:
     kept: int
     given: int
     tensors: frozenset[str] = frozenset()
-
-
-def profile(
-    capture: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, device: torch.device
-) -> list[Cost]:
-    """Check the capture against the module, then measure the layers as :func:`measure_layers` does."""
-    require_same(capture, module, example)
-    return measure_layers(capture, layers, module, example, device)
 
 
 def measure_layers(

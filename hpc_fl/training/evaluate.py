@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -19,6 +19,9 @@ from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.losses import Loss
 from hpc_fl.training.measure import Measure, Spread, Values, ratios, read_samples, scores_of, share_of
 from hpc_fl.training.targets import Target, record_of, sums_of
+
+_MIN_CHUNK: Final = 1 << 14
+_MAX_CHUNKS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,13 +170,14 @@ class ConsensusEvaluator(Evaluator):
 
     @torch.no_grad()
     def __call__(self, rows: Tensor) -> Scores:  # type: ignore[override]
-        """The scores of ``rows`` (B, n) float32: the models of the parties hosted here, in the order of the
-        store's ``party_ids``. They are left as they are; the model is left with the consensus values.
+        """Score the hosted parties' models, ``rows`` (B, n) in the order of the store's ``party_ids``.
 
-        Every rank must call it; all get the same scores.
+        The model is left with the consensus values. Every rank must call this and gets the same scores.
         """
         mean = self.mean(rows)
-        squares = sum(float(torch.linalg.vector_norm(row - mean, dtype=torch.float64)) ** 2 for row in rows)
+        differences = (row[chunk] - mean[chunk] for row in rows for chunk in self._chunks())
+        norms = [torch.linalg.vector_norm(one, dtype=torch.float64).to(mean.device) for one in differences]
+        squares = sum(norm**2 for norm in torch.stack(norms).tolist()) if norms else 0.0
         self.model.module.eval()
         sums_of_own, scores = self._own_models(rows)
         groups = [ratios(sums_of_own), *scores]
@@ -189,16 +193,20 @@ class ConsensusEvaluator(Evaluator):
 
     @torch.no_grad()
     def mean(self, rows: Tensor) -> Tensor:
-        """The consensus model (n,) float32 on the model's device, the same bits on every rank; every rank
-        must call it with its ``rows`` (B, n).
-        """
-        total = self.model.layout.zeros(dtype=torch.float64)
-        for row in rows:
-            total += row
-        mean = total.div_(self.parties).float()
-        del total
+        """Return the mean (n,) of all ranks' ``rows`` (B, n), identical on every rank (collective)."""
+        mean = self.model.layout.empty()
+        for chunk in self._chunks():
+            total = torch.zeros_like(mean[chunk], dtype=torch.float64)
+            for row in rows[:, chunk]:
+                total += row
+            mean[chunk].copy_(total.div_(self.parties))
         self._measure.reduce(mean, "measuring")
         return mean
+
+    def _chunks(self) -> list[slice]:
+        """Divide the model's elements so that float64 temporaries stay small compared with the rows."""
+        size = max(_MIN_CHUNK * len(self.store.party_ids), _MIN_CHUNK, self.model.n // _MAX_CHUNKS)
+        return [slice(start, start + size) for start in range(0, self.model.n, size)]
 
     def _own_models(self, rows: Tensor) -> tuple[Values, list[Values]]:
         """Of the parties hosted here: for each with samples the sum and the number of its hits on them, for

@@ -22,7 +22,7 @@ mean of the lowest tenth of them.
 """
 
 _TENTH: Final = 10
-_BATCH_BYTES: Final = 8 << 20
+BATCH_BYTES: Final = 8 << 20
 """What the widest layer may give for a batch: it stays in the cache, and more of it takes longer."""
 
 
@@ -66,7 +66,7 @@ class Measure:
         """The model's outputs for some samples, batch by batch."""
         if self._widest is None:
             self._widest = _widest(self._model, x[:2])
-        most = max(self._fits, _BATCH_BYTES // self._widest)
+        most = max(self._fits, BATCH_BYTES // self._widest)
         # Of even size: a last batch of one sample is too small for some layers.
         yield from map(self._model, x.tensor_split(-(-len(x) // most)))
 

@@ -61,7 +61,6 @@ def test_a_rank_has_the_buffers_that_the_plan_names(tmp_path: Path, changes: dic
     found = (run_ranks(RANKS, rank)[0] - before) / RANKS
     # Between rounds there are no gradients but those in a flat buffer, and no optimisers but those kept.
     of_training = 1 if chosen.keeps_optimizer else 3
-    of_training += PARTIES * bool(chosen.exchange.own_elements)  # side by side while they are added up
     each = PARTIES // RANKS
     planned = sum(need.rank + each * need.party for need in assemble.plan_memory(chosen)[1]) - of_training
     assert found == pytest.approx(planned, abs=0.2)

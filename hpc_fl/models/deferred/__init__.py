@@ -6,5 +6,6 @@ parameter keeps only the steps that produce it, which are replayed whenever its 
 """
 
 from hpc_fl.models.deferred.build import build_deferred as build_deferred
+from hpc_fl.models.deferred.build import host_bytes as host_bytes
 from hpc_fl.models.deferred.tensor import DeferredTensor as DeferredTensor
 from hpc_fl.models.deferred.tensor import materialize as materialize

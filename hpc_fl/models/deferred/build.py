@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hpc_fl.errors import HpcFlError
 from hpc_fl.models.deferred.dispatch import MIN_ELEMENTS, Cache, dispatch, is_dense
 from hpc_fl.models.deferred.graph import Geometry, HostData, steps_for
 from hpc_fl.models.deferred.operators import Operator, tensors_in
@@ -48,6 +49,8 @@ def build_deferred(
     try:
         with _loading_in_this_thread(), _RawAccess(), recorder:
             module = factory()
+    except HpcFlError:
+        raise
     except Exception as error:
         summary = str(error).strip().partition("\n")[0]
         reason = f"the model function cannot be recorded ({type(error).__name__}: {summary})"
@@ -139,13 +142,18 @@ def _materialize_other_tensors(module: nn.Module) -> None:
             tensor.data = materialize(tensor).to(tensor.device)
 
 
-def _host_memory_reason(module: nn.Module) -> str | None:
-    """Explain why weights are in host memory if they exceed the largest parameter or half of the model."""
+def host_bytes(module: nn.Module) -> int:
+    """Return the bytes of host memory that back the module's deferred parameters, ignoring tiny tensors."""
     parameters = [one for one in module.parameters() if isinstance(one, DeferredTensor)]
     steps = steps_for(one.deferred_storage.value for one in parameters)
     sizes = {step.storage._cdata: step.storage.nbytes() for step in steps if isinstance(step, HostData)}
-    held = sum(size for size in sizes.values() if size >= MIN_ELEMENTS * torch.float64.itemsize)
-    weights = [one.nbytes for one in parameters]
+    return sum(size for size in sizes.values() if size >= MIN_ELEMENTS * torch.float64.itemsize)
+
+
+def _host_memory_reason(module: nn.Module) -> str | None:
+    """Explain why weights are in host memory if they exceed the largest parameter or half of the model."""
+    held = host_bytes(module)
+    weights = [one.nbytes for one in module.parameters() if isinstance(one, DeferredTensor)]
     if held <= min(max(weights, default=0), sum(weights) / 2):
         return None
     return (

@@ -64,38 +64,39 @@ def dispatch(
 ) -> Any:
     """Apply an operator. New results are deferred only if a running factory passes its ``cache``."""
     name, first, kwargs = name_of(operator), args[0] if args else None, kwargs or {}
-    if operator is torch.ops.aten.set_.source_Tensor and all(isinstance(one, DeferredTensor) for one in args):
-        assign_data(*args)
-        return first
     if name in _UNTRACKED_ALIASING:
         return _alias(operator, args, kwargs)
-    if isinstance(first, DeferredTensor):
-        if operator.is_view and operator.has_kernel_for_dispatch_key(_COMPOSITE):
-            # Inference mode passes on operators such as reshape, which return either a view or a copy.
-            return operator._op_dk(_COMPOSITE, *args, **kwargs)
-        if operator.is_view:
-            views = operator(_on_meta(first), *args[1:], **kwargs)
-            with torch.inference_mode(first.is_inference()):
-                return tree_map_only(
-                    Tensor, lambda v: first.over(first.deferred_storage, Geometry.of(v)), views
-                )
-        if name == "_to_copy":
-            return _cast(first, kwargs)
-    elif name == "lift_fresh":
+    if name == "lift_fresh" and not isinstance(first, DeferredTensor):
         return _from_file(args[0])
-    elif operator.is_view:
-        return operator(*args, **kwargs)
+    if name == "_to_copy" and isinstance(first, DeferredTensor):
+        return _cast(first, kwargs)
+    if operator.is_view:
+        return _view(operator, args, kwargs)
     return _Execution(operator, operators.by_name(operator, args, kwargs), cache).run()
 
 
 DeferredTensor.handler = dispatch
 
 
+def _view(operator: Operator, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    if operator.has_kernel_for_dispatch_key(_COMPOSITE):
+        # Inference mode passes on operators such as reshape, which return either a view or a copy.
+        return operator._op_dk(_COMPOSITE, *args, **kwargs)
+    if not isinstance(base := args[0], DeferredTensor):
+        return operator(*args, **kwargs)
+    views = operator(_on_meta(base), *args[1:], **kwargs)
+    with torch.inference_mode(base.is_inference()):
+        return tree_map_only(Tensor, lambda view: base.over(base.deferred_storage, Geometry.of(view)), views)
+
+
 def _alias(operator: Operator, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Apply an operator that shares memory in a way that the graph cannot express."""
-    if name_of(operator) == "set_" and isinstance(args[0], DeferredTensor):
-        raise NotImplementedError("Tensor.set_() cannot replace the storage of a deferred tensor")
-    return operator(*tree_map_only(DeferredTensor, DeferredTensor.expose, args), **kwargs)
+    """Apply an operator that shares memory in another way than as a strided view."""
+    if name_of(operator) != "set_" or not isinstance(args[0], DeferredTensor):
+        return operator(*tree_map_only(DeferredTensor, DeferredTensor.expose, args), **kwargs)
+    if operator is not torch.ops.aten.set_.source_Tensor or not isinstance(args[1], DeferredTensor):
+        raise NotImplementedError("Tensor.set_() cannot give a deferred tensor a real storage")
+    assign_data(*args)
+    return args[0]
 
 
 def _on_meta(tensor: DeferredTensor) -> Tensor:

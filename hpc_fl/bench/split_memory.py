@@ -1,0 +1,118 @@
+"""Peak memory of a model that is split over ranks or GPUs, compared with the unsplit run and with the plan.
+
+Each measurement is a new process that trains a round, evaluates, checkpoints, resumes for a second round and
+writes the final model. CPU figures are peak resident memory above the same process when it was idle, with
+hpc_fl and torch imported and MPI started. GPU figures are the peak bytes of torch's allocator.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Final
+
+from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
+from hpc_fl.bench.record import Record
+from hpc_fl.config import make_config
+from hpc_fl.telemetry.track import say
+
+if TYPE_CHECKING:
+    from torch import nn
+
+LAYERS: Final = 16
+FEATURES: Final = 3072
+"""The width for which the CPU targets are set. In a smaller model, the libraries outweigh the weights."""
+RANKS: Final = 4
+RANK_TARGET: Final = 0.33
+GPU_TARGET: Final = 0.6
+PLAN_TARGET: Final = 15.0
+"""The largest error of the plan, in per cent."""
+
+
+def over_ranks(features: int) -> Iterator[list[Record]]:
+    """Compare the largest of four CPU ranks with a single process."""
+    target = RANK_TARGET if features >= FEATURES else None
+    yield _compare(features, "cpu", {"party_ranks": RANKS}, (f"{RANKS} ranks", "one process"), target)
+
+
+def over_gpus(features: int) -> Iterator[list[Record]]:
+    """Compare the larger of two pipeline stages on two GPUs with a single GPU."""
+    names = run_worker(gpu_names)
+    if len(names) < 2:
+        say(
+            f"bench memory: case=gpus is not measured, because it needs two GPUs and torch finds {len(names)}"
+        )
+        return
+    yield _compare(features, "cuda", {"stages": 2}, (f"2 GPUs ({names[0]})", "one GPU"), GPU_TARGET)
+
+
+def _compare(
+    features: int, device: str, parallel: dict[str, int], titles: tuple[str, str], target: float | None
+) -> list[Record]:
+    n, peaks, errors = LAYERS * features * (features + 1), [], []
+    for title, section in zip(titles, (parallel, {}), strict=True):
+        settings, ranks = settings_for(features, device, section), section.get("party_ranks", 1)
+        with TemporaryDirectory() as folder:
+            measured = run_worker(measure, settings, folder, where=ranks)
+        planned = run_worker(predict, settings)
+        error = max(abs(plan / peak - 1) for plan, peak in zip(planned, measured, strict=True))
+        case = f"error of hpc-fl plan, {title}: {max(planned) / 1e6:.0f} MB planned"
+        facts = {"unit": "%", "n": n, "ranks": ranks}
+        errors.append(Record.of(case, 100 * error, "allowed", PLAN_TARGET, target and 1.0, **facts))
+        peaks.append(max(measured) / 1e6)
+    facts = {"unit": "MB", "n": n, "ranks": errors[0].ranks}
+    return [
+        Record.of(f"largest peak of {titles[0]}", peaks[0], titles[1], peaks[1], target, **facts),
+        *errors,
+    ]
+
+
+def stack(features: int) -> nn.Module:
+    """Return the benchmark's model."""
+    from torch import nn
+
+    return nn.Sequential(*(nn.Linear(features, features) for _ in range(LAYERS)))
+
+
+def settings_for(features: int, device: str, parallel: dict[str, int]) -> dict[str, Any]:
+    """Return the configuration: one party, two rounds of two steps of plain SGD, batch size 4."""
+    model = {"name": f"{__name__}:stack", "args": {"features": features}}
+    more: dict[str, Any] = {"rounds": 2, "model": model, "device": device, "parallel": parallel}
+    return synthetic_run(1, 8, features, test_samples=8, batch_size=4, **more)
+
+
+def gpu_names() -> list[str]:
+    """Return the names of the visible GPUs."""
+    import torch
+
+    return [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
+
+
+def measure(settings: dict[str, Any], folder: str) -> list[int]:
+    """Run and resume ``settings``, and return the peak bytes of each rank, or of each GPU in use."""
+    import torch
+
+    from hpc_fl.comm.control import allgather_json
+    from hpc_fl.session import Session
+
+    with worker(threads=1) as (transport, _):
+        idle = resident()["VmRSS"]
+        for rounds in (1, 2):
+            config = make_config(settings | {"rounds": rounds})
+            session = Session(config, transport, run_dir=f"{folder}/run", resume=rounds > 1)
+            session.run()
+            session.close()
+            devices = session.site.model.devices
+            del session
+            gc.collect()
+        if config.device == "cpu":
+            return allgather_json(transport, resident()["VmHWM"] - idle)
+        return [torch.cuda.max_memory_allocated(device) for device in devices]
+
+
+def predict(settings: dict[str, Any]) -> list[int]:
+    """Return the peaks that ``hpc-fl plan`` prints."""
+    from hpc_fl.assemble import MemoryPlan
+
+    return [peak.total for peak in MemoryPlan(make_config(settings)).peaks]

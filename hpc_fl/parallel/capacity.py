@@ -1,0 +1,162 @@
+"""Find out how much memory a rank can still allocate, and reject a run that needs more."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from hashlib import sha256
+from math import inf
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import torch
+from torch import nn
+
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.transport import Transport
+from hpc_fl.errors import ModelError
+from hpc_fl.models.deferred import DeferredTensor, host_bytes
+from hpc_fl.slots import named_tensors
+from hpc_fl.telemetry.units import format_bytes
+
+_PROC: Final = Path("/proc")
+_CGROUPS: Final = Path("/sys/fs/cgroup")
+
+
+class Pool(NamedTuple):
+    """Memory that ranks may share: a GPU, a host or a control group. Equal pools have equal keys."""
+
+    key: str
+    name: str
+    free: int
+
+
+class Demand(NamedTuple):
+    """A rank's peak bytes on a device: a lower bound, an estimate, and the part that is allocated already."""
+
+    least: int
+    expected: int
+    allocated: int = 0
+
+
+def allocated_on(module: nn.Module, device: torch.device) -> int:
+    """Return the bytes that the module's tensors occupy on ``device`` now."""
+    tensors = named_tensors(module).values()
+    real = (one for one in tensors if one.device == device and not isinstance(one, DeferredTensor))
+    behind_deferred = host_bytes(module) if device.type == "cpu" else 0
+    return sum(one.numel() * one.element_size() for one in real) + behind_deferred
+
+
+def pools_of(device: torch.device) -> list[Pool]:
+    """Return every known limit on allocations on ``device``. Caches and swap space count as free."""
+    if device.type == "cuda":
+        cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+        key = _key(torch.cuda.get_device_properties(device).uuid)
+        return [Pool(key, str(device), torch.cuda.mem_get_info(device)[0] + cached)]
+    host = read_counters(_PROC / "meminfo")
+    if "MemAvailable" not in host:
+        return []
+    swap = host.get("SwapFree", 0)
+    return [Pool(_key("host"), "the host", host["MemAvailable"] + swap), *_control_groups(swap)]
+
+
+def free_bytes(device: torch.device) -> float:
+    """Return the bytes that this process can still allocate on ``device``; infinity if that is unknown."""
+    return min((pool.free for pool in pools_of(device)), default=inf)
+
+
+def fair_shares(devices: Sequence[torch.device], world: Transport) -> list[float]:
+    """Divide each pool's free bytes evenly among all ranks' ``devices``. Every rank must call this."""
+    pools = [pools_of(device) for device in devices]
+    keys = allgather_json(world, [pool.key for limits in pools for pool in limits])
+    users = Counter(key for theirs in keys for key in theirs)
+    return [min((pool.free / users[pool.key] for pool in limits), default=inf) for limits in pools]
+
+
+def require_fit(demands: Mapping[torch.device, Demand], weights: float, world: Transport) -> None:
+    """Check the demands of all ranks against the memory that they share. Every rank must call this.
+
+    Only the lower bounds can reject a run. Estimates that exceed a pool are logged as a warning.
+
+    Args:
+        demands: This rank's demand on each of its devices.
+        weights: The bytes of the whole model, for the message.
+        world: All ranks of the run.
+
+    Raises:
+        ModelError: On every rank, if the demands on any pool exceed it.
+    """
+    mine = [(pool, demand) for device, demand in demands.items() for pool in pools_of(device)]
+    users: dict[str, list[tuple[int, Pool, Demand]]] = {}
+    for rank, theirs in enumerate(allgather_json(world, mine)):
+        for pool, demand in theirs:
+            users.setdefault(pool[0], []).append((rank, Pool(*pool), Demand(*demand)))
+    for sharing in users.values():
+        ranks, pools, wanted = zip(*sharing, strict=True)
+        needed = sum(demand.least for demand in wanted)
+        available = max(pool.free for pool in pools) + sum(demand.allocated for demand in wanted)
+        expected = sum(demand.expected for demand in wanted)
+        where = pools[0].name + (f" of rank {ranks[0]}" if world.size > 1 else "")
+        where += f" (shared by {len(ranks)} ranks)" if len(ranks) > 1 else ""
+        sizes = (
+            f"its weights take {format_bytes(weights)}, and training needs about {format_bytes(expected)} "
+            f"(at least {format_bytes(needed)}) on {where}, where {format_bytes(available)} are available. "
+            "Split the model over more devices or hosts (parallel.stages, parallel.shards, "
+            "parallel.party_ranks), or reduce what hpc-fl plan lists."
+        )
+        if needed > available:
+            raise ModelError(f"the model does not fit: {sizes}")
+        if expected > available and world.rank == ranks[0]:
+            logging.getLogger(__name__).warning("the model may not fit: %s", sizes)
+
+
+def read_counters(path: Path) -> dict[str, int]:
+    """Parse lines such as "MemAvailable: 12 kB" or "file 4096" into bytes. A missing file has none."""
+    lines = (line.split() for line in _read(path).splitlines())
+    return {
+        words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
+        for words in lines
+        if len(words) > 1 and words[1].isdigit()
+    }
+
+
+def _control_groups(swap: int) -> Iterator[Pool]:
+    """Yield the limits of this process's control group and of its ancestors, for cgroup v1 and v2."""
+    for line in _read(_PROC / "self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers and "memory" not in controllers.split(","):
+            continue
+        own = Path(path.lstrip("/"))
+        for folder in (_CGROUPS / controllers / group for group in (own, *own.parents)):
+            if controllers:
+                memory = _headroom(folder, "limit_in_bytes", "usage_in_bytes")
+                free = min(memory + swap, _headroom(folder, "memsw.limit_in_bytes", "memsw.usage_in_bytes"))
+            else:
+                memory = _headroom(folder, "max", "current")
+                free = memory + min(swap, _headroom(folder, "swap.max", "swap.current"))
+            if free < inf:
+                stat, prefix = read_counters(folder / "memory.stat"), "total_" if controllers else ""
+                free += sum(
+                    stat.get(prefix + k, 0) for k in ("active_file", "inactive_file", "slab_reclaimable")
+                )
+                yield Pool(_key(folder.stat().st_ino), "the host's memory cgroup", max(0, int(free)))
+
+
+def _headroom(folder: Path, limit: str, usage: str) -> float:
+    allowed, used = (_read(folder / f"memory.{name}") for name in (limit, usage))
+    return int(allowed) - int(used or 0) if allowed.isdigit() else inf
+
+
+def _key(name: object) -> str:
+    """Identify a pool of this machine without revealing the machine to other sites."""
+    machine = _read(_PROC / "sys/kernel/random/boot_id"), os.uname().nodename
+    return sha256(f"{machine} {name}".encode()).hexdigest()[:16]
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:
+        return ""

@@ -1,0 +1,91 @@
+"""Predict the bytes on a device from the tensors that it stores."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from torch import nn
+
+from hpc_fl.slots import named_tensors
+
+
+class TensorSize(NamedTuple):
+    """The size of a parameter or buffer.
+
+    Attributes:
+        nbytes: The bytes in the tensor's own dtype.
+        master: The bytes of one float32 copy if the tensor is trained, otherwise 0.
+        sharded: Whether the tensor is divided evenly among the devices of its stage.
+    """
+
+    nbytes: float
+    master: float
+    sharded: bool = False
+
+    @property
+    def gradient(self) -> float:
+        return self.nbytes if self.master else 0
+
+    def on_shard(self, shard: int, shards: int) -> TensorSize:
+        """Return the part on one device of a stage. The first device stores what is not sharded."""
+        share = 1 / shards if self.sharded else float(shard == 0)
+        return TensorSize(self.nbytes * share, self.master * share)
+
+
+def tensor_sizes(module: nn.Module, sharded: Collection[str] = ()) -> dict[str, TensorSize]:
+    """Return the sizes of the module's parameters and buffers by name."""
+    return {
+        name: TensorSize(
+            one.numel() * one.element_size(), 4 * one.numel() * one.requires_grad, name in sharded
+        )
+        for name, one in named_tensors(module).items()
+    }
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """The float32 copies of each trainable parameter that a run holds besides weights and gradients.
+
+    The default describes a forward and backward pass alone.
+
+    Attributes:
+        training: The copies during local training.
+        between: The most copies at other times (exchange, checkpoint), when there are no gradients.
+        least: The copies that are certain to exist together with the gradients.
+        step: The temporary copies during an optimiser step.
+        scratch: The temporary copies of the largest tensor during an optimiser step.
+        master_weights: Whether parameters of other dtypes have a float32 copy.
+    """
+
+    training: float = 0.0
+    between: float = 0.0
+    least: float = 0.0
+    step: float = 0.0
+    scratch: float = 0.0
+    master_weights: bool = False
+
+    def peak(self, tensors: Sequence[TensorSize], backward: float, evaluation: float = 0.0) -> int:
+        """Return the expected peak bytes of a device.
+
+        Args:
+            tensors: The tensors that the device stores.
+            backward: The peak bytes of activations and gradients in a training step.
+            evaluation: The peak bytes of activations in an evaluation.
+        """
+        copy, largest = sum(one.master for one in tensors), max((one.master for one in tensors), default=0)
+        stepping = sum(one.gradient for one in tensors) + self.step * copy + self.scratch * largest
+        training = self.training * copy + max(backward, stepping)
+        return round(
+            self._weights(tensors) + max(training, self.between * copy, self.least * copy + evaluation)
+        )
+
+    def lower_bound(self, tensors: Sequence[TensorSize]) -> int:
+        """Return the bytes without which a device that stores ``tensors`` cannot complete the run."""
+        return round(self._weights(tensors) + sum(one.gradient + self.least * one.master for one in tensors))
+
+    def _weights(self, tensors: Sequence[TensorSize]) -> float:
+        return sum(
+            one.nbytes + one.master * (self.master_weights and one.master != one.nbytes) for one in tensors
+        )
