@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -104,11 +105,38 @@ def _torch() -> Iterator[Finding]:
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
         yield Finding("GPUs", ", ".join(names))
+        yield from _gpu_kernels()
     elif seen := _nvidia_smi():
         advice = "torch does not see them: install a torch build for CUDA, or check the driver"
         yield Finding("GPUs", seen, advice)
     else:
         yield Finding("GPUs", "none: runs use the CPU")
+
+
+def _gpu_kernels() -> Iterator[Finding]:
+    """Compile and run the top-k and 1-bit kernels on each GPU, and compare their results with the CPU's."""
+    import torch
+
+    from hpc_fl.backends.cupy_launcher import INSTALL
+    from hpc_fl.compression import OneBit, TopK
+
+    topic, x = "GPU kernels", torch.arange(1000.0).sin()
+    for index, codec in product(range(torch.cuda.device_count()), (TopK(ratio=0.1), OneBit())):
+        case, expected = f"{codec.name} on cuda:{index}", torch.empty_like(x)
+        codec.decode(codec.encode(x), expected)
+        try:
+            found = x.cuda(index)
+            codec.decode(codec.encode(found), found)
+            matches = torch.allclose(found.cpu(), expected)
+        except Exception as error:  # The driver, NVRTC and CuPy have no common base class for their errors.
+            yield Finding(topic, f"{case} failed: {error}", f"check the driver, and CuPy: {INSTALL}")
+            return
+        if not matches:
+            yield Finding(
+                topic, f"{case} differs from the CPU", "run scripts/gpu_check.sh and report its output"
+            )
+            return
+    yield Finding(topic, "top-k and 1-bit match the CPU on every GPU")
 
 
 def _nvidia_smi() -> str:
@@ -127,7 +155,7 @@ def _frameworks() -> Iterator[Finding]:
 
     names = "cupy", "cupy-cuda12x", "cupy-cuda13x"
     cupy = next((f"{name} {found}" for name in names if (found := version_of(name))), None)
-    yield Finding("CuPy", cupy or f"none (compression on a GPU needs it: {INSTALL})")
+    yield Finding("CuPy", cupy or f"none (the compression kernels on a GPU need it: {INSTALL})")
     horovod = version_of("horovod")
     yield Finding("Horovod", horovod or "none (comm.transport=horovod: bash scripts/install_horovod.sh)")
 

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Checks the kernels on the GPU of this machine: tests/gpu, the benchmark of the kernels, and memory checks.
+# Runs the device tests (tests/gpu), the kernel benchmark and compute-sanitizer on the real GPUs of this machine.
+# Without a GPU, `python -m pytest tests/gpu` runs the device tests on the stand-in (tests/standin).
 #
 #   bash scripts/gpu_check.sh [tests] [bench] [memory]       default: all three
 #
-# From a plain checkout: nothing is installed or fetched. PYTHON (default: .venv/bin/python where there is one, else
-# python3) needs torch, cupy, numpy, mpi4py and pytest; what needs a package that is not there is left out, and said.
+# Nothing is installed or fetched. PYTHON (default: .venv/bin/python if it exists, else python3) needs hpc_fl[dev] and
+# CuPy. A step that lacks a package is reported as left out.
 # Ends with a table, and writes gpu_check.json; OUT names another file, or a folder for it and the logs.
 # Exit code: 0; 1 where a step failed or nothing could be checked; 3 where there is no GPU.
 set -uo pipefail
@@ -40,7 +41,7 @@ step() {
     if ((code == 0)); then
         results+=(ok) details+=("$(grep -E '[0-9]+ (passed|skipped)|ERROR SUMMARY|RACECHECK SUMMARY' "$log" | tail -1)")
     elif ((code == 5)); then # pytest: no tests were left to run
-        results+=("left out") details+=("$(grep -E '^SKIPPED' "$log" | head -1)")
+        results+=("left out") details+=("$(grep -E '^SKIPPED|deselected' "$log" | head -1)")
     elif [[ -n $missing ]]; then
         results+=("left out") details+=("$missing")
     else
@@ -121,7 +122,7 @@ if bench.exists():
 target.write_text(json.dumps(found, indent=1) + "\n")
 print("\n== " + found["gpu"])
 for step in steps:
-    print("{step:28} {result:9} {seconds:>5} s  {detail}".format(**step))
+    print("{step:44} {result:9} {seconds:>5} s  {detail}".format(**step))
 print(f"written: {target}")
 results = [step["result"] for step in steps]
 sys.exit("FAILED" in results or "ok" not in results)

@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,8 @@ from hpc_fl.collectives.collective import Lane
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.tls.keys import make_keys
 from hpc_fl.errors import TransportError
+from hpc_fl.horovod.engine import Engine
+from hpc_fl.horovod.request import Request
 from hpc_fl.launch.mpirun import environment, mpirun_command
 
 
@@ -146,12 +150,23 @@ def test_allreduce_stages_for_a_users_transport_and_leaves_it_open():
 
 
 @pytest.mark.gpus(2)
-def test_background_collectives_inherit_the_device_and_every_stream():
-    def current():
-        return torch.cuda.current_device(), torch.cuda.current_stream(0), torch.cuda.current_stream(1)
+@pytest.mark.parametrize("runner", ["lane", "Horovod engine"])
+def test_background_threads_inherit_the_device_the_streams_and_the_thread_count(runner):
+    def settings():
+        streams = torch.cuda.current_stream(0), torch.cuda.current_stream(1)
+        return torch.cuda.current_device(), streams, torch.get_num_threads()
 
-    lane = Lane("test")
-    with torch.cuda.stream(torch.cuda.Stream(0)), torch.cuda.stream(torch.cuda.Stream(1)):
-        assert lane.submit(current).wait(30) == current()
-    assert lane.submit(current).wait(30) == current()
-    lane.close()
+    def job():
+        assert threading.current_thread() is not caller
+        return settings()
+
+    def in_background():
+        if runner == "lane":
+            return lane.submit(job).wait(30)
+        return engine.wait(engine.start(Request("settings", (), job)))
+
+    caller = threading.current_thread()
+    with closing(Lane("test")) as lane, closing(Engine(solo(), "test")) as engine:
+        with torch.cuda.stream(torch.cuda.Stream(0)), torch.cuda.stream(torch.cuda.Stream(1)):
+            assert in_background() == settings()
+        assert in_background() == settings()
