@@ -112,7 +112,7 @@ class FlatModel:
         if changing is None:
             changing = running_statistics(module)
         _check_rules(rules or {}, module)
-        everywhere = _by_rule(dict(module.named_buffers()), rules or {}, changing, own)
+        everywhere = buffers_by_rule(dict(module.named_buffers()), rules or {}, changing, own)
         by_rule = {rule: {k: b for k, b in named.items() if holds(k)} for rule, named in everywhere.items()}
         self._has_local_buffers = bool(everywhere["local"])
         averaged = by_rule["mean"]
@@ -370,12 +370,13 @@ def personal_names(patterns: Sequence[str], module: nn.Module) -> frozenset[str]
     return frozenset(name for matching in found.values() for name in matching)
 
 
-def _by_rule(
+def buffers_by_rule(
     buffers: Mapping[str, Tensor],
     rules: Mapping[str, Rule],
     changing: Collection[str],
     personal: Collection[str],
 ) -> dict[Rule, dict[str, Tensor]]:
+    """Group buffers by their rule; the arguments are those of :class:`FlatModel`."""
     found: dict[Rule, dict[str, Tensor]] = {"mean": {}, "local": {}, "constant": {}}
     for name, tensor in buffers.items():
         varying: Rule = "mean" if tensor.is_floating_point() and name not in personal else "local"

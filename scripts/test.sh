@@ -44,7 +44,7 @@ step mypy
 
 # Built once for all checkouts, in minutes. Its tests are skipped without it, or fail with HPC_FL_REQUIRE=all.
 case " $* " in
-"  " | *horovod* | *" tests "* | *" tests/ "* | *" tests/system "* | *" tests/system/ "* | *test_run*)
+"  " | *horovod* | *" tests "* | *" tests/ "* | *" tests/gpu "* | *" tests/system "* | *" tests/system/ "* | *test_run*)
     bash scripts/install_horovod.sh || printf 'test: no Horovod (see above): its tests cannot run\n' >&2
     ;;
 esac
@@ -61,6 +61,8 @@ else
     # Of those that start ranks some mostly wait, and go side by side, those of a Slurm as one; the others have the
     # machine to themselves.
     OMP_NUM_THREADS=1 run_tests -n auto --dist loadfile --no-loadscope-reorder tests/simt tests/parallel tests/unit
+    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
+    OMP_NUM_THREADS=1 run_tests -n auto --dist worksteal tests/gpu
     waiting=(tests/system/test_{failures,lead,run,train}.py)
     slurm=tests/system/test_slurm.py
     log="$(mktemp)"

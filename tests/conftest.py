@@ -17,6 +17,9 @@ for _signum in (signal.SIGHUP, signal.SIGINT):
         signal.signal(_signum, lambda *_: None)
 
 
+# transformers otherwise downloads optional kernels for a pretrained model as soon as it sees a GPU.
+os.environ.setdefault("USE_HUB_KERNELS", "NO")
+
 # A busy machine is no failure; tests that could hang have limits of their own.
 hypothesis.settings.register_profile("hpc_fl", deadline=None)
 hypothesis.settings.load_profile("hpc_fl")

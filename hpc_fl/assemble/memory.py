@@ -24,7 +24,7 @@ from hpc_fl.assemble.stages import example_batch, plan_split, require_party_size
 from hpc_fl.assemble.work import check_outputs, make_loss
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
-from hpc_fl.flat import _by_rule as buffers_by_rule
+from hpc_fl.flat import buffers_by_rule as buffers_by_rule
 from hpc_fl.flat import personal_names
 from hpc_fl.models.activations import step_memory
 from hpc_fl.parallel.capacity import free_bytes, read_counters

@@ -47,7 +47,7 @@ def test_loss_gradients_and_outputs_match_the_whole_model(name, how):
     expected_loss, expected = plain_gradients(case, 3)
     torch.manual_seed(0)
     options = {"microbatches": 3, "balance": "parameters", **SPLITS[how]}
-    model = split(lambda: CASES[name]().module.double(), case.x, **options)
+    model = split(lambda: CASES[name]().module.to(torch.float64), case.x, **options)
     assert devices_of(model.module) == set(options["devices"])
     loss = model.backward(case.x, case.y, case.loss)
     torch.testing.assert_close(loss.cpu(), expected_loss, rtol=1e-5, atol=1e-6)

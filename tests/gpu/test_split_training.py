@@ -20,11 +20,18 @@ pytestmark = [
 
 MOMENTUM = {"steps": 2, "batch_size": 6, "executor": "loop", "optimizer": {"lr": 0.05, "momentum": 0.9}}
 TRANSFORMER = {
-    "data": {"name": "synthetic", "task": "tokens", "samples": 24, "shape": [5], "classes": 9, "test_samples": 7},
+    "data": {
+        "name": "synthetic",
+        "task": "tokens",
+        "samples": 24,
+        "shape": [5],
+        "classes": 9,
+        "test_samples": 7,
+    },
     "model": {"name": "transformer", "width": 8, "depth": 1, "heads": 2},
     "training": MOMENTUM | {"keep_optimizer": True, "clip_norm": 0.5},
     "strategy": "fedavgm",
-}  # fmt: skip
+}
 SPLITS = {
     "stages": (1, {"devices": ["auto", "auto"]}),
     "shards": (1, {"shards": 2}),
