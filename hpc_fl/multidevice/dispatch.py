@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import torch
 from torch import Tensor
@@ -94,14 +94,15 @@ class Call:
 Rule = Callable[[Call], Any]
 """Computes a call on the devices, or returns NotImplemented before it has written anything."""
 
+_R = TypeVar("_R", bound=Rule)
 _RULES: Final[dict[str, Rule]] = {}
 _operator: Final = cache(Operator)
 
 
-def rule(*names: str) -> Callable[[Rule], Rule]:
+def rule(*names: str) -> Callable[[_R], _R]:
     """Register a rule for operators, including their in-place and ``out=`` variants."""
 
-    def register(function: Rule) -> Rule:
+    def register(function: _R) -> _R:
         _RULES.update(dict.fromkeys(names, function))
         return function
 
@@ -114,11 +115,13 @@ def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwarg
     if operator.composite:
         return overload._op_dk(_COMPOSITE, *args, **kwargs)
     call = Call(operator, {**dict(zip(operator.parameters, args, strict=False)), **kwargs})
-    result = NotImplemented
+    result: Any = NotImplemented
     if operator.rule and (not operator.outs or operator.rule is _RULES[POINTWISE]):
         result = operator.rule(call)
-    if result is NotImplemented:
-        result = _compute_then_copy(call) if operator.outs else _compute_on_host(call, split_type)
+    if result is NotImplemented and operator.outs:
+        _compute_then_copy(call)
+    elif result is NotImplemented:
+        result = _compute_on_host(call, split_type)
     if operator.returns_written:
         written = call.tensors(operator.written)
         return written[0] if len(written) == 1 else tuple(written)

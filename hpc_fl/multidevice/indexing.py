@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.multidevice.dispatch import Call, MultiDeviceError, rule
-from hpc_fl.multidevice.pointwise import unaliased
+from hpc_fl.multidevice.pointwise import broadcast_shape, unaliased
 from hpc_fl.multidevice.tensor import (
     MultiDeviceTensor,
     fetch,
@@ -70,9 +70,12 @@ def _route(tensor: MultiDeviceTensor, index: Tensor) -> Iterator[tuple[Tensor, T
 
 
 def _read(tensor: MultiDeviceTensor, dim: int, index: Tensor) -> Any:
-    split_dim, skipped = tensor.split_dim, (slice(None),) * dim
+    def take(part: Tensor, where: Tensor) -> Any:
+        return torch.ops.aten.index(part, [*[None] * dim, where])
+
+    split_dim = tensor.split_dim
     if split_dim not in _indexed_dims(dim, index):
-        rows = [part[*skipped, gather(index, part.device)] for part in tensor.parts]
+        rows = [take(part, gather(index, part.device)) for part in tensor.parts]
         return join_results(rows, split_dim if split_dim < dim else split_dim - tensor.ndim)
     if not _is_mask(index):
         result = tensor.parts[0].new_empty(resized(tensor.shape, dim, index.numel()))
@@ -82,7 +85,7 @@ def _read(tensor: MultiDeviceTensor, dim: int, index: Tensor) -> Any:
             )
         return result.view(tensor.shape[:dim] + index.shape + tensor.shape[dim + 1 :])
     if dim == split_dim:
-        return join_results([part[*skipped, fetch(index, 0, span)] for span, part in located(tensor)], dim)
+        return join_results([take(part, fetch(index, 0, span)) for span, part in located(tensor)], dim)
     return tensor.reshape(-1)[index.reshape(-1)] if index.ndim == tensor.ndim else NotImplemented
 
 
@@ -94,18 +97,26 @@ def _index(call: Call) -> Any:
     return NotImplemented if single is None else _read(call["self"], *single)
 
 
+def _positions(call: Call) -> Tensor:
+    """Return the ``index`` argument of an ``index_*`` operator as a vector."""
+    index: Tensor = call["index"]
+    if index.ndim > 1 or index.dtype not in (torch.int32, torch.int64):
+        raise IndexError(f"Expected a vector of integer indices, got {tuple(index.shape)} {index.dtype}.")
+    return index.reshape(-1)
+
+
 @rule("index_select")
 def _index_select(call: Call) -> Any:
     tensor = call["self"]
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
-    return _read(tensor, wrap_index(call["dim"], tensor.ndim), torch.atleast_1d(call["index"]))
+    return _read(tensor, wrap_index(call["dim"], tensor.ndim), _positions(call))
 
 
 @rule("masked_select")
 def _masked_select(call: Call) -> Any:
-    tensor, mask = torch.broadcast_tensors(call["self"], call["mask"])
-    return tensor[mask]
+    shape = broadcast_shape(call["self"].shape, call["mask"].shape)
+    return call["self"].expand(shape)[call["mask"].expand(shape)]
 
 
 @rule("nonzero")
@@ -177,7 +188,7 @@ def _values(call: Call, name: str) -> Any:
 
 @rule("index_add", "index_copy", "index_fill")
 def _index_update(call: Call) -> Any:
-    tensor, index, values = call["self"], torch.atleast_1d(call["index"]), _values(call, "source")
+    tensor, index, values = call["self"], _positions(call), _values(call, "source")
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
     name, dim = call.operator.name, wrap_index(call["dim"], tensor.ndim)

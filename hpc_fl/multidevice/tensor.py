@@ -73,7 +73,7 @@ class MultiDeviceTensor(Tensor):
         """Accept the arguments of ``__new__``, which builds the tensor."""
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         return dispatch(cls, func, args, kwargs or {})
 
     @property
@@ -123,7 +123,7 @@ class MultiDeviceTensor(Tensor):
             return nn.Parameter, (self.detach(), self.requires_grad)
         return MultiDeviceTensor, (self.parts, self.split_dim, self.stride())
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         spans = listed(f"{span.start}:{span.stop} on {span.device}" for span in self.spans)
         return f"MultiDeviceTensor({tuple(self.shape)}, {self.dtype}, dim {self.split_dim}: {spans})"
 

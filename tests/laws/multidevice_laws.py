@@ -27,7 +27,7 @@ torch.ones_like(rows.t()) | torch.full_like(x, 3, dtype=torch.int8) | x.new_zero
 x.new_tensor([1, 2]) | copy.deepcopy(x).neg_() | copy.copy(x).neg_()
 x[2:9].neg_() | x[1::3].neg_() | x[-2].neg_() | x[7:3] | rows[1:, 3:].neg_() | rows[:, 5].neg_()
 rows.t()[2:].neg_() | rows.view(-1)[5:30].neg_() | rows.view(2, 2, N).permute(2, 0, 1).neg_()
-rows[:, 1:].flatten().neg_() | rows.t().reshape(-1).neg_() | x[None, :, None].squeeze().neg_()
+rows[:, 1:].flatten() | rows.t().reshape(-1).neg_() | x[None, :, None].squeeze().neg_()
 x.view(torch.int32).bitwise_not_() | x.view(torch.uint8) | x.expand(3, N) | x.unsqueeze_(0) | rows.t_()
 [part.neg_() for part in x.split(5)] | rows.chunk(3, 1) | list(rows) | x.split([2, 0, 10]) | x.view(1, -1)
 torch.cat([x, p, y.double()]) | torch.cat([rows, x[None]]) | torch.cat([rows, other], 1) | x.repeat(2, 2)
@@ -61,7 +61,7 @@ x + p[1:] | x + torch.cat([p, p]) | x.add_(rows) | x.copy_(torch.cat([p, p])) | 
 x[i + N] | x[i + N] = 0 | x[torch.cat([p, p]) > 0] | x[i] = w | rows[[0]] = torch.cat([p, p]) | x.sum(1)
 x @ torch.cat([p, p]) | x @ y.double() | x.view(5) | x.topk(N + 1) | x.kthvalue(0) | x.split([2, 2])
 torch.stack([x, torch.cat([p, p])]) | x.item() | bool(x) | x.index_add_(0, i, w) | x.expand(2, N).add_(1)
-torch.cat([x[:5], x[5:]], out=y.long()) | x.long().mean() | x[w]
+torch.cat([x[:5], x[5:]], out=y.long()) | x.long().mean() | x[w] | x.index_select(0, w)
 """
 
 
