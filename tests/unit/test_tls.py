@@ -91,6 +91,14 @@ def test_a_site_that_fails_ends_the_wait_of_all(keys: Path) -> None:
     assert all("the disk is full" in str(error) for error in over_tls(keys, 2, fails))
 
 
+def test_a_site_with_an_older_protocol_is_refused(keys, monkeypatch):
+    monkeypatch.setattr("hpc_fl.comm.tls.site.RELEASE", "0.1.0")
+    hub = LeadHub((HERE, 0), keys / "lead.key", NAMES[:1], "", print)
+    with pytest.raises(ConfigError, match=r"this site 0\.1\.0: install the same"):
+        SiteHub((HERE, hub.port), keys / "mayo.key", print)
+    hub.close()
+
+
 def test_only_keys_of_the_study_open_the_door(keys: Path, tmp_path: Path) -> None:
     make_keys(tmp_path, ["mayo"])
     said: list[str] = []

@@ -14,12 +14,15 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
+from importlib.metadata import version
 from typing import Any, Final
 
 from hpc_fl.comm.threads.hub import Hub, Key
 from hpc_fl.comm.tls.parcels import packed, unpacked
 from hpc_fl.errors import TransportError
 
+RELEASE: Final = f"{version('hpc_fl')}+protocol.2"
+"""Must be equal at the lead and its sites. Raise the number when the messages of a run change."""
 _LENGTH: Final = 8
 _MESSAGE: Final = 5
 """Parts of the key of a message from one rank to another; see InProcessTransport."""

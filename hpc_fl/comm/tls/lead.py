@@ -7,11 +7,21 @@ import atexit
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
 
-from hpc_fl.comm.tls.hub import AGAIN, BUFFER, PATIENCE, DistantHub, Say, closed, framed, keep_alive, received
+from hpc_fl.comm.tls.hub import (
+    AGAIN,
+    BUFFER,
+    PATIENCE,
+    RELEASE,
+    DistantHub,
+    Say,
+    closed,
+    framed,
+    keep_alive,
+    received,
+)
 from hpc_fl.comm.tls.keys import context
 from hpc_fl.comm.tls.parcels import packed
 from hpc_fl.errors import ConfigError, few
@@ -104,8 +114,8 @@ class LeadHub(DistantHub):
             refused = f"{name!r} is no site of this run ({few(self._sites)})"
         elif name in self._waiting or (name in self._ranks and await self._answers(self._ranks[name])):
             refused = f"{name!r} is there already"
-        elif release != version("hpc_fl"):
-            refused = f"the lead has hpc_fl {version('hpc_fl')}, and this site {release}: install the same"
+        elif release != RELEASE:
+            refused = f"the lead has hpc_fl {RELEASE}, and this site {release}: install the same"
         if refused:
             self._say(f"refused: {refused}")
             writer.write(framed(packed(refused=refused)))

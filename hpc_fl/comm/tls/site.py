@@ -8,11 +8,21 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.comm.tls.hub import AGAIN, BUFFER, PATIENCE, DistantHub, Say, closed, framed, keep_alive, received
+from hpc_fl.comm.tls.hub import (
+    AGAIN,
+    BUFFER,
+    PATIENCE,
+    RELEASE,
+    DistantHub,
+    Say,
+    closed,
+    framed,
+    keep_alive,
+    received,
+)
 from hpc_fl.comm.tls.keys import LEAD, context
 from hpc_fl.comm.tls.parcels import unpacked
 from hpc_fl.errors import ConfigError
@@ -63,7 +73,7 @@ class SiteHub(DistantHub):
         opening = asyncio.open_connection(*self._address, ssl=self._tls, server_hostname=LEAD, limit=BUFFER)
         reader, self._writer = await asyncio.wait_for(opening, PATIENCE)
         keep_alive(self._writer)
-        self._writer.write(framed(f"{version('hpc_fl')} {time.time()}".encode()))
+        self._writer.write(framed(f"{RELEASE} {time.time()}".encode()))
         say("connected to the lead; waiting until all sites are there")
         answer = unpacked(await received(reader))
         if why := answer.get("refused"):
