@@ -9,8 +9,10 @@
 set -euo pipefail
 
 root="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
-bash "$root/scripts/setup.sh" dev
 cd -- "$root"
+# The tests start hundreds of Python processes, each of which would otherwise compile the package again.
+unset PYTHONDONTWRITEBYTECODE
+bash scripts/setup.sh dev
 
 # For the virtual cluster and for a Slurm of the tests' own; the tests say so themselves where one cannot be had.
 packages=()
@@ -31,7 +33,7 @@ if ((${#packages[@]})); then
     { ((EUID == 0)) && apt-get -qq update &&
         DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends "${packages[@]}"; } >/dev/null ||
         printf 'test: no %s, and apt-get cannot install it here: its tests cannot run\n' "${packages[@]}" >&2
-fi
+fi & # while the static checks run
 
 failed=()
 step() {
@@ -41,6 +43,7 @@ step() {
 step ruff check .
 step ruff format --check .
 step mypy
+wait
 
 # Built once for all checkouts, in minutes. Its tests are skipped without it, or fail with HPC_FL_REQUIRE=all.
 case " $* " in

@@ -1,5 +1,6 @@
 """Shared by all tests. Being here puts this folder on sys.path, so that tests import `laws.*`."""
 
+import gc
 import os
 import signal
 from collections.abc import Callable
@@ -23,6 +24,12 @@ os.environ.setdefault("USE_HUB_KERNELS", "NO")
 # A busy machine is no failure; tests that could hang have limits of their own.
 hypothesis.settings.register_profile("hpc_fl", deadline=None)
 hypothesis.settings.load_profile("hpc_fl")
+
+
+def pytest_collection_finish():
+    """Keep the garbage collector from scanning torch and the collected tests again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.reduction import DenseFirst, reduction
 from hpc_fl.collectives.sharded import sharded_bytes
@@ -21,7 +22,7 @@ CODEC = OneBit(block=64)
 
 def warm_up(transport: Transport, ledger: Ledger | None = None, rounds: int = ROUNDS) -> DenseFirst:
     ledger = ledger or Ledger()
-    dense = reduction(transport, ledger=ledger)
+    dense = reduction(transport, ledger=ledger, dense=DenseAllreduce)  # a timed choice would vary the bytes
     return DenseFirst(dense, reduction(transport, CODEC, ledger=ledger), rounds)
 
 
