@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl import data
-from hpc_fl.assemble.parts import make_model
+from hpc_fl.assemble.model import make_model
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.data.source import Array, ArraySource
 from hpc_fl.data.tables.opening import open_table

@@ -10,7 +10,7 @@ from math import inf
 import torch
 from torch import nn
 
-from hpc_fl.assemble.parts import BuiltModule, make_module
+from hpc_fl.assemble.model import BuiltModule, make_module
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Dataset

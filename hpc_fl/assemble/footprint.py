@@ -14,12 +14,14 @@ from typing import Final, NamedTuple
 
 import torch
 
-from hpc_fl.assemble.parts import BuiltModule, make_decentralised, make_strategy
+from hpc_fl.assemble.model import BuiltModule
+from hpc_fl.assemble.parts import make_decentralised, make_strategy
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.pairing.exchange import expected_in_a_round
 from hpc_fl.errors import CodecError
 from hpc_fl.parallel.memory import Footprint
+from hpc_fl.privacy.steps import samples_at_once
 from hpc_fl.strategies import MODEL, Own
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import numbers_kept
@@ -34,7 +36,7 @@ _STRATEGY_TEMPORARIES: Final = {
     "ditto": (0.75, 1),
     "distil": (5, 0),
     "d2": (1, 1),
-    "ensemble": (1, 0),
+    "ensemble": (1, 1),
 }
 """Copies per rank and per training party while a strategy forms or applies its updates."""
 
@@ -43,7 +45,7 @@ _AGGREGATOR_TEMPORARIES: Final = {
     "median": (0, 4),
     "trimmed_mean": (0, 4),
     "multi_krum": (0, 2),
-    "krum": (3, 1),
+    "krum": (0, 2),
 }
 """Copies per rank and per update. Sorting returns the values and their int64 indices."""
 
@@ -104,7 +106,7 @@ class RunBuffers:
         decay = bool(optimizer.options().get("weight_decay")) and optimizer.name != "AdamW"
         adaptive = optimizer.name not in ("SGD", "ASGD", "Adafactor")
         return Footprint(
-            training=resident + self._rollback(),
+            training=resident + self._rollback() + self._per_sample_gradients(),
             between=idle + max(1, self._rollback() + self._round_temporaries(), self._checkpoint()),
             least=self._least(needs),
             step=0 if self._on_cpu else decay + (adaptive and config.training.rest is None),
@@ -145,11 +147,10 @@ class RunBuffers:
     def _gossip_needs(self) -> list[Need]:
         mixed, state = self._gossip_buffers
         per_party = {"choco": 2, "squeeze": 1}.get(self.config.exchange.method, 0) * mixed
-        grouped = getattr(self.config.exchange.topology, "name", None) == "hierarchical"
         return [
             Need("party models and mixed buffers", party=mixed),
             Need("strategy state", party=state),
-            Need("compressed gossip state", *((per_party, 0) if grouped else (0, per_party))),
+            Need("compressed gossip state", *((per_party, 0) if self._grouped else (0, per_party))),
         ]
 
     def _feature_state(self) -> float:
@@ -159,10 +160,17 @@ class RunBuffers:
         if self._gossip:
             encodes = exchange.method == "squeeze" or (exchange.method == "choco" and not self._on_cpu)
             copies += self._gossip_buffers[0] * (encodes + self.hosted * make_decentralised(config).overlap)
+            copies += self._grouped  # The mean of the group.
         elif exchange.carrier in ("sharded", "vote") and self.ranks > 1:
             copies += (1 if self._on_cpu else 2) / self.ranks
         if config.keeps_pace != "synchronous" or exchange.overlap or config.cohort.late == "next":
             copies += min(3, config.parties)  # The global models that parties have started from.
+        if exchange.overlap:
+            copies += 2 * self._active  # The updates that are being sent, and those of the next round.
+        if max(config.sends_apart.values()) > 1:
+            copies += 1 + self.hosted  # Each party continues from its own model.
+        if self._secure_sparse:
+            copies += self.hosted  # Residuals are kept per party.
         if config.cohort.name in ("lazy", "ornstein_uhlenbeck"):
             copies += 1 + self.hosted
         if config.strategy.name == "scaffold" and getattr(make_strategy(config), "option", None) == 1:
@@ -174,13 +182,18 @@ class RunBuffers:
     def _rollback(self) -> float:
         """Count the earlier party state that is kept until the round's updates have been accepted."""
         config = self.config
-        if config.rounds == 1:
+        if config.rounds == 1 or config.strategy.name == "ensemble":
             return 0
         optimizer = self._optimizer_state * config.keeps_optimizer + 1 - self._shared
         if self._gossip:  # Each party is accepted as soon as it has trained.
             hooked = config.strategy.spec.corrects or config.strategy.name == "quasi_global"
             return optimizer + self._gossip_buffers[1] * hooked
         return self._active * (optimizer + config.strategy.spec.keeps)
+
+    def _per_sample_gradients(self) -> float:
+        """Count the gradients that DP-SGD computes together, and their clipped sum."""
+        training, together = self.config.training, samples_at_once(self._elements)
+        return 0 if training.dp is None else 1 + min(together, training.batch_size or together)
 
     def _round_temporaries(self) -> float:
         config, exchange = self.config, self.config.exchange
@@ -189,10 +202,14 @@ class RunBuffers:
         local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
         prune = config.training.prune
         pruning = 4 if prune is not None and prune.name != "structured" else 0
+        if self._gossip and exchange.gossip.radius is not None:
+            return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
         if self._gossip:
             return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
         updates, exchanging = expected_in_a_round(config), 0.0
-        if exchange.own_elements:
+        if self._secure_sparse:
+            exchanging = self._active  # New residuals wait until the sum has succeeded.
+        elif exchange.own_elements:
             exchanging = 3.25 * updates  # The decoded updates, their masks, and the weighted products.
         elif exchange.aggregator.name != "mean":
             per_rank, per_update = _AGGREGATOR_TEMPORARIES.get(exchange.aggregator.name, (5, 1))
@@ -202,7 +219,7 @@ class RunBuffers:
         return max(local, pruning, exchanging)
 
     def _checkpoint(self) -> float:
-        """Count what a checkpoint computes on the host: the consensus model, and CHOCO's state in its stored form."""
+        """Count what a checkpoint computes on the host: the consensus model, and CHOCO's stored state."""
         if not self._gossip or self.config.exchange.method != "choco" or not self._on_cpu:
             return 0
         state = self._gossip_needs()[-1]
@@ -211,6 +228,14 @@ class RunBuffers:
     @property
     def _gossip(self) -> bool:
         return self.config.exchange.topology is not None
+
+    @property
+    def _secure_sparse(self) -> bool:
+        return self.config.exchange.secure is not None and self.config.exchange.codec.name == "randomk"
+
+    @property
+    def _grouped(self) -> bool:
+        return getattr(self.config.exchange.topology, "name", None) == "hierarchical"
 
     @property
     def _on_cpu(self) -> bool:
@@ -222,6 +247,10 @@ class RunBuffers:
         config = self.config
         if config.keeps_pace != "synchronous":
             return min(1, self.hosted)
+        if config.cohort.name in _COHORT_TEMPORARIES:  # All candidates train before some are chosen.
+            return ceil(
+                self.hosted * (config.cohort.options().get("candidates") or config.parties) / config.parties
+            )
         return ceil(self.hosted * expected_in_a_round(config) / config.parties)
 
     @cached_property

@@ -24,8 +24,7 @@ from hpc_fl.assemble.stages import example_batch, plan_split, require_party_size
 from hpc_fl.assemble.work import check_outputs, make_loss
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
-from hpc_fl.flat import buffers_by_rule as buffers_by_rule
-from hpc_fl.flat import personal_names
+from hpc_fl.flat import buffers_by_rule, personal_names
 from hpc_fl.models.activations import step_memory
 from hpc_fl.parallel.capacity import free_bytes, read_counters
 from hpc_fl.parallel.memory import tensor_sizes
@@ -103,9 +102,8 @@ class MemoryPlan:
         """The number of trainable parameters and averaged buffers."""
         module = self._built.module
         rules, personal = self._config.training.buffers, personal_names(personal_of(self._config), module)
-        averaged = buffers_by_rule(dict(module.named_buffers()), rules, self._built.trial.changing, personal)[
-            "mean"
-        ]
+        buffers = dict(module.named_buffers())
+        averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
         trained = (one for one in module.parameters() if one.requires_grad)
         return sum(one.numel() for one in (*trained, *averaged.values()))
 

@@ -17,11 +17,19 @@ from hpc_fl.assemble.before import NOTHING, Before
 from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
 from hpc_fl.assemble.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.assemble.footprint import RunBuffers
+from hpc_fl.assemble.model import flatten_whole
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.pace import make_pace
 from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import flatten_whole, make_cohort, make_schedule, read_data, takes
-from hpc_fl.assemble.stages import data_on, divide_ranks, is_distributed, make_stages, require_apart
+from hpc_fl.assemble.parts import make_cohort, make_schedule, read_data, takes
+from hpc_fl.assemble.stages import (
+    data_on,
+    divide_ranks,
+    is_distributed,
+    make_stages,
+    options_with_partial_norms,
+    require_apart,
+)
 from hpc_fl.assemble.work import make_executor, make_work, steps_of_each, with_speeds
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
@@ -164,6 +172,11 @@ class Site:
             yield f"warning: {host_memory_warning(self.build_fallback)}"
         if reason := why_unsharded(self.config, self.world.local_rank):
             yield f"warning: parallel.shards has no effect, because {reason}"
+        for option in options_with_partial_norms(self.config):
+            yield (
+                f"warning: with parallel.party_ranks, {option} acts on each rank's layers separately, so the "
+                "result can differ from the unsplit model's. Use parallel.stages for whole-model norms."
+            )
         if self.config.parallel.total > 1 and running_statistics(self.model.module):
             yield (
                 "BatchNorm normalises each micro-batch by itself: fewer of them (parallel.microbatches) come "

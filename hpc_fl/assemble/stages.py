@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.assemble.fit import materialized, single_layers_fit
+from hpc_fl.assemble.model import BuiltModule, flatten_whole, initial_values
 from hpc_fl.assemble.parties import Parties
-from hpc_fl.assemble.parts import BuiltModule, flatten_whole, initial_values
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -54,6 +54,18 @@ def is_distributed(config: Config, workers: Workers | None) -> bool:
     """Return whether the model's tensors are stored on more than one device or rank."""
     devices = set() if workers is None else {device for group in workers.groups for device in group}
     return config.parallel.party_ranks > 1 or len(devices) > 1
+
+
+def options_with_partial_norms(config: Config) -> list[str]:
+    """Return the chosen options that use an update's norm, of which each rank of a party sees only a part."""
+    exchange = config.exchange
+    by_element = exchange.aggregator.name in ("mean", "median", "trimmed_mean")
+    chosen = {
+        f"exchange.aggregator={exchange.aggregator.name}": not by_element,
+        f"cohort={config.cohort.name}": config.cohort.name in ("norm", "lazy", "ornstein_uhlenbeck"),
+        "exchange.gossip.radius": exchange.gossip.radius is not None,
+    }
+    return [option for option, partial_ in chosen.items() if partial_ and config.parallel.party_ranks > 1]
 
 
 def make_stages(

@@ -8,7 +8,7 @@ from typing import Final
 import torch
 from torch import nn
 
-from hpc_fl.assemble.parts import make_model
+from hpc_fl.assemble.model import make_model
 from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.work import check_outputs
 from hpc_fl.config.run import StudentSection

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -72,7 +73,7 @@ class Ownership:
                 if (gradient := self._receive(party, other, self._tensor(name))) is not None:
                     gradients[name] = gradients[name].add_(gradient) if name in gradients else gradient
 
-    def _receive(self, party: Transport, source: int, like: Tensor) -> Tensor:
+    def _receive(self, party: Transport, source: int, like: Tensor) -> Any:
         receive = partial(party.recv, source=source, tag=self._tag, shorter="no")
         value = receive_value(receive, torch.device("cpu"))
         return value if value is None else place_like(value, like)

@@ -32,6 +32,8 @@ pass.
 """
 
 _CUTS: Final = 20
+_LOSS_TENSORS: Final = 4
+"""The logits, the log-probabilities, and the gradients of both."""
 
 BALANCES: Final[Mapping[str, Callable[[Cost], float]]] = {
     "time": lambda cost: cost.forward + cost.backward,
@@ -191,7 +193,13 @@ class Plan:
             backward += max(gradients, default=0)
         for stage, _, shards in places:
             backward += sum(_activations(self.options, stage, self.stages[stage])) / shards
+        backward += max(self._temporaries(place.stage) * (place.shard == 0) for place in places)
         return self.options.footprint.peak(stored, backward, evaluation)
+
+    def _temporaries(self, stage: int) -> int:
+        """Return the bytes of the widest activation's gradient, or of the loss if that takes more."""
+        loss = _LOSS_TENSORS * self.costs[-1].given if stage == self.options.stages - 1 else 0
+        return max([loss, *(cost.given for cost in self.stages[stage])])
 
 
 def keeps_little(checkpointing: Checkpointing, last: bool) -> bool:

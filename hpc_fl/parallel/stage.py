@@ -119,7 +119,8 @@ class Stage:
             for which, tensor in zip(self.part.tensors, self._tensors, strict=True)
         ]
         kept.context = Context(kept.context.seed, None, self.devices)
-        return self.part.run(kept.context, *map(_alias, kept.taken), *tensors)
+        outputs: Values = self.part.run(kept.context, *map(_alias, kept.taken), *tensors)
+        return outputs
 
     def _is_buffer(self, name: str) -> bool:
         return not isinstance(self.tensor(name), torch.nn.Parameter)

@@ -21,6 +21,11 @@ _AT_ONCE: Final = 1 << 24
 """Numbers of samples' gradients that are in memory at the same time: 64 MB."""
 
 
+def samples_at_once(parameters: int) -> int:
+    """Return how many per-sample gradients of a model with this many parameters are computed together."""
+    return max(1, _AT_ONCE // max(1, parameters))
+
+
 class PrivateBackward:
     """The loss of a batch, and its private gradient in the parameters; see :data:`loop.Backward`.
 
@@ -46,7 +51,7 @@ class PrivateBackward:
         trained = {name: one for name, one in self._model.module.named_parameters() if one.requires_grad}
         values = {name: one.detach() for name, one in trained.items()}
         sums = {name: torch.zeros_like(one) for name, one in values.items()}
-        total, size = torch.zeros((), device=x.device), max(1, _AT_ONCE // max(1, self._model.trainable))
+        total, size = torch.zeros((), device=x.device), samples_at_once(self._model.trainable)
         for samples, targets in zip(torch.split(x, size), torch.split(y, size), strict=True):
             try:
                 grads, losses = self._each(values, samples, targets)

@@ -13,6 +13,8 @@ from types import ModuleType
 from typing import Any, Final
 
 _NAMES: Final[dict[str, dict[str, str]]] = {
+    "hpc_fl.assemble.parts": {"assemble.model": "CASTS make_model"},
+    "hpc_fl.assemble.stages": {"assemble.memory": "plan_stages"},
     "hpc_fl.bench": {"netlab.lab": "NetLab"},
     "hpc_fl.build": {
         "assemble": "COHORTS EXCHANGES make_codec make_dataset make_partition pick_device",

@@ -6,7 +6,7 @@ from typing import Any, Final, NoReturn
 import torch
 from torch import nn
 
-from hpc_fl import data, models, strategies, topology
+from hpc_fl import assemble, data, models, strategies, topology
 from hpc_fl.assemble import parts
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
@@ -59,7 +59,7 @@ def make_model(
     user: Callable[[], nn.Module] | None,
 ) -> FlatModel:
     """The flat model with rank 0's initial values; every rank must call it."""
-    return parts.make_model(config, dataset, transport, device, user)[0]
+    return assemble.make_model(config, dataset, transport, device, user)[0]
 
 
 def make_schedule(

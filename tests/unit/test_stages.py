@@ -11,7 +11,7 @@ from rich.console import Console
 from torch import Tensor, nn
 
 from hpc_fl.assemble import plan_stages
-from hpc_fl.comm.threads.transport import solo
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel import picture
@@ -112,3 +112,12 @@ def test_what_compares_samples_is_refused_in_microbatches(
 def test_what_does_not_go_together_is_refused(changes: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         make_config({"parallel": {"stages": 2}, **changes})
+
+
+@pytest.mark.parametrize(("aggregator", "warns"), [("geometric_median", True), ("median", False)])
+def test_a_rule_that_sees_partial_norms_is_reported(aggregator, warns, tmp_path):
+    chosen = config(**SMALL, exchange={"aggregator": aggregator}, parallel={"party_ranks": 2})
+    remarks = run_ranks(
+        2, lambda ranks: list(Session(chosen, ranks, run_dir=tmp_path / "run").site.remarks())
+    )
+    assert any("each rank's layers separately" in line for line in remarks[0]) == warns

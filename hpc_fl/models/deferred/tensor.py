@@ -102,7 +102,7 @@ class DeferredTensor(Tensor):
         vars(copied).update(deepcopy(vars(self), memo))
         return copied.requires_grad_(self.requires_grad)
 
-    def __repr__(self, *, tensor_contents: object = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
         return f"DeferredTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
 
@@ -122,7 +122,7 @@ def assign_data(tensor: Tensor, value: Tensor) -> None:
         key: one for key, one in vars(tensor).items() if key not in ("deferred_storage", "_is_param")
     }
     # torch.utils.swap_tensors rejects weakly referenced tensors, such as the weights of nn.LSTM.
-    torch._C._swap_tensor_impl(tensor, other)  # type: ignore[attr-defined]
+    torch._C._swap_tensor_impl(tensor, other)
     tensor.__class__, other.__class__ = other.__class__, tensor.__class__
     tensor.__dict__, other.__dict__ = attributes | vars(other), vars(tensor)
     for name in ("_backward_hooks", "_post_accumulate_grad_hooks"):

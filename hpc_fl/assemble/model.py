@@ -1,0 +1,206 @@
+"""Build, check and flatten the configured model, with the same initial values on every rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
+from inspect import signature
+from math import prod
+from threading import Lock
+from typing import Final
+
+import numpy as np
+import torch
+from torch import nn
+
+from hpc_fl import data, models
+from hpc_fl.assemble.parts import component, no_rows, personal_of
+from hpc_fl.collectives.agreement import compare
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.section import Custom
+from hpc_fl.counter import key
+from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.flat import FlatModel, personal_names
+from hpc_fl.models import hidden_matrices
+from hpc_fl.models.checks import Trial, try_out
+from hpc_fl.models.deferred import build_deferred, materialize
+from hpc_fl.slots import Share, as_bytes, named_tensors
+from hpc_fl.training.measure import read_samples
+from hpc_fl.training.seeding import Stream
+
+CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {
+    None: lambda module: module,
+    "float32": nn.Module.float,
+    "bfloat16": nn.Module.bfloat16,
+    "float16": nn.Module.half,
+}
+"""By ``training.dtype``; all leave complex and integer tensors as they are."""
+
+_ONE_AT_A_TIME: Final = Lock()
+"""Ranks that are threads share torch's random numbers."""
+
+
+@dataclass(frozen=True)
+class BuiltModule:
+    """A seeded module that has passed a trial forward pass.
+
+    Attributes:
+        module: The module.
+        trial: The results of the trial.
+        matrices: The names of the hidden matrices, if Muon is to update them.
+        shared_shapes: The shapes of the parameters that parties exchange.
+        fallback: Why a module that was to be deferred was built in host memory instead, or None.
+    """
+
+    module: nn.Module
+    trial: Trial
+    matrices: frozenset[str]
+    shared_shapes: tuple[tuple[int, ...], ...]
+    fallback: str | None
+
+    def flatten(self, config: Config, share: Share | None = None) -> FlatModel:
+        """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
+        section, personal = config.training, personal_of(config)
+        cast = None if section.autocast is None else getattr(torch, section.autocast)
+        changing = self.trial.changing
+        return FlatModel(self.module, section.buffers, changing, share, personal, cast, self.matrices)
+
+
+def make_model(
+    config: Config,
+    dataset: data.Dataset,
+    transport: Transport,
+    device: torch.device,
+    user: Callable[[], nn.Module] | None,
+) -> tuple[FlatModel, Trial]:
+    """Build the whole model on ``device`` with rank 0's initial values. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        dataset: The data, which give the input shape and the number of classes.
+        transport: The ranks that start from the same values.
+        device: The device of the model.
+        user: A model factory to use instead of ``config.model``.
+
+    Returns:
+        The flat model, and the results of a trial forward pass with two samples.
+
+    Raises:
+        ModelError: If the module cannot take the data.
+    """
+    built = make_module(config, dataset, device, user)
+    return flatten_whole(config, built, transport), built.trial
+
+
+def make_module(
+    config: Config,
+    dataset: data.Dataset,
+    device: torch.device,
+    user: Callable[[], nn.Module] | None,
+    *,
+    deferred: bool = False,
+) -> BuiltModule:
+    """Build and check this rank's module; if ``deferred``, its parameters take no memory until placed."""
+    if isinstance(user, nn.Module):
+        raise ModelError(
+            f"model: got a {type(user).__name__} itself; expected a function that makes one, for "
+            "every rank to call: model=lambda: MyModel(...)"
+        )
+    with _ONE_AT_A_TIME:
+        torch.manual_seed(key(config.seed, Stream.MODEL))
+        factory, dtype = partial(_call_factory, config, dataset, user), config.training.dtype
+        if deferred:
+            module, fallback = build_deferred(factory, device, dtype and getattr(torch, dtype))
+        else:
+            module, fallback = CASTS[dtype](factory().to(device)), None
+        x = read_samples(dataset.train, np.arange(2) % len(dataset.train), device)[0]
+        trial = try_out(module, x)
+        matrices = frozenset[str]() if config.training.rest is None else _hidden(config, module, x)
+    if config.training.rest is not None and not matrices:
+        raise ModelError(
+            f"training.optimizer: {config.training.optimizer.name} moves hidden matrices, and the model has "
+            "none between its inputs and its last layer; expected another, AdamW say"
+        )
+    patterns = personal_of(config)
+    personal = personal_names(patterns, module)
+    trained = {name: tuple(p.shape) for name, p in module.named_parameters() if p.requires_grad}
+    shapes = tuple(shape for name, shape in trained.items() if name not in personal)
+    if not trained:
+        raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
+    if not shapes and patterns == config.training.personal:
+        raise ModelError(
+            f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
+            "learn nothing from each other; expected patterns of some"
+        )
+    return BuiltModule(module, trial, matrices, shapes, fallback)
+
+
+def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> FlatModel:
+    """Flatten a module on one device and give it rank 0's values. Every rank must call this."""
+    flat = built.flatten(config)
+    tensors = [flat.values, *flat.frozen().values()]
+    for tensor, value in zip(tensors, _values_of_rank_zero(tensors, transport), strict=True):
+        if value is not tensor and tensor is flat.values:
+            tensor.copy_(value)
+        elif value is not tensor:
+            tensor.data = value.to(tensor.device)
+    flat.keep_constants()
+    flat.publish()
+    return flat
+
+
+def initial_values(module: nn.Module, transport: Transport) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield rank 0's parameters and buffers by name, one at a time. Every rank must exhaust the iterator."""
+    tensors = named_tensors(module)
+    return zip(tensors, _values_of_rank_zero(list(tensors.values()), transport), strict=True)
+
+
+def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) -> Iterator[torch.Tensor]:
+    """Yield rank 0's value of each tensor. One that all ranks have, as in a pretrained model, is not sent."""
+    if transport.size == 1:
+        yield from tensors
+        return
+    digests = [sha256(as_bytes(materialize(one)).cpu().numpy().data).digest() for one in tensors]
+    notes = compare(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
+    for place, (tensor, digest) in enumerate(zip(tensors, digests, strict=True)):
+        if all(note[32 * place :][:32] == digest for note in notes):
+            yield tensor
+            continue
+        received = as_bytes(materialize(tensor)).cpu()
+        transport.broadcast(received)
+        yield received.view(tensor.dtype).view(tensor.shape) if transport.rank else tensor
+
+
+def _hidden(config: Config, module: nn.Module, x: torch.Tensor) -> frozenset[str]:
+    """What Muon moves: of a model of matrices alone all, unless an optimiser for the rest is named."""
+    trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
+    alone = config.training.optimizer_rest is None and all(p.dim() == 2 for p in trained.values())
+    return frozenset(trained) if alone else hidden_matrices(module, x)
+
+
+def _call_factory(config: Config, dataset: data.Dataset, user: Callable[[], nn.Module] | None) -> nn.Module:
+    if user is not None:
+        module = user()
+    elif isinstance(config.model, Custom):
+        make = component(config.model, "model", columns=dataset.columns)
+        try:
+            signature(make).bind()
+        except TypeError as error:
+            raise ConfigError(
+                f"model: {config.model.name} cannot be called ({error}): it gets no arguments "
+                "but those of model.args, and has to know itself what samples and classes there are"
+            ) from error
+        module = make()
+    else:
+        outputs = dataset.classes or prod(no_rows(dataset)[1].shape[1:])
+        make = component(config.model, "model", models, columns=dataset.columns)
+        module = make(dataset.train.shape, outputs)
+    if not isinstance(module, nn.Module):
+        raise ModelError(
+            f"the model function returned a {type(module).__name__}, expected a torch.nn.Module: does it end "
+            "with return?"
+        )
+    return module
