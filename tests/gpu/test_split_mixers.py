@@ -45,6 +45,15 @@ OTHERS = {
 }
 
 
+def live_state(mixer):
+    """Return the tensors that a mixer computes with. CHOCO's state() gives host copies of them."""
+    if isinstance(mixer, HierarchicalMixer):
+        return live_state(mixer._inner)
+    if isinstance(mixer, MIXERS["choco"]):
+        return [tensor for copies in mixer._kept.values() for tensor in (copies.minus_h, copies.pull)]
+    return [tensor for state in mixer.state().values() for tensor in state.values()]
+
+
 def mixed(make, layout, placement=((0,), (1,)), rounds=2):
     """Return all rows after some rounds with resumes between them. Only rank 0 uses ``layout``."""
     nodes = sum(map(len, placement))
@@ -57,8 +66,7 @@ def mixed(make, layout, placement=((0,), (1,)), rounds=2):
             for round_ in range(rounds):
                 mixer.restore(on_host(mixer.state()))
                 assert mixer.start(rows, matrix, round_).wait(60) == ()
-            state = [one for kept in mixer.state().values() for one in kept.values()]
-            assert all(layout_of(one) == own for one in state if len(one) == own.n)
+            assert all(layout_of(one) == own for one in live_state(mixer) if len(one) == own.n)
         return rows.cpu()
 
     return torch.cat(run_ranks(len(placement), rank))
