@@ -102,7 +102,7 @@ class DeferredTensor(Tensor):
         vars(copied).update(deepcopy(vars(self), memo))
         return copied.requires_grad_(self.requires_grad)
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return f"DeferredTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
 
