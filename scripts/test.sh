@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # All checks: ruff, formatting, types, tests. Makes .venv where needed.
 #
-#   bash scripts/test.sh [pytest arguments]       e.g. tests/unit/test_flat.py -x
+#   bash scripts/test.sh [pytest arguments]       e.g. tests/unit/core/test_flat.py -x
 #
 # Works from any directory; paths in the arguments are relative to the checkout. Every step runs even where one
 # before it failed; pytest is last. The exit code is pytest's, or 1 where another step failed.

@@ -62,7 +62,7 @@ def reach_of(matrix: MixingMatrix, codec: Codec) -> float | None:
     1 / (2 (1 - w)) for w the least that a node keeps of its own: 0.75 on a ring, 0.5 on large dense graphs.
     Less over a directed graph, whose modes turn: for signs, some of whose elements wait much longer than 1/s,
     in proportion to the angle that is left to pi/2. The factors were found by trial on every topology of 2 to
-    16 nodes (tests/unit/test_steps.py); twice as much is too much for some.
+    16 nodes (tests/unit/gossip/test_steps.py); twice as much is too much for some.
     """
     weights, left = matrix.dense(), 1.0
     if not np.allclose(

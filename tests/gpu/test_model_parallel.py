@@ -5,7 +5,7 @@ import standin
 import torch
 from laws.split_models import CASES, cross_entropy, gradients, make_case, plain_gradients
 from torch import nn
-from unit.test_split_unusual import MODULES
+from unit.parallel.test_split_unusual import MODULES
 
 from hpc_fl.multidevice import parts_of
 from hpc_fl.parallel import split

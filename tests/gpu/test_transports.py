@@ -11,7 +11,7 @@ import standin
 import torch
 from laws.training_laws import config
 from laws.transport_laws import LAWS, split_in_two, staged_tensors
-from unit.test_tls import NAMES, over_tls
+from unit.comm.test_tls import NAMES, over_tls
 
 import hpc_fl
 from hpc_fl.collectives import allreduce

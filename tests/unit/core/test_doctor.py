@@ -42,7 +42,7 @@ def test_what_is_missing_has_advice(found: list[Finding]) -> None:
 
 
 def test_cupy_comes_by_an_extra_for_each_cuda(found: list[Finding]) -> None:
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     assert [extras[name][0].partition(">")[0] for name in ("gpu", "gpu12")] == [
         "cupy-cuda13x",

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-PACKAGE: Final = Path(__file__).resolve().parents[2] / "hpc_fl"
+PACKAGE: Final = Path(__file__).resolve().parents[3] / "hpc_fl"
 HOUSE: Final = (
     ("multidevice",),
     ("counter", "limits", "slots", "state", "telemetry", "versions"),

@@ -31,7 +31,7 @@ from hpc_fl.prediction.job import Job, job_of
 from hpc_fl.prediction.machine import ASSUMED, Estimate, Machine, joined
 from hpc_fl.telemetry.spans import Spans
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 N = 1 << 22
 KERNELS = dict.fromkeys(SPECS, Kernel(2e-9, 1e-9))
 FAST = Link(1e-6, 1e10)

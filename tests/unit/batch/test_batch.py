@@ -21,7 +21,7 @@ from hpc_fl.cli import app
 from hpc_fl.config import dump_config, load_config
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME, ConfigError
 
-TEMPLATES = sorted((Path(__file__).parents[2] / "slurm").glob("*.sbatch"))
+TEMPLATES = sorted((Path(__file__).parents[3] / "slurm").glob("*.sbatch"))
 
 
 def test_a_sweep_has_each_combination_once() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from hpc_fl.config import Config, dump_config, load_config
 
-FOLDER = Path(__file__).parents[2] / "configs"
+FOLDER = Path(__file__).parents[3] / "configs"
 FILES = sorted(FOLDER.glob("*.yaml"))
 QUIET = ("telemetry.progress=false", "telemetry.tensorboard=false", "telemetry.report=false")
 

@@ -75,7 +75,7 @@ def contrast(outputs: Tensor, targets: Tensor) -> Tensor:
     ("what", "changes"),
     [
         ("the model", {}),
-        ("training.loss", {"training": {**SMALL["training"], "loss": "unit.test_stages:contrast"}}),
+        ("training.loss", {"training": {**SMALL["training"], "loss": "unit.assemble.test_stages:contrast"}}),
     ],
 )
 def test_what_compares_samples_is_refused_in_microbatches(

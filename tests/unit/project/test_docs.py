@@ -17,7 +17,7 @@ import yaml
 from hpc_fl.cli import app
 from hpc_fl.config import load_config, make_config
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[3]
 PAGES: Final = sorted([*ROOT.glob("*.md"), *ROOT.joinpath("docs").rglob("*.md")])
 IDS: Final = [str(page.relative_to(ROOT)) for page in PAGES]
 QUIET: Final = {"progress": False, "tensorboard": False, "report": False}

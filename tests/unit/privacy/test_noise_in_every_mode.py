@@ -118,7 +118,7 @@ def test_only_affected_runs_of_format_3_lose_their_epsilon():
 
 def test_a_stored_run_without_noise_resumes_warns_and_never_reports_an_epsilon(tmp_path, caplog):
     folder = tmp_path / "run"
-    shutil.copytree(Path(__file__).parents[1] / "released/f7b0551/without_noise/overlap", folder)
+    shutil.copytree(Path(__file__).parents[2] / "released/f7b0551/without_noise/overlap", folder)
     assert "; epsilon" not in sites.lines([folder])[0][0]
     for rounds in (3, 4):
         caplog.clear()

@@ -29,7 +29,7 @@ from hpc_fl.resilience import CheckpointStore, Snapshot
 from hpc_fl.rundir import RunDir, continued
 from hpc_fl.session import Session
 
-RELEASED = Path(__file__).parents[1] / "released"
+RELEASED = Path(__file__).parents[2] / "released"
 FOLDERS = sorted(path.parent for path in RELEASED.glob("*/*/config.yaml"))
 FIRST = RELEASED / "6520c21"
 RELEASES = sorted(path for path in RELEASED.iterdir() if path.is_dir())

@@ -10,7 +10,7 @@ import pytest
 
 from hpc_fl.launch.mpirun import find_mpirun, open_mpi_major, ulfm_obstacle
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def hpc_fl(*words: str, cwd: Path) -> "subprocess.CompletedProcess[str]":

@@ -13,7 +13,7 @@ from hpc_fl.launch.liveness import ROLL_FOLDER, RollCall, named, sign_in
 def rank(folder: Path, number: int, last: str) -> int:
     """A process that signs in and then runs `last`; its exit code."""
     program = f"import os, sys\nfrom hpc_fl.launch.liveness import sign_in\nsign_in({number})\n{last}"
-    env = {ROLL_FOLDER: str(folder), "PYTHONPATH": str(Path(__file__).parents[2])}
+    env = {ROLL_FOLDER: str(folder), "PYTHONPATH": str(Path(__file__).parents[3])}
     done = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, check=False)
     return done.returncode
 

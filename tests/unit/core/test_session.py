@@ -137,7 +137,7 @@ def test_everybody_left_out_changes_nothing(tmp_path: Path) -> None:
 
 
 def own_codec(ratio: float) -> TopK:
-    """Named in configurations as unit.test_session:own_codec."""
+    """Named in configurations as unit.core.test_session:own_codec."""
     return TopK(ratio)
 
 

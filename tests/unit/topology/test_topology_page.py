@@ -14,7 +14,7 @@ from hpc_fl.config.load import sections_in
 from hpc_fl.config.section import name_of
 from hpc_fl.topology import Schedule
 
-PAGE: Final = (Path(__file__).resolve().parents[2] / "docs" / "algorithms" / "topologies.md").read_text()
+PAGE: Final = (Path(__file__).resolve().parents[3] / "docs" / "algorithms" / "topologies.md").read_text()
 ROW: Final = re.compile(r"^\| `(\w+)` \| ([^|]*) \| ([\d. /]+) \| ([\d /]+) \|", re.MULTILINE)
 SIZES: Final = (8, 32, 128)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import nanobind
 import pytest
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 NANOBIND = Path(nanobind.include_dir()).parent
 INCLUDES = (
     NANOBIND / "include",
@@ -66,7 +66,7 @@ def run(library: Path, flips: int) -> "subprocess.CompletedProcess[str]":
         "ASAN_OPTIONS": "detect_leaks=0",  # Python's own
         "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent)]),
     }
-    command = [sys.executable, str(TESTS / "unit" / "sanitized.py"), str(library), str(flips)]
+    command = [sys.executable, str(Path(__file__).with_name("sanitized.py")), str(library), str(flips)]
     return subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=TIME_LIMIT)
 
 

@@ -213,7 +213,7 @@ def test_launching_imports_only_the_standard_library() -> None:
         "import sys; import hpc_fl.launch.mpirun; from hpc_fl.comm.runtime import launched; launched();"
         "print([m for m in ('numpy', 'mpi4py', 'torch', 'rich', 'pydantic') if m in sys.modules])"
     )
-    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
     out = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=env, check=True)
     assert out.stdout.strip() == "[]"
 
