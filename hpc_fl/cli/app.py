@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -46,6 +49,21 @@ Settings = Annotated[
     ),
 ]
 Folder = Annotated[Path, typer.Argument(help="The folder of a run.")]
+
+
+@contextmanager
+def lasting_imports() -> Iterator[None]:
+    """Hide the objects that the enclosed imports create from the garbage collector.
+
+    Importing torch creates half a million objects that live until the process ends. Scanning them would slow
+    down the import, the round loop and the exit.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def load(settings: list[str] | None, resumed: Path | None = None) -> Config:

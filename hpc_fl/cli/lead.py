@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from hpc_fl.cli.app import Settings, app, load
+from hpc_fl.cli.app import Settings, app, lasting_imports, load
 from hpc_fl.errors import EXIT_RESUME, ConfigError, TransportError
 
 if TYPE_CHECKING:
@@ -152,8 +152,9 @@ def _train(
     """Where a connection is lost, or a site has come back, all begin anew as processes, and go on when they
     have met. ``again``: what this one's command has besides then.
     """
-    from hpc_fl.comm.tls.transport import transport_of
-    from hpc_fl.session import train
+    with lasting_imports():
+        from hpc_fl.comm.tls.transport import transport_of
+        from hpc_fl.session import train
 
     result = None
     try:

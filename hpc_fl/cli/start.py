@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from hpc_fl.cli.app import Settings, app, load, newest_run
+from hpc_fl.cli.app import Settings, app, lasting_imports, load, newest_run
 from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
 
 if TYPE_CHECKING:
@@ -145,14 +145,8 @@ def _print_command(config: Config, program: list[str], ranks: int | None, ulfm: 
 
 
 def _train_here(config: Config, run_dir: Path | None, resume: bool, elastic: bool) -> None:
-    import gc
+    with lasting_imports():
+        from hpc_fl.session import train as run
 
-    # Imports make half a million lasting objects: searching them for garbage costs 0.3 s now, and a pause of
-    # 0.1 s now and then in the round loop.
-    gc.disable()
-    from hpc_fl.session import train as run
-
-    gc.freeze()
-    gc.enable()
     if run(config, run_dir=run_dir, resume=resume, elastic=elastic).outcome.stopped:
         raise typer.Exit(EXIT_RESUME)
