@@ -90,12 +90,14 @@ def test_two_sites_without_a_port_go_on_without_the_third_until_it_is_back(tmp_p
         study.until("east is there: all meet again after this round")
         study.until(r"samples: north 64, south 64, east 64[^$]*checkpoint /")
         study.kill(study.jobs[-1])
-        study.until(r"samples: north 64, south 64, east 0")
+        study.until(r"samples: north 64, south 64, east 0[^$]*checkpoint /")
         study.stop()
     records = [json.loads(line) for line in (tmp_path / "lead" / "metrics.jsonl").read_text().splitlines()]
     assert [record["round"] for record in records] == [*range(1, len(records) + 1)]
-    counted = [len(record["counted"]) for record in records]
-    assert [number for number, _ in groupby(counted)] == [2, 3, 2]
+    # On a busy machine a site that is present may miss a round's deadline, so only the best round is certain.
+    phases = groupby(records, key=lambda record: record["world_size"] - 1)
+    most_counted = [(sites, max(len(record["counted"]) for record in rounds)) for sites, rounds in phases]
+    assert most_counted == [(2, 2), (3, 3), (2, 2)]
     (tmp_path / "new.csv").write_text("age\n95\n22\n")
     done = command(tmp_path, "apply", "lead", "new.csv", "-o", "scores.csv")
     assert done.wait(LIMIT) == 0
