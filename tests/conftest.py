@@ -4,12 +4,16 @@ import gc
 import os
 import signal
 from collections.abc import Callable
+from importlib.util import find_spec
 
 import hypothesis
 import pytest
 
 from hpc_fl.errors import ConfigError
 from hpc_fl.launch.mpirun import find_mpirun
+
+# Without this, a failed assert in tests/laws would not show its values.
+pytest.register_assert_rewrite("laws", "jobs")
 
 # Under nohup, or in the background of a script, these are ignored, and so they would be by every program that
 # a test starts and then ends by them. Children do not inherit a handler; the tests themselves still go on.
@@ -26,10 +30,15 @@ hypothesis.settings.register_profile("hpc_fl", deadline=None)
 hypothesis.settings.load_profile("hpc_fl")
 
 
-def pytest_collection_finish():
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Keep the garbage collector from scanning torch and the collected tests again and again."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session")
@@ -53,3 +62,10 @@ def mpi(need: Callable[[object, str], None]) -> None:
         find_mpirun()
     except ConfigError as error:
         need(False, str(error))
+
+
+@pytest.fixture(autouse=True)
+def _horovod(request, need):
+    """Honour the `horovod` marker."""
+    if request.node.get_closest_marker("horovod"):
+        need(find_spec("horovod"), "Horovod: run bash scripts/install_horovod.sh")

@@ -1,14 +1,13 @@
 """Every per-step optimiser, and the Horovod interface, trains and resumes on a GPU and matches the CPU."""
 
 import inspect
-import sys
 from pathlib import Path
 
 import pytest
 import torch
 from horovod_job import CASES as HOROVOD_CASES
 from horovod_job import DEVICES, STEPS, backward, make_module, through_file
-from system.test_mpirun import run_in_group
+from jobs import mpirun
 
 from hpc_fl import optimizers
 from hpc_fl.collectives import reduction
@@ -16,7 +15,6 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import OneBit, RandomK, TopK
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
-from hpc_fl.launch.mpirun import environment, mpirun_command
 from hpc_fl.optimizers.local import PerStep
 from hpc_fl.strategies import GradientTracking
 from hpc_fl.topology import ring
@@ -106,7 +104,6 @@ def test_optimizer_rejects_a_model_on_several_devices(kind, options):
 
 @pytest.mark.usefixtures("mpi")
 def test_horovod_interface_matches_cpu_under_mpirun():
-    program = [sys.executable, str(Path(__file__).with_name("horovod_job.py"))]
-    code, output = run_in_group(mpirun_command(2, program), 400, environment() | {"OMP_NUM_THREADS": "1"})
+    code, output = mpirun(2, Path(__file__).with_name("horovod_job.py"), seconds=400)
     assert code == 0, output
     assert output.count(" passed") == 2 * (len(HOROVOD_CASES) + 1), output

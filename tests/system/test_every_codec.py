@@ -2,23 +2,20 @@
 
 import json
 import math
-import sys
 from pathlib import Path
 
 import pytest
+from jobs import mpirun
 from system.every_codec import CODECS
-from system.test_mpirun import ROOT, run_in_group
-
-from hpc_fl.launch.mpirun import environment, mpirun_command
 
 TIME_LIMIT = 600.0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_every_codec_trains(tmp_path: Path) -> None:
-    command = mpirun_command(3, [sys.executable, str(ROOT / "tests/system/every_codec.py"), str(tmp_path)])
-    env = environment() | {"OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    code, output = run_in_group(command, TIME_LIMIT, env)
+    script, cache = Path(__file__).with_name("every_codec.py"), str(tmp_path / "cache")
+    code, output = mpirun(3, script, tmp_path, seconds=TIME_LIMIT, XDG_CACHE_HOME=cache)
     assert code == 0, output
     found = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     assert [one["codec"] for one in found] == [*CODECS]

@@ -2,13 +2,12 @@
 
 import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
 import torch
+from jobs import ROOT, mpirun
 from safetensors.torch import load_file
-from system.test_mpirun import run_in_group
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
     BertConfig,
@@ -18,9 +17,6 @@ from transformers import (
     GPT2LMHeadModel,
 )
 
-from hpc_fl.launch.mpirun import environment, mpirun_command
-
-ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs" / "examples"
 RANKS = 4
 TIME_LIMIT = 240.0
@@ -31,10 +27,7 @@ pytestmark = pytest.mark.usefixtures("mpi")
 
 def start(program: list[str], folder: Path, ranks: int = RANKS) -> str:
     """Runs python with `program` on all ranks, working in `folder`; the output."""
-    env = environment() | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    mpirun, *rest = mpirun_command(ranks, [sys.executable, *program])
-    command = [mpirun, "--wdir", str(folder), *rest]
-    code, output = run_in_group(command, TIME_LIMIT, env)
+    code, output = mpirun(ranks, *program, folder=folder, seconds=TIME_LIMIT)
     assert code == 0, output
     return output
 

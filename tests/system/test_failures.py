@@ -12,10 +12,10 @@ from pathlib import Path
 from textwrap import dedent, indent
 
 import pytest
+from jobs import ROOT, finish, start
 
 from hpc_fl.launch.mpirun import environment, mpirun_command
 
-ROOT = Path(__file__).parents[2]
 TIME_LIMIT = 60.0
 AFTER_FAILURE = 10.0
 WITHOUT_LAUNCHER = 15.0
@@ -65,6 +65,11 @@ LAUNCHER = (
 )
 
 
+def launch(script: Path, ranks: int, ulfm: bool) -> "subprocess.Popen[str]":
+    program = [sys.executable, str(script)]
+    return start([sys.executable, "-c", LAUNCHER.format(ranks=ranks, program=program, ulfm=ulfm)])
+
+
 class Job:
     """The launcher, running `body` on each rank: within guard, or `text` instead."""
 
@@ -74,18 +79,8 @@ class Job:
         script = folder / "rank.py"
         script.write_text(text or RANK.format(body=indent(dedent(body), "    ")))
         self._working = Path(f"{script}.working")
-        self.process = self._popen(
-            LAUNCHER.format(ranks=ranks, program=[sys.executable, str(script)], ulfm=ulfm)
-        )
+        self.process = launch(script, ranks, ulfm)
         self.lines: list[str] = []
-
-    @staticmethod
-    def _popen(program: str) -> "subprocess.Popen[str]":
-        return subprocess.Popen(
-            [sys.executable, "-c", program], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, errors="replace", process_group=0,
-            env=os.environ | {"PYTHONPATH": str(ROOT)},
-        )  # fmt: skip
 
     def until_working(self) -> None:
         """Wait for the ranks to begin (which a line of output may not tell: an abort can lose it)."""
@@ -106,21 +101,8 @@ class Job:
 
     def end(self, within: float = AFTER_FAILURE) -> tuple[int, str]:
         """The exit code and all output; fails when the job goes on for longer than `within` seconds."""
-        code, rest = ended(self.process, within)
+        code, rest = finish(self.process, within)
         return code, "".join(self.lines) + rest
-
-
-def ended(process: "subprocess.Popen[str]", within: float) -> tuple[int, str]:
-    """The exit code of a launcher and its output; fails when it takes longer than `within` seconds."""
-    try:
-        output, _ = process.communicate(timeout=within)
-    except subprocess.TimeoutExpired:
-        process.send_signal(signal.SIGINT)  # twice: the launcher then kills its job
-        time.sleep(0.5)
-        process.send_signal(signal.SIGINT)
-        output, _ = process.communicate(timeout=TIME_LIMIT)
-        pytest.fail(f"still running {within} s later:\n{output}")
-    return process.returncode, output
 
 
 pytestmark = pytest.mark.usefixtures("mpi")
@@ -280,7 +262,7 @@ def _early(folder: Path, first: str, *, ulfm: bool, ranks: int = 3) -> "subproce
         f"import os, signal, sys, time\nrank = int(os.environ['OMPI_COMM_WORLD_RANK'])\n{first}\n"
         "from hpc_fl.comm.runtime import start\nstart().barrier()\n"
     )
-    return Job._popen(LAUNCHER.format(ranks=ranks, program=[sys.executable, str(script)], ulfm=ulfm))
+    return launch(script, ranks, ulfm)
 
 
 @pytest.mark.parametrize(
@@ -293,7 +275,7 @@ def _early(folder: Path, first: str, *, ulfm: bool, ranks: int = 3) -> "subproce
     ids=["plain", "ulfm", "killed-ulfm"],
 )
 def test_one_rank_fails_before_mpi_has_started(tmp_path: Path, first: str, ulfm: bool, said: str) -> None:
-    code, output = ended(_early(tmp_path, first, ulfm=ulfm), TIME_LIMIT)
+    code, output = finish(_early(tmp_path, first, ulfm=ulfm), TIME_LIMIT)
     # About one time in a thousand mpirun crashes as it ends such a job (Open MPI 5.0.11).
     assert code == 1 or "mpirun itself was ended by signal 11" in output, output
     assert code != 0
@@ -307,7 +289,7 @@ def test_a_signal_before_mpi_has_started_ends_the_job(tmp_path: Path, ulfm: bool
     assert process.stdout is not None
     process.stdout.readline()
     process.send_signal(signal.SIGTERM)
-    code, output = ended(process, AFTER_FAILURE)
+    code, output = finish(process, AFTER_FAILURE)
     assert code == 128 + signal.SIGUSR1, output
 
 

@@ -17,6 +17,7 @@ HOSTS = 3
 LIMIT = 150.0
 
 
+@pytest.mark.root
 @pytest.mark.usefixtures("mpi")
 def test_gossip_between_hosts(need: Callable[[object, str], None], tmp_path: Path) -> None:
     reason = netns.why_not("none")

@@ -1,54 +1,21 @@
 """Horovod as the transport of whole jobs: the laws under mpirun, runs that equal those over MPI, its end."""
 
-import os
 import shutil
-import signal
-import subprocess
 import sys
-import time
 from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
+from jobs import ROOT, assert_tests_pass, mpirun, run
 from system.small_run import SMALL
 
 from hpc_fl.errors import EXIT_CONFIG
-from hpc_fl.launch.mpirun import environment, mpirun_command
 from hpc_fl.telemetry import read_jsonl
 
-ROOT = Path(__file__).parents[2]
-LIMIT = 300.0
 QUICK = [*SMALL, "rounds=2"]
 
 pytestmark = pytest.mark.usefixtures("mpi")
-
-
-@pytest.fixture
-def horovod(need: Callable[[object, str], None]) -> None:
-    need(find_spec("horovod"), "Horovod: run bash scripts/install_horovod.sh")
-
-
-def run(command: list[str], folder: Path = ROOT, **more: str) -> tuple[int, str]:
-    """The exit code and what was said; a job that takes too long is killed, and fails the test."""
-    env = {k: v for k, v in environment().items() if not k.startswith(("OMPI_COMM", "PMIX_"))}
-    process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd=folder,
-        env=env | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"} | more, process_group=0, text=True,
-        errors="replace",
-    )  # fmt: skip
-    try:
-        output, _ = process.communicate(timeout=LIMIT)
-    except subprocess.TimeoutExpired:
-        process.send_signal(signal.SIGINT)  # twice: the launcher then kills its job
-        time.sleep(0.5)
-        process.send_signal(signal.SIGINT)
-        time.sleep(0.5)
-        os.killpg(process.pid, signal.SIGKILL)
-        output, _ = process.communicate()
-        pytest.fail(f"still running after {LIMIT} s: {' '.join(command)}\n{output}")
-    return process.returncode, output
 
 
 def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
@@ -61,27 +28,23 @@ def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
     return run([sys.executable, "-c", launcher.format(ranks, str(script))])
 
 
-@pytest.mark.parametrize("ranks", [3])
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.parametrize("ranks", [1, 2, 3, 4])
+@pytest.mark.horovod
 def test_the_laws_hold(ranks: int) -> None:
-    pytest_args = ["-p", "no:cacheprovider", "-q", "-x", "--color=no"]
-    program = [sys.executable, "-m", "pytest", "tests/parallel_horovod", *pytest_args]
-    code, output = run(mpirun_command(ranks, program), HPC_FL_REQUIRE="all")
-    assert code == 0, output
-    assert output.count(" passed") == ranks, output
+    assert_tests_pass(ranks, "tests/parallel_horovod", HPC_FL_REQUIRE="all")
 
 
-@pytest.mark.parametrize("ranks", [3])
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.parametrize("ranks", [1, 2, 3, 4])
+@pytest.mark.horovod
 def test_our_own_interface_does_what_horovod_does(ranks: int) -> None:
     """Call by call: results, gradients, training, kinds of error."""
-    code, output = run(mpirun_command(ranks, [sys.executable, "tests/system/horovod_twins.py"]))
+    code, output = mpirun(ranks, "tests/system/horovod_twins.py")
     assert code == 0, output
     assert output.count("OK ") == ranks, output
 
 
 @pytest.mark.parametrize("codec", ["identity", "topk"])
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.horovod
 def test_a_run_equals_the_one_over_mpi(codec: str, tmp_path: Path) -> None:
     """Dense sums and compressed payloads: the same losses to rounding, the same bytes, exit code 0."""
     records = {}
@@ -100,7 +63,7 @@ def test_a_run_equals_the_one_over_mpi(codec: str, tmp_path: Path) -> None:
         assert ours["bytes_sent"] == theirs["bytes_sent"]
 
 
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.horovod
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
 def test_horovod_adds_up_the_updates(algorithm: str, tmp_path: Path) -> None:
     """In a run over it, once a round, unless another algorithm is named."""
@@ -130,7 +93,7 @@ def test_horovod_adds_up_the_updates(algorithm: str, tmp_path: Path) -> None:
     assert output.count("DONE") == 2, output
 
 
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.horovod
 def test_it_ends_and_starts_again(tmp_path: Path) -> None:
     """In one process: on the world, on a part of it in another order of ranks, and left without close."""
     code, output = run_ranks(
@@ -162,7 +125,7 @@ def test_it_ends_and_starts_again(tmp_path: Path) -> None:
     assert output.count("DONE") == 3, output
 
 
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.horovod
 def test_when_horovod_ends_nothing_hangs(tmp_path: Path) -> None:
     """Shut down by one rank: what others have under way fails, and what they begin after it."""
     code, output = run_ranks(
@@ -225,7 +188,7 @@ FAILING = """
     ],
     ids=["error", "killed", "exit"],
 )
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.horovod
 def test_a_failing_rank_ends_the_job(failure: str, code: int | None, said: str, tmp_path: Path) -> None:
     """While the others wait in Horovod: with the promised exit code."""
     got, output = run_ranks(3, tmp_path, FAILING.format(failure=failure))
@@ -247,7 +210,7 @@ def test_without_horovod_nothing_is_started(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.usefixtures("horovod")
+@pytest.mark.horovod
 def test_installing_again_does_nothing(need: Callable[[object, str], None]) -> None:
     """With the stamp that tells what was tried: no output, and nothing is changed."""
     stamp = Path(sys.prefix) / "hpc_fl_horovod.stamp"

@@ -1,11 +1,7 @@
 """A rank that never comes to a collective is named by those who wait for it, over MPI."""
 
-import sys
-
 import pytest
-from system.test_mpirun import run_in_group
-
-from hpc_fl.launch.mpirun import environment, mpirun_command
+from jobs import mpirun
 
 PROGRAM = """
 import time, torch
@@ -33,8 +29,7 @@ TIME_LIMIT = 60.0
 
 @pytest.mark.usefixtures("mpi")
 def test_who_is_waited_for_is_named() -> None:
-    command = mpirun_command(3, [sys.executable, "-c", PROGRAM])
-    code, output = run_in_group(command, TIME_LIMIT, environment() | {"OMP_NUM_THREADS": "1"})
+    code, output = mpirun(3, "-c", PROGRAM, seconds=TIME_LIMIT)
     assert code == 7, output
     assert "not complete within 1.0 s" in output
     assert "waited for rank 1" in output

@@ -1,4 +1,4 @@
-"""What needs most of MPI, under MPICH: Intel MPI, Cray MPICH and MVAPICH are made of it."""
+"""The features that ask most of MPI, under MPICH."""
 
 import subprocess
 import sys
@@ -6,17 +6,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from jobs import PYTEST, ROOT, run
 from system.small_run import SMALL
-from system.test_mpirun import ROOT, of, run_in_group
-
-from hpc_fl.launch.mpirun import environment
+from system.test_mpirun import files_of
 
 TIME_LIMIT = 120.0
-FILES = ("tests/parallel/test_transport.py", *of("window", "pairwise", "training"))
+FILES = ("tests/parallel/test_transport.py", *files_of("window", "pairwise", "training"))
 LAWS = (
     "((test_transport or test_window) and test_law and not (limit or staged or many))"
     " or unknown_error or do_not_fit or ask_each_other or pairs_average or agree_bit_for_bit"
 )
+
+pytestmark = pytest.mark.mpich
 
 
 @pytest.fixture(scope="module")
@@ -32,25 +33,20 @@ def mpich(need: Callable[[object, str], None]) -> Path:
 
 def under(mpich: Path, *program: str) -> str:
     """What two ranks print."""
-    env = environment() | {
-        "MPI4PY_LIBMPI": str(mpich / "lib" / "libmpi.so.12"),
-        "PYTHONPATH": str(ROOT),
-        "OMP_NUM_THREADS": "1",
-    }
-    command = [str(mpich / "bin" / "mpiexec"), "-n", "2", sys.executable, "-m", *program]
-    code, output = run_in_group(command, TIME_LIMIT, env)
+    command = [str(mpich / "bin" / "mpiexec"), "-n", "2", sys.executable, *program]
+    code, output = run(command, seconds=TIME_LIMIT, MPI4PY_LIBMPI=str(mpich / "lib" / "libmpi.so.12"))
     assert code == 0, output
     return output
 
 
 def test_laws_hold(mpich: Path) -> None:
-    output = under(mpich, "pytest", *FILES, "-k", LAWS, "-q", "-x", "-p", "no:cacheprovider")
+    output = under(mpich, *PYTEST, *FILES, "-k", LAWS)
     assert output.count(" passed") == 2, output
 
 
 def test_a_round_is_closed_by_the_first_parties(mpich: Path, tmp_path: Path) -> None:
     """They are counted in a window."""
-    output = under(mpich, "hpc_fl", "train", *SMALL, "cohort.first=3", "rounds=2", f"runs={tmp_path}")
+    output = under(mpich, "-m", "hpc_fl", "train", *SMALL, "cohort.first=3", "rounds=2", f"runs={tmp_path}")
     assert "transport MPICH" in output
     assert "completed, 2 rounds" in output
 
@@ -58,5 +54,5 @@ def test_a_round_is_closed_by_the_first_parties(mpich: Path, tmp_path: Path) -> 
 def test_a_server_adds_up_what_arrives(mpich: Path, tmp_path: Path) -> None:
     """A thread trains while the ranks meet."""
     settings = "strategy=fedasync", "comm.servers=1", "exchange.codec=onebit", "rounds=6"
-    output = under(mpich, "hpc_fl", "train", *SMALL, *settings, f"runs={tmp_path}")
+    output = under(mpich, "-m", "hpc_fl", "train", *SMALL, *settings, f"runs={tmp_path}")
     assert "completed, 6 rounds" in output

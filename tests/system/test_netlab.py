@@ -73,6 +73,8 @@ dist.destroy_process_group()
 # Ignores every signal that can be ignored, has a child in a session of its own, and never ends.
 STUBBORN = "trap '' TERM INT HUP; setsid sleep 300 & while :; do sleep 0.2; done # "
 
+pytestmark = pytest.mark.root
+
 
 @pytest.fixture(scope="module")
 def machine(need: Callable[[object, str], None]) -> None:

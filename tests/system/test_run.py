@@ -3,18 +3,13 @@
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from system.test_horovod import LIMIT, ROOT, run
-
-from hpc_fl.launch.mpirun import environment, mpirun_command
+from jobs import ROOT, TIME_LIMIT, finish, mpirun, run, start
 
 EXAMPLES = ROOT / "docs" / "examples" / "horovod"
 CLI = [sys.executable, "-m", "hpc_fl", "run"]
@@ -37,11 +32,11 @@ def test_examples_of_horovod(script: str, said: str, tmp_path: Path) -> None:
     assert re.search(rf"^\[0\]<stdout>: {said}$", output, re.MULTILINE), output
 
 
-def test_horovod_itself_says_the_same(need: Callable[[object, str], None], tmp_path: Path) -> None:
+@pytest.mark.horovod
+def test_horovod_itself_says_the_same(tmp_path: Path) -> None:
     """As the script does over this project, unchanged or with nothing but the import changed."""
-    need(find_spec("horovod"), "Horovod: run bash scripts/install_horovod.sh")
     script, changed = EXAMPLES / "simple.py", tmp_path / "simple.py"
-    code, theirs = run(mpirun_command(2, [sys.executable, str(script)]), tmp_path)
+    code, theirs = mpirun(2, script, folder=tmp_path)
     assert code == 0, theirs
     changed.write_text(
         script.read_text().replace("import horovod.torch as hvd", "import hpc_fl.horovod as hvd")
@@ -115,20 +110,17 @@ def test_survivors_of_a_killed_rank_train_on(tmp_path: Path) -> None:
     )
     (tmp_path / "script.py").write_text(f"import os, pathlib, time\n{slower}")
     command = [*CLI, "-n", "3", "--as-horovod", "--elastic", "python", "script.py"]
-    env = environment() | {"PYTHONPATH": str(ROOT)}
-    job = subprocess.Popen(
-        command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
+    job = start(command, tmp_path)
     try:
-        last = time.monotonic() + LIMIT
+        last = time.monotonic() + TIME_LIMIT
         pid = tmp_path / "pid"
         while not (pid.exists() and pid.read_text()) and job.poll() is None and time.monotonic() < last:
             time.sleep(0.05)
         os.kill(int(pid.read_text()), signal.SIGKILL)
-        output, _ = job.communicate(timeout=LIMIT)
+        code, output = finish(job)
     finally:
         job.kill()
-    assert job.returncode == 0, output
+    assert code == 0, output
     assert "going on from the last commit with 2 ranks" in output
     assert re.search(r"accuracy (0.9\d\d|1.000) after 6 epochs, at the end on 2 ranks", output), output
 
@@ -148,14 +140,13 @@ def test_signals_reach_the_script(signum: signal.Signals, tmp_path: Path) -> Non
         time.sleep(60)
     """
     (tmp_path / "script.py").write_text(dedent(script))
-    env = environment() | {"PYTHONPATH": str(ROOT)}
-    job = subprocess.Popen([*CLI, "-n", "2", "python", "script.py"], cwd=tmp_path, env=env)
+    job = start([*CLI, "-n", "2", "python", "script.py"], tmp_path)
     try:
-        last = time.monotonic() + LIMIT
+        last = time.monotonic() + TIME_LIMIT
         while len([*tmp_path.glob("ready*")]) < 2 and time.monotonic() < last:
             time.sleep(0.05)
         job.send_signal(signum)
-        assert job.wait(LIMIT) != 0
+        assert finish(job)[0] != 0
     finally:
         job.kill()
     assert len([*tmp_path.glob("saved*")]) == 2

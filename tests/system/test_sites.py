@@ -38,6 +38,8 @@ PATIENTS = "age,bmi,sick"
 # A mount namespace of its own: what lies at /mnt is this site's alone.
 ENTER = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /mnt && exec "$@"']
 
+pytestmark = pytest.mark.root
+
 
 def open_site(folder: Path, site: str, number: int) -> None:
     """Its table, at a path that no other site has."""

@@ -6,16 +6,16 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
+import jobs
 import pytest
+from jobs import finish
 from system.small_run import SMALL
 
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME
 from hpc_fl.telemetry import read_jsonl
 
-ROOT = Path(__file__).parents[2]
 LIMIT = 180.0
 
 
@@ -23,30 +23,7 @@ pytestmark = pytest.mark.usefixtures("mpi")
 
 
 def start(folder: Path, *words: str) -> "subprocess.Popen[str]":
-    env = {k: v for k, v in os.environ.items() if not k.startswith(("OMPI_", "PMIX_"))}
-    return subprocess.Popen(
-        [sys.executable, "-m", "hpc_fl", "train", *words],
-        cwd=folder,
-        env=env | {"PYTHONPATH": f"{ROOT}{os.pathsep}{folder}"},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-        process_group=0,
-    )
-
-
-def finish(process: "subprocess.Popen[str]", within: float = LIMIT) -> tuple[int, str]:
-    try:
-        output, _ = process.communicate(timeout=within)
-    except subprocess.TimeoutExpired:
-        for _ in range(2):  # the second SIGINT makes the launcher kill its job
-            process.send_signal(signal.SIGINT)
-            time.sleep(0.5)
-        output, _ = process.communicate(timeout=60)
-        pytest.fail(f"still running {within} s later:\n{output}")
-    return process.returncode, output
+    return jobs.start([sys.executable, "-m", "hpc_fl", "train", *words], folder)
 
 
 def wait_for(process: "subprocess.Popen[str]", text: str) -> None:

@@ -21,6 +21,7 @@ SERIES = [
 ]
 
 
+@pytest.mark.root
 @pytest.mark.usefixtures("mpi")
 def test_the_ledger_is_what_the_interfaces_counted(need: Callable[[object, str], None]) -> None:
     reason = netns.why_not("none")

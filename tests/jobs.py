@@ -1,0 +1,61 @@
+"""Start programs for tests, each in a process group of its own and with a time limit."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from hpc_fl.launch.mpirun import environment, mpirun_command
+
+ROOT = Path(__file__).parents[1]
+TIME_LIMIT = 300.0
+PYTEST = ("-m", "pytest", "-p", "no:cacheprovider", "-q", "-x", "--color=no")
+"""Python's arguments for a pytest session of which every rank runs a copy."""
+
+
+def start(command, folder=ROOT, **variables):
+    """Start `command` in `folder` with the checkout importable and stderr merged into stdout."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("OMPI_", "PMIX_"))}
+    env["PYTHONPATH"] = os.pathsep.join(filter(None, [env.get("PYTHONPATH"), str(ROOT)]))
+    return subprocess.Popen(
+        command, cwd=folder, env=env | variables, process_group=0, text=True, errors="replace",
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+    )  # fmt: skip
+
+
+def finish(process, seconds=TIME_LIMIT):
+    """Return the exit code and output of a started program. If it takes too long, kill it and fail."""
+    try:
+        output, _ = process.communicate(timeout=seconds)
+    except subprocess.TimeoutExpired:
+        for _ in range(2):  # a second SIGINT makes our launcher kill its ranks, which are in other groups
+            process.send_signal(signal.SIGINT)
+            time.sleep(0.5)
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        output, _ = process.communicate(timeout=60)
+        pytest.fail(f"still running after {seconds} s: {process.args}\n{output}")
+    return process.returncode, output
+
+
+def run(command, folder=ROOT, seconds=TIME_LIMIT, **variables):
+    """Run `command` with one thread per process, and return its exit code and output."""
+    return finish(start(command, folder, OMP_NUM_THREADS="1", **variables), seconds)
+
+
+def mpirun(ranks, *arguments, folder=ROOT, seconds=TIME_LIMIT, **variables):
+    """Run Python with `arguments` on `ranks` ranks, and return the exit code and output."""
+    command = mpirun_command(ranks, [sys.executable, *map(str, arguments)])
+    return run(command, folder, seconds, **environment({}), **variables)
+
+
+def assert_tests_pass(ranks, *arguments, **options):
+    """Run pytest with `arguments` on `ranks` ranks, and assert that every rank passes."""
+    code, output = mpirun(ranks, *PYTEST, *arguments, **options)
+    assert code == 0, output
+    assert output.count(" passed") == ranks, output

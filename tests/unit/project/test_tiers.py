@@ -1,0 +1,77 @@
+"""scripts/test.sh has a quick tier that changes nothing on the machine, and a full tier that CI runs."""
+
+import shutil
+import subprocess
+import tomllib
+
+import pytest
+from jobs import ROOT
+from laws import dense_laws
+
+INSTALLERS = ("install_test_tools.sh", "install_horovod.sh")
+RECORDER = """#!/bin/sh
+echo "$(basename "$0") $*" >> "{log}"
+case "$*" in *"${{FAIL:-nothing}}"*) exit 3; esac
+"""
+MARKERS = [
+    marker.partition(":")[0]
+    for marker in tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"][
+        "markers"
+    ]
+]
+
+
+@pytest.fixture
+def run_script(tmp_path):
+    """Run a script in a copy of the checkout in which Python and the installers only record their calls."""
+    log = tmp_path / "calls"
+    for name in ("scripts", ".ci", ".venv/bin"):
+        (tmp_path / name).mkdir(parents=True)
+    for name in ("scripts/test.sh", ".ci/run"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    for name in (".venv/bin/python", *(f"scripts/{script}" for script in ("setup.sh", *INSTALLERS))):
+        (tmp_path / name).write_text(RECORDER.format(log=log))
+        (tmp_path / name).chmod(0o755)
+
+    def run(script, *arguments, **variables):
+        done = subprocess.run(
+            ["bash", tmp_path / script, *arguments], env={"PATH": "/usr/bin:/bin", **variables},
+            capture_output=True, text=True, check=False, timeout=60,
+        )  # fmt: skip
+        return done, log.read_text().splitlines()
+
+    return run
+
+
+def test_quick_tier_installs_nothing_and_names_every_group_that_it_leaves_out(run_script):
+    done, calls = run_script("scripts/test.sh")
+    assert done.returncode == 0, done.stderr
+    assert not [call for call in calls if call.startswith(INSTALLERS)]
+    sessions = [call for call in calls if "-m pytest" in call]
+    assert sessions
+    assert all(f"-m not ({' or '.join(MARKERS)})" in session for session in sessions)
+    left_out = done.stdout.partition("== left out")[2].splitlines()[1:]
+    assert [line.split()[0] for line in left_out] == MARKERS
+
+
+def test_ci_installs_everything_and_selects_every_test_folder(run_script):
+    done, calls = run_script(".ci/run")
+    assert done.returncode == 0, done.stderr
+    assert {call.split()[0] for call in calls} >= set(INSTALLERS)
+    assert not [call for call in calls if "-m not" in call]
+    selected = {word for call in calls if "-m pytest" in call for word in call.split()}
+    ignored = {word.removeprefix("--ignore=") for word in selected if word.startswith("--ignore=")}
+    folders = {f"tests/{file.relative_to(ROOT).parts[1]}" for file in ROOT.glob("tests/*/**/test_*.py")}
+    # tests/system/test_horovod.py runs the remaining folder under mpirun.
+    assert (folders | ignored) - selected == {"tests/parallel_horovod"}
+
+
+@pytest.mark.parametrize("step", ["ruff check", "mypy", "tests/gpu", "=8 tests/system/test_slurm.py"])
+def test_a_failed_step_fails_the_run_without_stopping_it(run_script, step):
+    done, calls = run_script("scripts/test.sh", "--all", FAIL=step)
+    assert done.returncode != 0
+    assert " tests/system " in calls[-1]
+
+
+def test_asserts_in_shared_checks_show_their_values():
+    assert type(dense_laws.__spec__.loader).__name__ == "AssertionRewritingHook"
