@@ -24,11 +24,11 @@ def from_arrays(
     x_test: Array | Tensor,
     y_test: Array | Tensor,
     *,
-    groups: Array | None = None,
+    groups: Array | Tensor | None = None,
     classes: int | None = None,
 ) -> Dataset:
-    """A data set over arrays or CPU tensors (see ArraySource for the dtypes); `groups` belongs to the
-    training part.
+    """A data set over arrays or tensors (see ArraySource for the dtypes); `groups` belongs to the training
+    part. Tensors on a GPU are copied to host memory, from which each rank uploads only its own rows.
 
     classes: None reads it off: the largest label + 1; for tokens (integer y of the shape of x) the largest
     token + 1; floating y is a regression and has none, and neither has integer or bool y (n, k) of 0 and 1: k
@@ -37,6 +37,7 @@ def from_arrays(
     x, y, x_test, y_test = (
         _array(name, part, value) for part, value in zip(_PARTS, (x, y, x_test, y_test), strict=True)
     )
+    groups = None if groups is None else _array(name, "groups", groups)
     train, test = ArraySource(x, y, groups), ArraySource(x_test, y_test)
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
         raise DataError(f"{name}: y is {y.dtype} and y_test is {y_test.dtype}: give both the same dtype")
@@ -64,7 +65,7 @@ def _binary(y: Array) -> bool:
 
 
 def function(fn: Callable[..., Any], args: Mapping[str, Any]) -> Dataset | LocalData:
-    """`fn(**args)`: a Dataset, or a tuple (x, y, x_test, y_test) of numpy arrays or CPU tensors; or
+    """`fn(**args)`: a Dataset, or a tuple (x, y, x_test, y_test) of numpy arrays or tensors; or
     several parties' data: a dict of those by the parties' names, or a LocalData. Raises DataError for
     anything else.
 
@@ -94,7 +95,7 @@ def _array(name: str, part: str, value: Any) -> Array:
     if not hasattr(value, "__array__"):
         raise DataError(f"{name}: {part} is a {type(value).__name__}, not a numpy array or a tensor")
     try:
-        return np.asarray(value)
+        return np.asarray(value.cpu() if getattr(value, "is_cuda", False) else value)
     except (TypeError, RuntimeError) as error:
         raise DataError(
             f"{name}: {part} is no array on the CPU: use {part}.detach().cpu() ({error})"

@@ -26,7 +26,8 @@ class GeometricMedian:
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         # From the median of each element on: a far point would need many steps back.
-        found = rows.median(0).values
+        # On a GPU, torch.use_deterministic_algorithms(True) rejects Tensor.median along a dimension.
+        found = rows.kthvalue((len(rows) + 1) // 2, 0).values
         for _ in range(_MOST):
             distances = [distance(row, found) for row in rows]
             least = _CLOSE * median(distances)

@@ -34,6 +34,7 @@ def sums_of(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]
     """
     if not targets:
         return []
+    outputs, y = outputs.cpu(), y.cpu()
     if len(targets) == 1 and targets[0].positive:
         return [counts_of(outputs, y)]
     columns = zip(outputs.reshape(len(y), -1).double().T, y.reshape(len(y), -1).T, strict=True)
