@@ -176,11 +176,9 @@ class VerticalRounds(Rounds):
         sums = self._link.add_up(own, number)
         slopes = torch.empty_like(own)
         if sums is not None:
-            assert self._top is not None
             seed_generators(key(stream, self.parties), [self.model.device])
-            found = batch_loss(
-                self.work.loss, self._top(sums.requires_grad_()), self.store[self.hosted[0]][1][rows]
-            )
+            outputs = self._top_outputs(sums.requires_grad_())
+            found = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
             found.backward()  # type: ignore[no-untyped-call]
             loss, slopes = found.detach(), slopes if sums.grad is None else sums.grad
         slopes = self._link.hand_back(slopes, number)
@@ -194,8 +192,12 @@ class VerticalRounds(Rounds):
         for (party, tower), own in zip(self._towers.items(), x, strict=True):
             seed_generators(key(stream, party), [self.model.device])
             found.append(tower(own))
-        made = torch.stack(found).sum(0)
-        return made if made.dtype == torch.float64 else made.float()
+        return _widened(torch.stack(found).sum(0))
+
+    def _top_outputs(self, sums: Tensor) -> Tensor:
+        """Run the layers after the sum in the dtype of their parameters."""
+        assert self._top is not None
+        return _widened(self._top(sums.to(next(self._top.parameters(), sums).dtype)))
 
     @torch.no_grad()
     def _outputs(self, x: Sequence[Tensor]) -> Tensor | None:
@@ -205,7 +207,7 @@ class VerticalRounds(Rounds):
         for part in self._parts:
             part.eval()
         sums = self._link.add_up(self._made(x), 0)
-        return None if self._top is None or sums is None else self._top(sums)
+        return None if sums is None else self._top_outputs(sums)
 
     def evaluate(self) -> Scores:
         outputs, told = self._outputs(self._test_x), None
@@ -270,3 +272,8 @@ class VerticalRounds(Rounds):
 
     def close(self) -> None:
         return
+
+
+def _widened(x: Tensor) -> Tensor:
+    """Convert fp16 and bf16 to float32."""
+    return x.to(torch.promote_types(x.dtype, torch.float32))

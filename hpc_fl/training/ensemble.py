@@ -59,7 +59,7 @@ class EnsembleEvaluator(Evaluator):
     def _everybodys(self, total: Tensor, x: Tensor) -> Tensor:
         """The sum over the ranks; some may have no model."""
         if not len(total):
-            total = torch.zeros_like(next(self._measure.outputs(x[:1]))[0]).expand(len(x), -1).clone()
+            total = torch.zeros(len(x), *next(self._measure.outputs(x[:1])).shape[1:])
         total = total.float().cpu().contiguous()
         self._measure.reduce(total, "measuring")
         return total.to(x.device)

@@ -19,6 +19,7 @@ mode-secure-sparse:
 
 vertical-logistic: {parties: 3, partition: vertical, model: logistic}
 vertical-qsgd: {parties: 3, partition: vertical, model: towers, exchange: {codec: qsgd}}
+vertical-bfloat16: {parties: 3, partition: vertical, model: towers, training: {dtype: bfloat16}, tolerance: 1.0e-2}
 vertical-adam: {parties: 3, partition: vertical, model: towers, training: {optimizer: {name: Adam, lr: 0.01}}}
 
 gossip-overlap: {strategy: {name: dpsgd, overlap: true}, exchange: {topology: ring}}
@@ -52,3 +53,8 @@ training-auto-executor:
   model: {name: cnn, channels: [4, 4], dropout: 0.3}
   training: {executor: auto}
   deterministic: false
+training-ensemble-of-tokens:  # Rank 1 hosts no member.
+  parties: 1
+  data: {task: tokens, samples: 12, shape: [4], classes: 8, test_samples: 6}
+  model: {name: transformer, width: 4, depth: 1, heads: 1}
+  strategy: ensemble
