@@ -76,19 +76,32 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _Unpickler(pickle.Unpickler):
+    """Loads a result of :func:`_pickled`, and maps the sender's current GPU to this rank's."""
+
     def __init__(self, data: bytes, own: Mapping[str, object]) -> None:
-        super().__init__(io.BytesIO(data))
-        self._own = own
+        file = io.BytesIO(data)
+        self._own, self._senders_gpu = own, pickle.load(file)
+        super().__init__(file)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch.storage", "_load_from_bytes") and self._senders_gpu is not None:
+            return self._load_storage
+        return super().find_class(module, name)
+
+    def _load_storage(self, data: bytes) -> Any:
+        places = {self._senders_gpu: "cuda"} if torch.cuda.is_available() else "cpu"
+        return torch.load(io.BytesIO(data), map_location=places, weights_only=False)
 
     def persistent_load(self, pid: str) -> object:
         return self._own[pid]
 
 
 def _pickled(obj: object, own: Mapping[str, object]) -> bytearray:
-    if not own:
-        return bytearray(cloudpickle.dumps(obj))
+    """Pickle the name of this rank's current GPU, or None, followed by ``obj``."""
     file = io.BytesIO()
-    _Pickler(file, own).dump(obj)
+    on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    pickle.dump(f"cuda:{torch.cuda.current_device()}" if on_gpu else None, file)
+    (_Pickler(file, own) if own else cloudpickle.Pickler(file)).dump(obj)
     return bytearray(file.getbuffer())
 
 
@@ -103,7 +116,8 @@ def broadcast_object(
     """The object of ``root_rank``, pickled on the way: for jobs whose ranks trust each other, as all here do.
 
     Every rank must call it. ``own``: objects that each rank has its own of, by names; what refers to one on
-    ``root_rank`` refers to that of the same name here.
+    ``root_rank`` refers to that of the same name here. Tensors on the root's current GPU arrive on this
+    rank's current GPU, or on the CPU if it has none.
     """
     own = own or {}
     data = _pickled(obj, own) if rank() == root_rank else bytearray()
@@ -117,8 +131,9 @@ def broadcast_object(
 def allgather_object(
     obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> list[Any]:
-    """The objects of all ranks, by rank, pickled on the way. Every rank must call it."""
+    """Return the objects of all ranks, placed as by :func:`broadcast_object`. Every rank must call it."""
     data = torch.frombuffer(_pickled(obj, {}), dtype=torch.uint8)
     lengths = allgather(torch.tensor([len(data)]), None, process_set)
     everything = allgather(data, name, process_set).numpy()
-    return [pickle.loads(part.tobytes()) for part in np.split(everything, lengths.cumsum(0)[:-1].numpy())]
+    parts = np.split(everything, lengths.cumsum(0)[:-1].numpy())
+    return [_Unpickler(part.tobytes(), {}).load() for part in parts]

@@ -95,11 +95,22 @@ def collectives(device):
     return [result.cpu() for result in results]
 
 
+def objects():
+    """Check that pickled tensors arrive on this rank's GPU, although the sender uses another one."""
+    mine = torch.full((2,), float(hvd.rank()), device="cuda")
+    state = hvd.elastic.ObjectState(best={"loss": mine})
+    state.sync()
+    received = [state.best["loss"], *hvd.allgather_object(mine)]
+    assert [(one.device, one[0].item()) for one in received] == [(mine.device, rank) for rank in (0, 0, 1)]
+    assert hvd.broadcast_object(mine.cpu()).is_cpu
+
+
 def main():
     hvd.init()
     gpus = torch.cuda.device_count()
     torch.cuda.set_device(hvd.local_rank() % gpus)
     torch.testing.assert_close(collectives("cuda"), collectives("cpu"))
+    objects()
     print("collectives passed")
     for name, options in CASES.items():
         expected = train(options, ["cpu"] * len(DEVICES))
