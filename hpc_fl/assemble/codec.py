@@ -9,6 +9,7 @@ import torch
 from hpc_fl.assemble.parts import component
 from hpc_fl.backends import on_device
 from hpc_fl.backends.choice import cuda
+from hpc_fl.backends.cupy_launcher import import_cupy
 from hpc_fl.compression import Codec
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.registry import CODECS
@@ -31,18 +32,17 @@ def make_codec(
         segments: The parameters that the codec encodes. None means all shared parameters.
 
     Returns:
-        The codec. If the model is split across devices, a user's own codec runs on host copies, with a
-        :class:`HostFallbackWarning`.
+        The codec. A user's own codec runs on host copies, with a :class:`HostFallbackWarning`, if the model
+        is split across devices or is on a GPU without CuPy.
 
     Raises:
         ConfigError: If the codec's options do not fit the model, or its GPU kernels cannot run.
     """
     codec = build_codec(section, segments or model.shared_segments, seed)
     devices, built_in = model.layout.devices, tuple(CODECS.values())
-    if len(devices) > 1 and type(codec) not in built_in:
+    if type(codec) not in built_in and (reason := _why_on_host(devices)):
         warnings.warn(
-            f"exchange.codec: {section.name} runs on host copies of the updates, because the model is split "
-            "across devices. The built-in codecs run on the devices.",
+            f"exchange.codec: {section.name} runs on host copies of the updates, because {reason}.",
             HostFallbackWarning,
             stacklevel=2,
         )
@@ -68,6 +68,18 @@ def build_codec(section: CodecSection, segments: Sequence[Segment], seed: int) -
     except CodecError as error:
         raise ConfigError(f"exchange.codec: {error}") from error
     return codec
+
+
+def _why_on_host(devices: Sequence[torch.device]) -> str | None:
+    """Return why an update on these devices has no NumPy or CuPy view, or None if it has one."""
+    if len(devices) > 1:
+        return "the model is split across devices. The built-in codecs run on the devices"
+    if any(device.type == "cuda" for device in devices):
+        try:
+            import_cupy()
+        except ConfigError as error:
+            return str(error)
+    return None
 
 
 def _require_kernels(codec: Codec, device: torch.device) -> None:

@@ -76,3 +76,10 @@ def test_missing_cupy_is_a_configuration_error_that_says_what_to_install(name, t
     message = rf"exchange.codec: {name} cannot run on cuda:\d.*pip install 'hpc_fl\[gpu\]'"
     with standin.without_cupy(), pytest.raises(ConfigError, match=message):
         run_leg(case, GPU, tmp_path / "run")
+
+
+@pytest.mark.standin
+def test_users_codec_gets_host_copies_without_cupy_with_a_warning(tmp_path):
+    case = case_with(exchange={"codec": f"{__name__}:NumpyOnly"})
+    with standin.without_cupy(), pytest.warns(HostFallbackWarning, match="host copies.*need CuPy"):
+        assert_resumed_run_matches_cpu(case, GPU, tmp_path)
