@@ -38,7 +38,6 @@ from hpc_fl.resilience.files import (
     Manifest,
     replace_durably,
     sync_folder,
-    verify,
     write_durably,
     write_tensors,
 )
@@ -161,7 +160,7 @@ class CheckpointStore:
         folders = [Path(name) for name in on_root(transport, lambda: self._candidates(round))]
         if not folders:
             return None
-        found = self._newest_intact(folders, partial(_load, party_ids=party_ids, lazy=lazy), transport)
+        found = self._newest_intact(folders, partial(read_folder, party_ids=party_ids, lazy=lazy), transport)
         on_every(transport, lambda: _require_parties(found, party_ids))
         return found
 
@@ -172,10 +171,19 @@ class CheckpointStore:
         for round in reversed(self.rounds()):
             if missing:
                 with suppress(DamagedError, OSError):
-                    snapshot = _load(self.root / layout.folder_name(round), sorted(missing))
+                    snapshot = read_folder(self.root / layout.folder_name(round), sorted(missing))
                     found |= snapshot.parties
                     missing -= set(snapshot.hosted)
         return found
+
+    def model_file(self, round: int) -> Path | None:
+        """Return the model file of a round's checkpoint in this rank's root, or None unless it is intact."""
+        folder = self.root / layout.folder_name(round)
+        with suppress(DamagedError, OSError):
+            if (record := read_manifest(folder).files.get(MODEL)) is not None:
+                open_tensors(folder / MODEL, record, lambda _: False)
+                return folder / MODEL
+        return None
 
     def _install(self, temporary: Path, snapshot: Snapshot, parts: list[dict[str, Any]]) -> Path:
         write_durably(temporary / MANIFEST, [_manifest_of(snapshot, parts).encode()])
@@ -281,14 +289,18 @@ def read_manifest(folder: Path) -> Manifest:
     return manifest
 
 
-def _load(folder: Path, party_ids: Sequence[int], lazy: bool = False) -> Snapshot:
+def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -> Snapshot:
+    """Read one checkpoint on this rank alone. The result's `hosted` omits the parties that it lacks.
+
+    Raises:
+        DamagedError: If a file that holds the shared state or that of `party_ids` is missing or altered.
+        OSError: If a file cannot be read.
+    """
     manifest = read_manifest(folder)
-    verify(folder / SERVER, manifest.files[SERVER])
-    tensors = open_tensors(folder / SERVER)
+    tensors = open_tensors(folder / SERVER, manifest.files[SERVER])
     parties: dict[int, dict[str, Tensor]] = {party: {} for party in party_ids if party in manifest.parties}
     for name in dict.fromkeys(manifest.parties[party] for party in parties):
-        verify(folder / name, manifest.files[name])
-        found = open_tensors(folder / name, lambda key: _party(key) in parties)
+        found = open_tensors(folder / name, manifest.files[name], lambda key: _party(key) in parties)
         for key, tensor in found.items():
             parties[_party(key)][key.partition("/")[2]] = tensor
     stateless = np.concatenate([np.arange(0), *(np.arange(*numbers) for numbers in manifest.stateless)])

@@ -89,20 +89,6 @@ def sync_folder(path: Path) -> None:
         os.close(descriptor)
 
 
-def verify(path: Path, record: FileRecord) -> None:
-    """Raise DamagedError, naming the file and what is wrong, unless `path` is exactly what `record` says."""
-    try:
-        size = path.stat().st_size
-        if size != record.size:
-            raise DamagedError(f"{path.name} has {size} bytes instead of {record.size}")
-        with path.open("rb", buffering=0) as handle:
-            digest = hashlib.file_digest(handle, "sha256")
-    except FileNotFoundError as error:
-        raise DamagedError(f"{path.name} is missing") from error
-    if digest.hexdigest() != record.sha256:
-        raise DamagedError(f"{path.name} was altered: its SHA-256 is not the one in the manifest")
-
-
 def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileRecord:
     """Write `tensors`, which may be lazy or on any device, to `path` in chunks and wait for the disk.
 

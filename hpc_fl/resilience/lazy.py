@@ -69,9 +69,10 @@ def copy_into(target: Tensor, source: Tensor) -> Tensor:
     """Copy ``source`` into ``target`` and return ``target``. A lazy source is read chunk by chunk.
 
     Raises:
-        CheckpointError: If a lazy source has another shape than ``target``.
+        CheckpointError: If ``source`` has another shape, unless it is in memory and can be broadcast.
     """
-    if not isinstance(source, LazyTensor):
+    sizes = zip(reversed(source.shape), reversed(target.shape), strict=False)
+    if not isinstance(source, LazyTensor) and all(size in (1, full) for size, full in sizes):
         return target.copy_(source)
     if source.shape != target.shape:
         raise CheckpointError(

@@ -1,17 +1,16 @@
 """Exporting the global model, or one party's model, from a checkpoint."""
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from torch import Tensor
 
-from hpc_fl.comm.threads.transport import solo
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.resilience import layout
-from hpc_fl.resilience.checkpoint import MODEL, CheckpointStore, read_manifest
-from hpc_fl.resilience.files import DamagedError, verify, write_tensors
+from hpc_fl.resilience.checkpoint import MODEL, read_folder, read_manifest
+from hpc_fl.resilience.files import DamagedError, write_tensors
 from hpc_fl.resilience.lazy import Range, concatenated, materialize_all
 from hpc_fl.resilience.tensor_file import open_tensors
 from hpc_fl.resilience.torch_file import write_torch_file
@@ -25,8 +24,16 @@ FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
 
 
 def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetensors") -> Path:
-    """Write what `module.load_state_dict` takes, and return `output`; a kill leaves the old file or the new
-    one. `kind`: see FORMATS. Raises ConfigError for another, CheckpointError where it cannot be written.
+    """Write a `state_dict` atomically, so that a kill leaves the old file or the new one.
+
+    Args:
+        state: The tensors, which may be lazy or on any device.
+        output: The file to write, which is also returned.
+        kind: A key of FORMATS.
+
+    Raises:
+        CheckpointError: If the file cannot be written, or a lazy tensor cannot be read.
+        ConfigError: If `kind` is unknown.
     """
     if kind not in FORMATS:
         raise ConfigError(f"--format: got {kind!r}, expected {' or '.join(FORMATS)}")
@@ -34,14 +41,15 @@ def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetens
     try:
         FORMATS[kind](temporary, state)
         temporary.replace(output)
-    except (OSError, RuntimeError, DamagedError) as error:
-        with suppress(OSError):
-            temporary.unlink()
+    except (OSError, RuntimeError) as error:
         cause = error if isinstance(error, OSError) else error.__context__  # torch wraps it
         raise CheckpointError(
             f"{output} cannot be written ({getattr(cause, 'strerror', None) or error}); checkpoints have the "
             "model, too: hpc-fl export RUN_DIR -o FILE writes it elsewhere"
         ) from error
+    finally:
+        with suppress(OSError):
+            temporary.unlink()
     return output
 
 
@@ -72,15 +80,20 @@ def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
         CheckpointError: If the checkpoint was altered.
         ConfigError: If a later release wrote it.
     """
-    try:
-        files = read_manifest(folder).files
-        if MODEL not in files:
+    with _reading(folder):
+        if (record := read_manifest(folder).files.get(MODEL)) is None:
             return None
-        verify(folder / MODEL, files[MODEL])
-    except DamagedError as error:
+        state = open_tensors(folder / MODEL, record)
+        return state if lazy else materialize_all(state)
+
+
+@contextmanager
+def _reading(folder: Path) -> Iterator[None]:
+    """Turn a failure to read a checkpoint into one error that names it."""
+    try:
+        yield
+    except (DamagedError, OSError) as error:
         raise CheckpointError(f"{folder.name}: {error}; choose another --round") from error
-    state = open_tensors(folder / MODEL)
-    return state if lazy else materialize_all(state)
 
 
 def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
@@ -114,30 +127,24 @@ def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Ten
         The global model overlaid with the party's own tensors; in a vertical run, the party's layers.
 
     Raises:
-        CheckpointError: If there is no such party, or it has no tensors of its own.
+        CheckpointError: If a file is damaged, there is no such party, or it has no tensors of its own.
     """
-    state = _open_party(folder, party)
-    return state if lazy else materialize_all(state)
+    with _reading(folder):
+        state = _open_party(folder, party)
+        return state if lazy else materialize_all(state)
 
 
 def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
-    store, number = CheckpointStore(folder.parent), int(folder.name.removeprefix("round-"))
-    whole = store.read(solo(), (), round=number, lazy=True)
-    assert whole is not None
-    names: list[str] = whole.meta.get("names") or []
+    names: list[str] = read_manifest(folder).meta.get("names") or []
     known = {name: place for place, name in enumerate(names)}
     if party.isdigit():
         known.setdefault(party, int(party))
     if party not in known:
         raise CheckpointError(f"--party: got {party!r}, expected {', '.join(names) or 'a number from 0'}")
-    try:
-        snapshot = store.read(solo(), [known[party]], round=number, lazy=True)
-        state = read_model(folder, lazy=True)
-    except CheckpointError as error:
-        raise CheckpointError(
-            f"--party: what {party} keeps is not in {folder}; is it at its own site?"
-        ) from error
-    assert snapshot is not None
+    snapshot = read_folder(folder, [known[party]], lazy=True)
+    if not snapshot.hosted:
+        raise CheckpointError(f"--party: what {party} keeps is not in {folder}; is it at its own site?")
+    state = read_model(folder, lazy=True)
     if state is not None and (member := part_of(state, f"members.{known[party]}")):
         return member  # of an ensemble
     kept = snapshot.parties.get(known[party], {})

@@ -1,17 +1,18 @@
 """Chunked reading and writing give the bytes of whole-tensor operations."""
 
+import os
 from zipfile import ZipFile
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
-from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import CheckpointError
 from hpc_fl.models.small_weights import make_small
 from hpc_fl.multidevice import MultiDeviceTensor
-from hpc_fl.resilience import int8_export, lazy, tensor_file
-from hpc_fl.resilience.model_file import write_model
+from hpc_fl.resilience import CheckpointStore, Snapshot, int8_export, lazy, tensor_file
+from hpc_fl.resilience.model_file import read_model, read_party, write_model
 from hpc_fl.resilience.remote import RemoteTensors
 
 
@@ -66,17 +67,42 @@ def test_lazy_quantisation_equals_that_of_whole_tensors(tmp_path):
     assert_equal(lazy.materialize_all(found), make_small(load_file(file)))
 
 
-def test_a_wrong_shape_and_a_replaced_or_deleted_file_are_errors(tmp_path):
-    file = write_model(samples(), tmp_path / "model")
-    stored = tensor_file.open_tensors(file)["plain"]
-    with pytest.raises(CheckpointError, match=r"\(9, 5\) where the run needs \(5, 9\)"):
-        lazy.copy_into(torch.empty(5, 9), stored)
-    write_model(samples(), file)
-    with pytest.raises(CheckpointError, match="was replaced"):
-        lazy.materialize(stored)
-    file.unlink()
-    with pytest.raises(CheckpointError, match="can no longer be read"):
-        lazy.materialize(stored)
+def test_a_wrong_shape_is_an_error_that_names_both_shapes(tmp_path):
+    stored = tensor_file.open_tensors(write_model(samples(), tmp_path / "model"))["plain"]
+    for source in (stored, lazy.materialize(stored)):
+        with pytest.raises(CheckpointError, match=r"\(9, 5\) where the run needs \(5, 9\)"):
+            lazy.copy_into(torch.empty(5, 9), source)
+
+
+def test_a_checkpoint_is_exported_whole_while_the_run_prunes_it(tmp_path):
+    store, state = CheckpointStore(tmp_path / "checkpoints", keep=1), samples()
+    first = store.write(Snapshot(1, model=state), solo())
+    opened = read_model(first, lazy=True)
+    store.write(Snapshot(2, model=samples()), solo())
+    assert not first.exists()
+    assert_equal(load_file(write_model(opened, tmp_path / "exported")), state)
+
+
+@pytest.mark.parametrize("kind", ["safetensors", "pt"])
+@pytest.mark.parametrize("damage", [lambda data: data[:-9], lambda data: data[:-9] + bytes(9)])
+def test_a_file_that_changes_after_its_verification_is_an_error_and_leaves_no_export(kind, damage, tmp_path):
+    folder = CheckpointStore(tmp_path / "checkpoints").write(Snapshot(1, model=samples()), solo())
+    file = folder / "model.safetensors"
+    os.utime(file, (0, 0))
+    opened = read_model(folder, lazy=True)
+    file.write_bytes(damage(file.read_bytes()))
+    with pytest.raises(CheckpointError, match=r"model\.safetensors was modified while it was being read$"):
+        write_model(opened, tmp_path / "exported", kind)
+    assert not list(tmp_path.glob("exported*"))
+
+
+@pytest.mark.parametrize("name", ["server", "model", "parties-0000"])
+def test_exporting_a_party_names_the_damaged_file(name, tmp_path):
+    snapshot = Snapshot(1, samples(), {0: {"buffer.plain": torch.ones(9, 5)}}, hosted=[0], model=samples())
+    folder = CheckpointStore(tmp_path).write(snapshot, solo())
+    (folder / f"{name}.safetensors").write_bytes(b"")
+    with pytest.raises(CheckpointError, match=rf"^round-00000001: {name}\.safetensors has 0 bytes"):
+        read_party(folder, "0")
 
 
 def test_an_owner_that_cannot_read_its_tensor_leaves_no_rank_waiting():
