@@ -37,11 +37,12 @@ from hpc_fl.formats import checkpoint_of_today
 from hpc_fl.metrics import peak_megabytes
 from hpc_fl.parallel import picture
 from hpc_fl.privacy.budget import PrivacyBudget
-from hpc_fl.resilience import CheckpointStore, SeparateStores, common_folder
+from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot, common_folder
 from hpc_fl.resilience.agreement import on_root
 from hpc_fl.resilience.behind import read_behind
 from hpc_fl.resilience.files import replace_durably
 from hpc_fl.resilience.model_file import write_model
+from hpc_fl.resilience.original_parameters import OriginalParameters
 from hpc_fl.resilience.space import require_space
 from hpc_fl.resilience.survival import survive
 from hpc_fl.rounds.balance import Placement
@@ -219,11 +220,13 @@ class Session:
         first, agreed = agree_on_folder(config, transport, run_dir, resume, given, held)
         own = Path(run_dir or config.runs / first.path.name)
         self._trace = Trace(transport.rank) if agreed.trace else None
+        self._originals = OriginalParameters()
+        split = agreed.parallel.total > 1 or agreed.parallel.shards > 1
         self.site = make_site(
             agreed,
             transport,
             Spans(self._trace),
-            model=model,
+            model=self._originals.watch(model) if split else model,
             dataset=dataset,
             placement=placement,
             before=known_before(first, RunDir(own), transport, agreed) if resume else NOTHING,
@@ -259,15 +262,19 @@ class Session:
         self._missing_noise = on_root(transport, self._folder.missing_noise) if resume else None
         self.federation.privacy = self._open_budget(transport)
         if snapshot is not None:
-            if snapshot.format == 1:  # its migration computes with the tensors
-                snapshot = snapshot.materialized()
-            checkpoint_of_today(snapshot, self.site.model)
-            self.federation.restore(snapshot, self._warn)
-            if not agreed.data.online:
-                self._notes += _changed(self.parties, snapshot.meta.get("samples", []))
-            if transport.rank == 0:
-                before = read_jsonl(self._folder.metrics)
-                self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
+            self._resume(snapshot)
+
+    def _resume(self, snapshot: Snapshot) -> None:
+        """Migrate a checkpoint to today's format and continue from it."""
+        if snapshot.format == 1:  # its migration computes with the tensors
+            snapshot = snapshot.materialized()
+        checkpoint_of_today(snapshot, self.site.model)
+        self.federation.restore(snapshot, self._warn)
+        if not self.site.config.data.online:
+            self._notes += _changed(self.parties, snapshot.meta.get("samples", []))
+        if self.site.world.rank == 0:
+            before = read_jsonl(self._folder.metrics)
+            self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
 
     @property
     def folder(self) -> Path:
@@ -370,6 +377,7 @@ class Session:
         """
         self.federation.rounds.close()
         self.federation.checkpointer.release()
+        self._originals.restore(self.site.model.module)
         if self._student is not None:
             self._student.model.release()
 

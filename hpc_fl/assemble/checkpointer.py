@@ -107,7 +107,7 @@ class Checkpointer:
         """Make :attr:`module` the whole trained model; other ranks' layers are mapped from the checkpoint."""
         site = self._site
         if self._spread and self._model_file is None:  # a resumed run had no rounds left
-            self.write(round_, meta)
+            self._find_model_file(round_, meta)
         self.module = module = self._global_module(self._rounds.params)
         if self._model_file is not None:
             self._host_tensors = host_tensors(
@@ -115,6 +115,12 @@ class Checkpointer:
             )
             absent = [name for name, tensor in named_tensors(module).items() if tensor.is_meta]
             replace_tensors(module, {name: self._host_tensors[name] for name in absent})
+
+    def _find_model_file(self, round_: int, meta: dict[str, Any]) -> None:
+        """Use the stored model if it is intact. Writing it again would also replace the stored state."""
+        self._model_file = self._store.model_file(round_)
+        if not all(allgather_json(self._site.world, self._model_file is not None)):
+            self.write(round_, meta)
 
     def write_model(self, path: Path) -> None:
         """Write the finished module's ``state_dict``. A single rank may call this."""

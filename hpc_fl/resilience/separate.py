@@ -110,6 +110,10 @@ class SeparateStores:
             problems.append(problem)
         raise CheckpointError(f"no round has an intact checkpoint at all sites: {'; '.join(problems)}")
 
+    def model_file(self, round: int) -> Path | None:
+        """See :meth:`CheckpointStore.model_file`."""
+        return self._store.model_file(round)
+
     def _read_round(
         self, transport: Transport, party_ids: Sequence[int], round: int, lazy: bool
     ) -> tuple[Snapshot | None, str]:

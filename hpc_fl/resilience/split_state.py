@@ -28,7 +28,7 @@ from hpc_fl.flat import STATISTICS, FlatModel
 from hpc_fl.resilience.lazy import byte_chunks
 from hpc_fl.resilience.rank_layout import RankLayout
 from hpc_fl.resilience.remote import RemoteTensors
-from hpc_fl.resilience.resharding import RECOMPUTED, Fragmenter, Resharding
+from hpc_fl.resilience.resharding import RECOMPUTED, ByRank, Fragmenter, Resharding
 from hpc_fl.state import PartyStates, State
 
 _OPTIMIZER: Final = re.compile(r"optimizer\.(\d+)\.(.+)")
@@ -67,7 +67,7 @@ class SplitState:
             return dict(state)
         state = _renumbered(state, dict(enumerate(self._indices)))
         stored: dict[str, Tensor] = {}
-        others: dict[str, dict[int, Tensor]] = {}
+        others: ByRank = {}
         for name, parts in remote.offer(state).items():
             if _of_one_tensor(name):
                 stored[name] = parts[min(parts)]
@@ -105,8 +105,11 @@ class SplitState:
         if ranks == self._ranks == 1:
             return dict(stored)
         before = self._stored_layout(meta)
-        unchanged = ranks == self._ranks and (before is None or before.owners == self._parameters.owners)
         whole, by_rank = self._classify(stored, ranks)
+        if before is None:
+            unchanged = ranks == self._ranks and self._optimizer_fits(by_rank)
+        else:
+            unchanged = ranks == self._ranks and before.owners == self._parameters.owners
         own: dict[str, Tensor] = {}
         if unchanged:
             own = {name: parts[self._rank] for name, parts in by_rank.items() if self._rank in parts}
@@ -118,7 +121,7 @@ class SplitState:
         if before is not None:
             return _renumbered(own, {index: local for local, index in enumerate(self._indices)})
         # Before format 4, each rank numbered its optimiser state from 0.
-        if unchanged and self._optimizer_fits(own):
+        if unchanged:
             return own
         lost.update(filter(_OPTIMIZER.fullmatch, own))
         return _renumbered(own, {})
@@ -134,10 +137,10 @@ class SplitState:
             )
         return None if owners is None else RankLayout(segments, owners)
 
-    def _classify(self, stored: State, ranks: int) -> tuple[dict[str, Tensor], dict[str, dict[int, Tensor]]]:
+    def _classify(self, stored: State, ranks: int) -> tuple[dict[str, Tensor], ByRank]:
         """Separate the tensors that hold for any split from those of each rank of the stored split."""
         whole: dict[str, Tensor] = {}
-        by_rank: dict[str, dict[int, Tensor]] = {}
+        by_rank: ByRank = {}
         for name, tensor in stored.items():
             if match := _OF_RANK.fullmatch(name):
                 by_rank.setdefault(match[1], {})[int(match[2])] = tensor
@@ -164,17 +167,25 @@ class SplitState:
             return ()
         return self._parameters, self._values, *([self._statistics] if STATISTICS in name else [])
 
-    def _optimizer_fits(self, state: State) -> bool:
-        """Return whether each optimiser tensor can belong to this rank's parameter with its index."""
-        shapes = dict(enumerate(segment.shape for segment in self._model.segments))
-        for name, tensor in state.items():
+    def _optimizer_fits(self, by_rank: ByRank) -> bool:
+        """Return whether every rank's optimiser tensors can belong to its parameters with their indices.
+
+        Under other cuts, one rank's tensors may well fit parameters of the same shape in other layers. Some
+        rank then has fewer parameters than before, so all ranks must be checked.
+        """
+        for name, parts in by_rank.items():
             if match := _OPTIMIZER.fullmatch(name):
-                shape = shapes.get(int(match[1]))
-                if shape is None or tensor.ndim not in (0, len(shape)):
-                    return False
-                if any(size not in (1, full) for size, full in zip(tensor.shape, shape, strict=False)):
-                    return False
+                for rank, tensor in parts.items():
+                    own, index = self._parameters.local.get(rank, []), int(match[1])
+                    if index >= len(own) or not _broadcasts(tensor, own[index].shape):
+                        return False
         return True
+
+
+def _broadcasts(tensor: Tensor, shape: tuple[int, ...]) -> bool:
+    """Return whether ``tensor`` is a scalar, or has ``shape`` up to dimensions of size 1."""
+    sizes = zip(tensor.shape, shape, strict=False)
+    return tensor.ndim in (0, len(shape)) and all(size in (1, full) for size, full in sizes)
 
 
 def _of_one_tensor(name: str) -> bool:

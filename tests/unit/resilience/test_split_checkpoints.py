@@ -118,21 +118,68 @@ def test_fragments_keep_residuals_and_updates_in_flight_under_another_split(tmp_
     assert "is reset" not in caplog.text
 
 
-def test_optimiser_state_of_format_3_resumes_with_its_split_and_warns_with_another(tmp_path, caplog):
-    on_ranks(tmp_path, "2", plain, rounds=1, training=ADAM)
-    expected, old = stored(tmp_path), stored(tmp_path)
+def rewrite_in_format_3(folder, on_first_rank):
+    """Number the stored optimiser state per rank, and forget the split."""
+    old = stored(folder)
     old.format = 3
     del old.meta["owners"]
     for state in old.parties.values():
         for name in list(state):
             _, index, key = name.split(".")
-            rank = int(int(index) >= 2)
-            state[f"optimizer.{int(index) - 2 * rank}.{key}@{rank}/2"] = state.pop(name)
-    CheckpointStore(tmp_path / "checkpoints").write(old, solo())
+            rank = int(int(index) >= on_first_rank)
+            state[f"optimizer.{int(index) - on_first_rank * rank}.{key}@{rank}/2"] = state.pop(name)
+    CheckpointStore(folder / "checkpoints").write(old, solo())
+
+
+def test_optimiser_state_of_format_3_resumes_with_its_split_and_warns_with_another(tmp_path, caplog):
+    on_ranks(tmp_path, "2", plain, rounds=1, training=ADAM)
+    expected = stored(tmp_path)
+    rewrite_in_format_3(tmp_path, 2)
     found = on_ranks(tmp_path, "2", plain, snapshot_of, training=ADAM)[0]
     torch.testing.assert_close(found.parties, expected.parties, rtol=0, atol=0)
     on_ranks(tmp_path, None, plain, rounds=2, training=ADAM)
     assert "this state is reset: optimizer.0" in caplog.text
+
+
+def test_optimiser_state_of_format_3_never_goes_to_another_layer_of_the_same_shape(tmp_path, caplog):
+    def uniform():
+        return nn.Sequential(*(nn.Linear(5, 5) for _ in range(3)))
+
+    data = {"name": "synthetic", "samples": 50, "shape": [5], "classes": 5, "test_samples": 10}
+    on_ranks(tmp_path, "2", uniform, rounds=1, training=ADAM, data=data)
+    rewrite_in_format_3(tmp_path, 4)
+    found = on_ranks(tmp_path, "1", uniform, snapshot_of, training=ADAM, data=data)[0]
+    assert not any(found.parties.values())
+    assert "this state is reset: optimizer.0" in caplog.text
+
+
+def test_a_resume_without_rounds_keeps_an_intact_checkpoint_and_repairs_a_damaged_model(tmp_path):
+    changes = {"rounds": 1, "exchange": {"codec": "lowrank"}}
+    (expected,) = on_ranks(tmp_path, None, plain, **changes)
+    folder = find_checkpoint(tmp_path)
+    before = {file: file.read_bytes() for file in folder.iterdir()}
+    results = on_ranks(tmp_path, "2", plain, **changes)  # this split cannot use the stored factors
+    assert {file: file.read_bytes() for file in folder.iterdir()} == before
+    model = folder / "model.safetensors"
+    model.unlink()
+    model.write_bytes(before[model][:-4] + bytes(4))
+    for result in results + on_ranks(tmp_path, "2", plain, **changes):
+        torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
+
+
+def test_an_optimiser_made_before_a_split_run_trains_the_result(tmp_path):
+    modules = [tied(), tied()]
+    optimizers = [torch.optim.SGD(module.parameters(), lr=1.0) for module in modules]
+
+    def train(transport):
+        module, asked = modules[transport.rank], settings("4", rounds=1)
+        return hpc_fl.train(asked, model=lambda: module, transport=transport, run_dir=tmp_path).model
+
+    assert run_ranks(2, train) == modules
+    for module, optimizer in zip(modules, optimizers, strict=True):
+        torch.testing.assert_close(dict(module.state_dict()), load_file(tmp_path / "model.safetensors"))
+        assert [*map(id, module.parameters())] == [*map(id, optimizer.param_groups[0]["params"])]
+        assert module[2].weight is module[0].weight
 
 
 def test_a_party_model_is_exported_with_its_ties(tmp_path):
