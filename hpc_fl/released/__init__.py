@@ -7,6 +7,7 @@ imported before a program asks for one of them.
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
@@ -43,11 +44,13 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     },
     "hpc_fl.collectives.dense": {"collectives": "DenseAllreduce dense_bytes"},
     "hpc_fl.comm": {"comm.threads.transport": "InProcessTransport run_ranks solo"},
+    "hpc_fl.comm.staging": {"comm.buffers": "on_device=is_device_buffer"},
     "hpc_fl.config.section": {"limits": "Count Fraction NotNegative Positive Share"},
     "hpc_fl.data": {
         "data.picture": "draw label_matrix table",
         "data.synthetic": "SyntheticSource=_Synthetic",
     },
+    "hpc_fl.resilience.files": {"released.forms": "read_tensors"},
     "hpc_fl.rounds": {"released.forms": "part"},
     "hpc_fl.strategies": {
         "state": "PartyStates State",
@@ -92,6 +95,15 @@ _FILES: Final[dict[str, str]] = {
 }
 """By package: files that are gone. What was in them is what the package has, under its old names too."""
 
+_OBSOLETE_ARGUMENTS: Final[dict[str, dict[str, str]]] = {
+    "hpc_fl.comm.horovod.transport": {"HorovodTransport": "direct_device"},
+    "hpc_fl.comm.mpi.transport": {"MpiTransport": "direct_device"},
+    "hpc_fl.comm.staging": {"StagedTransport": "is_device nonblocking_only pin"},
+}
+"""By module and class: constructor keywords that are accepted and have no effect. These chose the path of
+device buffers, which the transports now find by themselves.
+"""
+
 
 def restore(package: ModuleType) -> None:
     """Gives ``package``, which has been loaded, what it had under other names."""
@@ -118,6 +130,19 @@ def restore(package: ModuleType) -> None:
     for file in gone:
         # Not by the finder: it would put the file in the place of what is called like it (data.digits).
         sys.modules[file] = _file(file, package)
+    for class_name, keywords in _OBSOLETE_ARGUMENTS.get(name, {}).items():
+        _accept_keywords(getattr(package, class_name), keywords.split())
+
+
+def _accept_keywords(cls: Any, keywords: Sequence[str]) -> None:
+    """Make the constructor of ``cls`` accept and drop ``keywords``."""
+    init = cls.__init__
+
+    @wraps(init)
+    def accepting(*args: Any, **kwargs: Any) -> None:
+        init(*args, **{key: value for key, value in kwargs.items() if key not in keywords})
+
+    cls.__init__ = accepting
 
 
 def _file(name: str, package: ModuleType) -> ModuleType:
@@ -148,7 +173,7 @@ class _Finder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname not in _NAMES and fullname not in _FILES:
+        if fullname not in _NAMES and fullname not in _FILES and fullname not in _OBSOLETE_ARGUMENTS:
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:

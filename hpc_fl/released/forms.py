@@ -3,6 +3,9 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from math import isfinite
+from pathlib import Path
+
+from torch import Tensor
 
 from hpc_fl import gossip
 from hpc_fl.collectives.dense.algorithm import cut, length
@@ -10,6 +13,9 @@ from hpc_fl.collectives.dense.ring import ring_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.gossip import Placement
+from hpc_fl.resilience.files import FileRecord
+from hpc_fl.resilience.lazy import materialize_all
+from hpc_fl.resilience.tensor_file import open_tensors
 from hpc_fl.state import PartyStates, part_of_parties
 from hpc_fl.telemetry import totals
 from hpc_fl.telemetry.ledger import Ledger
@@ -76,6 +82,11 @@ def endless(name: str, size: int, graph: Callable[[int], Graph], window: int | N
 def part(parties: PartyStates, prefix: str) -> PartyStates:
     """The party state whose names start with ``prefix``, without it; parties that have none are absent."""
     return part_of_parties(parties, prefix.removesuffix("."))
+
+
+def read_tensors(path: Path, record: FileRecord, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
+    """Verify a checkpoint file against ``record``, and read its ``wanted`` tensors into host memory."""
+    return materialize_all(open_tensors(path, record, wanted))
 
 
 def twolevel_bytes(n: int, nodes: Sequence[int], rank: int, *, shared: bool) -> int:

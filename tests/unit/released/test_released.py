@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 import hpc_fl
+from hpc_fl.comm.staging import StagedTransport, on_device
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import ErrorFeedback, Payload, RandomK
 from hpc_fl.flat import FlatModel
@@ -32,6 +33,17 @@ def test_old_names_cost_no_import_until_they_are_used() -> None:
         "assert c.run_ranks(2, lambda ranks: ranks.rank) == [0, 1]"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+def test_a_transport_accepts_the_keywords_that_chose_the_path_of_device_buffers() -> None:
+    def total(transport):
+        buffer = torch.ones(2)
+        StagedTransport(transport, is_device=on_device, pin=False, nonblocking_only=True).allreduce(buffer)
+        return buffer.tolist()
+
+    assert run_ranks(2, total) == [[2, 2]] * 2
+    with pytest.raises(TypeError, match="never"):
+        StagedTransport(None, never=True)
 
 
 def test_a_name_that_never_was_is_an_error() -> None:
