@@ -79,8 +79,9 @@ def synthetic_run(
     executor: str = "auto",
     **more: Any,
 ) -> dict[str, Any]:
-    """The configuration of a run that says nothing: one epoch a round on so many samples of this shape, of 10
-    classes, in all. ``more``: other sections, and what takes the place of these.
+    """Return the settings of a silent run that trains one epoch a round on synthetic data with 10 classes.
+
+    The run uses the CPU, like the baselines that it is compared with. ``more`` adds or replaces sections.
     """
     data = {"name": "synthetic", "samples": samples, "test_samples": test_samples, "classes": 10}
     optimizer = {"lr": lr}
@@ -89,6 +90,7 @@ def synthetic_run(
         "rounds": 100_000,  # far more than are measured: then the choice of executor is worth measuring
         "data": {**data, "shape": shape},
         "partition": "shuffle",
+        "device": "cpu",
         "training": {"epochs": 1, "batch_size": batch_size, "executor": executor, "optimizer": optimizer},
         "telemetry": {"progress": False, "tensorboard": False, "report": False},
         **more,

@@ -169,9 +169,12 @@ def _step(transport: Transport, config: Config, crowding: float) -> Estimate:
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
     site = make_site(config.model_copy(update={"training": training}), transport, Spans())
     parties, received = site.parties.store.party_ids[:_PARTIES], site.model.values.clone()
+    gpus = [device for device in site.model.devices if device.type == "cuda"]
     taken: list[float] = []
     for _ in range(1 + _TIMES):
         start = time.perf_counter()
         steps = sum(int(one.steps.sum()) for one in site.executor.train(parties, received, 0))
+        for gpu in gpus:  # local steps only queue their work
+            torch.cuda.synchronize(gpu)
         taken.append(slowest(transport, (time.perf_counter() - start) / max(1, steps) if parties else 0.0))
     return estimate([one / crowding for one in taken[1:]])
