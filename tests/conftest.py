@@ -8,6 +8,7 @@ from importlib.util import find_spec
 
 import hypothesis
 import pytest
+from device_selection import hide_gpus, only_device_tests
 
 from hpc_fl.errors import ConfigError
 from hpc_fl.launch.mpirun import find_mpirun
@@ -28,6 +29,11 @@ os.environ.setdefault("USE_HUB_KERNELS", "NO")
 # A busy machine is no failure; tests that could hang have limits of their own.
 hypothesis.settings.register_profile("hpc_fl", deadline=None)
 hypothesis.settings.load_profile("hpc_fl")
+
+
+def pytest_configure(config):
+    if not only_device_tests(config):
+        hide_gpus()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -8,24 +8,18 @@ import os
 import subprocess
 import sys
 from functools import cache
-from pathlib import Path
 
 import pytest
 import standin
+from device_selection import environment_with_gpus, only_device_tests
 from standin.build import torch_has_gpu_backend
 from standin.runtime import library
 
-HERE = Path(__file__).resolve().parent
 MARKERS = (
     "standin: needs the stand-in's counters or memory limits, so it is deselected on real GPUs",
     "hardware: needs a real GPU, so it is deselected on the stand-in",
     "gpus(count): needs this many devices",
 )
-
-
-def _only_device_tests(config):
-    paths = (config.invocation_params.dir / argument.split("::")[0] for argument in config.args)
-    return all(path.resolve().is_relative_to(HERE) for path in paths)
 
 
 @cache
@@ -54,12 +48,14 @@ class WholeFile(pytest.File):
 
 class WholeFileItem(pytest.Item):
     def runtest(self):
-        if _only_device_tests(self.config):
+        if only_device_tests(self.config):
             if os.environ.get("HPC_FL_REQUIRE") == "all":
                 pytest.fail(f"{_set_up_devices()}, and HPC_FL_REQUIRE=all is set", pytrace=False)
             pytest.skip(_set_up_devices())
         command = [sys.executable, "-m", "pytest", "-q", "--color=no", self.path]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
+        done = subprocess.run(
+            command, env=environment_with_gpus(), capture_output=True, text=True, timeout=1800, check=False
+        )
         if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
             pytest.fail(done.stdout + done.stderr, pytrace=False)
         summary = done.stdout.splitlines()[-2:]
@@ -70,7 +66,7 @@ class WholeFileItem(pytest.Item):
 def pytest_configure(config):
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
-    if _only_device_tests(config):
+    if only_device_tests(config):
         _set_up_devices()
 
 
@@ -79,7 +75,7 @@ def pytest_report_header():
 
 
 def pytest_pycollect_makemodule(module_path, parent):
-    if _only_device_tests(parent.config) and _set_up_devices() is None:
+    if only_device_tests(parent.config) and _set_up_devices() is None:
         return None
     return WholeFile.from_parent(parent, path=module_path)
 
