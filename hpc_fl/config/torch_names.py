@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
+from threading import Lock
 from typing import Any, Final
 
 _OPTIMIZERS: Final = (
@@ -28,6 +29,9 @@ WARMUP_COSINE: Final = "warmup_cosine"
 
 _NO_SCHEDULE: Final = frozenset(("ReduceLROnPlateau", "ChainedScheduler", "SequentialLR", "LRScheduler"))
 """Schedules that need a metric or other schedules."""
+
+_PARSING: Final = Lock()
+"""In Python 3.11, two threads that call ``ast.parse`` at the same time can fail with a SystemError."""
 
 
 def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
@@ -85,8 +89,10 @@ def _classes(file: str) -> dict[str, tuple[str, ...]]:
     """Classes of a file of torch/optim -> the arguments of their constructors, after self and the thing they
     act on.
     """
+    with _PARSING:
+        tree = ast.parse((_folder() / f"{file}.py").read_text())
     found = {}
-    for node in ast.parse((_folder() / f"{file}.py").read_text()).body:
+    for node in tree.body:
         if not isinstance(node, ast.ClassDef):
             continue
         for item in node.body:
