@@ -14,6 +14,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
+from hpc_fl.slots import fitting_input
 from hpc_fl.training.losses import Loss
 from hpc_fl.training.upload import upload
 
@@ -42,15 +43,16 @@ class PrivateBackward:
         self._each = vmap(grad_and_value(self._of_one), in_dims=(None, 0, 0), randomness="different")
 
     def _of_one(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
-        outputs = functional_call(self._model.module, parameters, (x.unsqueeze(0),))
-        return self._loss.per_sample(outputs, y.unsqueeze(0)).sum()
+        module = self._model.module
+        outputs = functional_call(module, parameters, (fitting_input(module, x).unsqueeze(0),))
+        return self._loss.per_sample(outputs.float(), y.unsqueeze(0)).sum()
 
     def __call__(self, x: Tensor, y: Tensor) -> Tensor:
         from hpc_fl.privacy.gaussian import gaussian  # the privacy extra
 
         trained = {name: one for name, one in self._model.module.named_parameters() if one.requires_grad}
         values = {name: one.detach() for name, one in trained.items()}
-        sums = {name: torch.zeros_like(one) for name, one in values.items()}
+        sums = {name: torch.zeros_like(one, dtype=torch.float32) for name, one in values.items()}
         total, size = torch.zeros((), device=x.device), samples_at_once(self._model.trainable)
         for samples, targets in zip(torch.split(x, size), torch.split(y, size), strict=True):
             try:
@@ -63,13 +65,15 @@ class PrivateBackward:
                     "whole parties by exchange.transforms"
                 ) from error
             total += losses.sum()
-            lengths = torch.stack([one.flatten(1).norm(dim=1) for one in grads.values()]).norm(dim=0)
+            # Clipping in a 16-bit type could round a gradient above the bound.
+            grads = {name: one.float().reshape(len(one), -1) for name, one in grads.items()}
+            lengths = torch.stack([one.norm(dim=1) for one in grads.values()]).norm(dim=0)
             scales = (self._norm / lengths.clamp(min=1e-30)).clamp(max=1.0)
             for name, one in grads.items():
-                sums[name] += torch.einsum("b,b...->...", scales.to(one.dtype), one)
+                sums[name] += (scales @ one).view(values[name].shape)
         for name, parameter in trained.items():
             noise = torch.from_numpy(gaussian(self._norm * self._multiplier, parameter.numel()))
-            noise = upload(noise.view(parameter.shape).to(parameter.dtype), parameter.device)
-            found = (sums[name] + noise) / len(x)
+            noise = upload(noise.view(parameter.shape).float(), parameter.device)
+            found = ((sums[name] + noise) / len(x)).to(parameter.dtype)
             parameter.grad = found if parameter.grad is None else parameter.grad.add_(found)
         return total / len(x)
