@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
 from hpc_fl.counter import below, key
@@ -64,10 +64,11 @@ class Pupil:
         """
         model, total, optimizer = self.model, len(samples.mine), self.work.optimizer
         model.module.train()
-        if any(device.type == "cuda" for device in model.devices):
-            # The index of this rank's first sample gives each rank dropout masks of its own.
-            first = int(np.argmax(samples.mine >= 0))
-            seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
+        norms = [layer for layer in model.module.modules() if isinstance(layer, nn.BatchNorm1d)]
+        norms = [layer for layer in norms if layer.training]
+        # The index of this rank's first sample gives each rank dropout masks of its own.
+        first = int(np.argmax(samples.mine >= 0))
+        seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
         leaves = [segment.of(model.params).detach().requires_grad_() for segment in model.segments]
         stepper = optimizer.stepper(leaves, optimizer.learning_rate(round_), model.hidden)
         batch = min(self.work.steps.batch_size or total, total)
@@ -75,6 +76,8 @@ class Pupil:
             chosen = below(total, key(self.work.seed, Stream.DISTIL, round_, step), np.arange(1), batch)[0]
             mine = samples.mine[chosen]
             rows = upload(torch.from_numpy(mine[mine >= 0]), samples.x.device)
+            for layer in norms:  # A single sample has no batch statistics, so it uses the running ones.
+                layer.train(len(rows) > 1)
             if len(rows):
                 outputs = model(samples.x[rows])
                 (self._distance(outputs, answers[rows]) / batch).backward()  # type: ignore[no-untyped-call]
