@@ -7,12 +7,16 @@ from __future__ import annotations
 import weakref
 import zlib
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from hpc_fl.errors import ModelError
+
+LARGE_BUFFER: Final = 1 << 16
+"""From this many bytes on, a buffer is built and placed like a parameter, as quantised weights need."""
 
 
 class Share(Protocol):
@@ -69,6 +73,13 @@ class Slot:
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return the module's parameters and buffers; a tied tensor appears once, under its first name."""
     return {**dict(module.named_parameters()), **dict(module.named_buffers())}
+
+
+def named_weights(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and the large buffers, which a split stores only where it uses them."""
+    buffers = ((name, one) for name, one in module.named_buffers() if not is_lazy(one))
+    large = {name: one for name, one in buffers if one.numel() * one.element_size() >= LARGE_BUFFER}
+    return {**dict(module.named_parameters()), **large}
 
 
 def replace_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:

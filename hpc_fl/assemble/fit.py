@@ -16,7 +16,7 @@ from hpc_fl.config import Config
 from hpc_fl.data import Dataset
 from hpc_fl.errors import ModelError
 from hpc_fl.models.budget import OverBudget, parameter_budget
-from hpc_fl.models.deferred import DeferredTensor, materialize
+from hpc_fl.models.deferred import deferred_tensors, materialize
 from hpc_fl.parallel.capacity import Demand, allocated_on, free_bytes, require_fit
 from hpc_fl.parallel.memory import Footprint, tensor_sizes
 from hpc_fl.telemetry.units import format_bytes
@@ -29,6 +29,7 @@ def build_within_memory(
     user: Callable[[], nn.Module] | None,
     *,
     deferred: bool,
+    sharded: bool = False,
     local_ranks: int = 1,
 ) -> BuiltModule:
     """Call :func:`make_module`, deferring a module that turns out too large so that it can be sized."""
@@ -43,14 +44,13 @@ def build_within_memory(
                 if _allocation_failure(error) is None:
                     raise
     with single_layers_fit(device), parameter_budget(inf, free):
-        return make_module(config, dataset, device, user, deferred=True)
+        return make_module(config, dataset, device, user, deferred=True, sharded=sharded)
 
 
 def materialized(built: BuiltModule) -> BuiltModule:
-    """Load the parameters of an unsplit module, in case :func:`build_within_memory` had to defer them."""
-    for parameter in built.module.parameters():
-        if isinstance(parameter, DeferredTensor):
-            parameter.data = materialize(parameter).to(parameter.device)
+    """Load the weights of an unsplit module, in case :func:`build_within_memory` had to defer them."""
+    for weight in deferred_tensors(built.module).values():
+        weight.data = materialize(weight).to(weight.device)
     return replace(built, fallback=None)
 
 
@@ -74,7 +74,8 @@ def single_layers_fit(device: torch.device) -> Iterator[None]:
             raise
         raise ModelError(
             f"the model does not fit: {device} has {format_bytes(free)} available, too little to run "
-            f"even one layer at a time ({failure}). Use smaller layers, a smaller batch or a larger device."
+            f"even one layer at a time ({failure}). Divide the layers with parallel.shards, or use a "
+            "smaller batch or a larger device."
         ) from error
 
 

@@ -78,16 +78,10 @@ class RunBuffers:
 
     def needs(self) -> list[Need]:
         """Return the buffers that exist during local training, without temporaries."""
-        training, state = self.config.training, self._optimizer_state
-        flat_gradient = (
-            training.clip_norm is not None
-            or self.config.strategy.spec.corrects
-            or self.config.strategy.name in ("fedsgd", "quasi_global", "distil")
-            or any(one.dtype != torch.float32 for one in self._trained.values())
-        )
+        state = self._optimizer_state
         exchanged = self._gossip_needs() if self._gossip else self._global_model_needs()
         return [
-            Need("working model and gradients", 2 + flat_gradient),
+            Need("working model and gradients", 2 + self._flat_gradient),
             Need("local optimiser state", *((0, state) if self.config.keeps_optimizer else (state, 0))),
             Need("consensus model" if self._gossip else "global model", 1),
             Need("personal parameters", 1 - self._shared, 1 - self._shared),
@@ -101,18 +95,32 @@ class RunBuffers:
         seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
         resident = per_rank + seen * per_party + self._feature_state()
         idle = resident - (0 if config.keeps_optimizer else self._optimizer_state)
-        # On a GPU, torch's optimisers work on all tensors at once, and so do their temporaries.
-        optimizer = config.training.optimizer
-        decay = bool(optimizer.options().get("weight_decay")) and optimizer.name != "AdamW"
-        adaptive = optimizer.name not in ("SGD", "ASGD", "Adafactor")
+        late = self._late_state
+        step, scratch = self._step_temporaries()
         return Footprint(
-            training=resident + self._rollback() + self._per_sample_gradients(),
+            training=resident - late + self._rollback() + self._per_sample_gradients(),
             between=idle + max(1, self._rollback() + self._round_temporaries(), self._checkpoint()),
             least=self._least(needs),
-            step=0 if self._on_cpu else decay + (adaptive and config.training.rest is None),
-            scratch=decay + 3 * adaptive if self._on_cpu else 0,
+            step=late + step,
+            scratch=scratch,
+            gathers=self._flat_gradient,
             master_weights=True,
         )
+
+    def _step_temporaries(self) -> tuple[float, float]:
+        """Count an optimiser step's temporary copies of all parameters, and those of the largest one."""
+        training, options = self.config.training, self.config.training.optimizer.options()
+        name = training.optimizer.name
+        if options.get("fused"):
+            return 0, 0
+        decay = bool(options.get("weight_decay")) and name != "AdamW"
+        adaptive = name not in ("SGD", "ASGD", "Adafactor")
+        # On a GPU, torch's optimisers work on all tensors at once, and so do their temporaries.
+        if self._on_cpu or options.get("foreach") is False or training.rest is not None:
+            return 0, decay + 3 * adaptive
+        # Adam and Adagrad reuse the copy that weight decay makes.
+        copies = {"Adam": 1, "Adagrad": 2, "Adadelta": 2 + decay}
+        return copies.get(name, decay + adaptive), 0
 
     def _least(self, needs: list[Need]) -> float:
         """Count only the buffers that every run of this configuration allocates and writes."""
@@ -128,7 +136,11 @@ class RunBuffers:
             return 1 + self._shared
         everybody = self._active == self.hosted and config.cohort.name == "all"
         parties = self.hosted if everybody or self._gossip else 1
-        return sum(need.rank + parties * need.party for need in needs) - 2
+        return (
+            sum(need.rank + parties * need.party for need in needs)
+            - 2
+            - self._late_state * self._flat_gradient
+        )
 
     def _global_model_needs(self) -> list[Need]:
         config, exchange, strategy = self.config, self.config.exchange, make_strategy(self.config)
@@ -224,6 +236,23 @@ class RunBuffers:
             return 0
         state = self._gossip_needs()[-1]
         return 1 + state.rank + self.hosted * state.party
+
+    @property
+    def _late_state(self) -> float:
+        """The optimiser state that no backward pass sees, because each optimiser takes a single step."""
+        training = self.config.training
+        single = training.steps == 1 and not self.config.keeps_optimizer
+        return self._optimizer_state if single and training.optimizer.name != "Adagrad" else 0
+
+    @property
+    def _flat_gradient(self) -> bool:
+        """Whether the gradients are moved into a flat buffer before each optimiser step."""
+        return (
+            self.config.training.clip_norm is not None
+            or self.config.strategy.spec.corrects
+            or self.config.strategy.name in ("fedsgd", "quasi_global", "distil")
+            or any(one.dtype != torch.float32 for one in self._trained.values())
+        )
 
     @property
     def _gossip(self) -> bool:

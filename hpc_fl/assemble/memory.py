@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
@@ -25,7 +26,7 @@ from hpc_fl.assemble.work import check_outputs, make_loss
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
 from hpc_fl.flat import buffers_by_rule, personal_names
-from hpc_fl.models.activations import step_memory
+from hpc_fl.models.activations import evaluation_memory, step_memory
 from hpc_fl.parallel.capacity import free_bytes, read_counters
 from hpc_fl.parallel.memory import tensor_sizes
 from hpc_fl.parallel.plan import Plan
@@ -36,8 +37,6 @@ from hpc_fl.telemetry.units import format_bytes, plain_table
 from hpc_fl.training.measure import BATCH_BYTES, read_samples
 
 _CPU: Final = torch.device("cpu")
-_EVALUATION_TENSORS: Final = 2
-"""Without autograd, only the input and the output of the widest layer exist at the same time."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +83,10 @@ class MemoryPlan:
         alone = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
         self._parties = make_parties(alone, read_data(config), solo(), _CPU)
         self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
-        self._built = build_within_memory(config, self._parties.dataset, self._device, None, deferred=True)
+        sharded = self._workers is not None and self._workers.sharded
+        self._built = build_within_memory(
+            config, self._parties.dataset, self._device, None, deferred=True, sharded=sharded
+        )
         self.fallback = self._built.fallback
         peers = self.ranks // config.parallel.party_ranks
         hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
@@ -118,9 +120,9 @@ class MemoryPlan:
     def unsplit_seconds(self) -> float:
         """Return the time that a batch would take on one device: the sum over the layers."""
         module, layers = self._built.module, [cost.layer for cost in self.stages.costs]
-        example = example_batch(self._config, module, self._parties, self._device)
+        example = example_batch(self._config, module, self._parties)
         with single_layers_fit(self._device):
-            costs = measure_layers(self.stages.capture, layers, module, example, self._device)
+            costs = measure_layers(self.stages.capture, layers, module, example, example[0].device)
         return sum(cost.forward + cost.backward for cost in costs)
 
     @cached_property
@@ -174,37 +176,44 @@ class MemoryPlan:
         largest = int(self._parties.sizes.max())
         return min(self._config.training.batch_size or largest, largest)
 
-    def _evaluation(self, widest: float) -> float:
-        """Return the bytes of activations in an evaluation, given the widest layer's bytes per sample."""
-        test, own = self._parties.test, int(self._parties.sizes.sum())
-        samples = own if test is None else max(len(test), own * self._config.evaluate.parties)
-        batch = max(BATCH_BYTES, widest * self._batch_size)
-        return _EVALUATION_TENSORS * min(batch, widest * samples / self.buffers.ranks)
-
-    def _split_peaks(self) -> dict[tuple[int, torch.device], int]:
-        microbatch = -(-self._batch_size // self.stages.options.microbatches)
-        widest = max(cost.given for cost in self.stages.costs) / microbatch
-        return self.stages.device_memory(self._evaluation(widest))
-
-    def _unsplit_peak(self) -> int:
-        module, dataset, cast = (
-            self._built.module.train(),
-            self._parties.dataset,
+    def _forward(self, count: int) -> tuple[Tensor, Tensor]:
+        """Return the module's outputs and the targets for ``count`` training samples."""
+        module, samples, cast = (
+            self._built.module,
+            self._parties.dataset.train,
             self._config.training.autocast,
         )
+        x, y = read_samples(samples, np.arange(count) % len(samples), next(module.parameters()).device)
+        with nullcontext() if cast is None else torch.autocast(x.device.type, getattr(torch, cast)):
+            return module(fitting_input(module, x)).float(), y
+
+    def _evaluation(self, stages: Sequence[frozenset[str]]) -> list[float]:
+        """Return the bytes of activations in an evaluation for stages that use the named tensors."""
+        with single_layers_fit(self._device):
+            per_sample = evaluation_memory(self._built.module.eval(), self._forward, stages)
+        self._built.module.train()
+        test, own = self._parties.test, int(self._parties.sizes.sum())
+        samples = own if test is None else max(len(test), own * self._config.evaluate.parties)
+        most = max(self._batch_size, BATCH_BYTES // max(1, per_sample.widest))
+        return [peak * min(most, samples / self.buffers.ranks) for peak in per_sample.peaks]
+
+    def _split_peaks(self) -> dict[tuple[int, torch.device], int]:
+        return self.stages.device_memory(self._evaluation(self.stages.tensors))
+
+    def _unsplit_peak(self) -> int:
+        module, dataset = self._built.module.train(), self._parties.dataset
         loss = make_loss(self._config, dataset)
         check_outputs(self._built.trial.outputs.float(), loss, dataset)
 
         def batch_loss(count: int) -> Tensor:
-            x, y = read_samples(dataset.train, np.arange(count) % len(dataset.train), self._device)
-            with nullcontext() if cast is None else torch.autocast(self._device.type, getattr(torch, cast)):
-                outputs = module(fitting_input(module, x))
-            return loss.per_sample(outputs.float(), y).sum()
+            return loss.per_sample(*self._forward(count)).sum()
 
         with single_layers_fit(self._device):
             step = step_memory(module, batch_loss, self._batch_size, self._config.training.accumulate > 1)
-        sizes = list(tensor_sizes(module).values())
-        return self.buffers.footprint().peak(sizes, step.peak, self._evaluation(step.widest))
+        sizes = tensor_sizes(module)
+        return self.buffers.footprint().peak(
+            list(sizes.values()), step, *self._evaluation([frozenset(sizes)])
+        )
 
 
 def plan_memory(config: Config) -> tuple[int, list[Need]]:

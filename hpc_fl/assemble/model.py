@@ -26,7 +26,8 @@ from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.flat import FlatModel, personal_names
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import Trial, try_out
-from hpc_fl.models.deferred import build_deferred, materialize
+from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
+from hpc_fl.parallel.profile import planning_device
 from hpc_fl.slots import Share, as_bytes, named_tensors
 from hpc_fl.training.measure import read_samples
 from hpc_fl.training.seeding import Stream
@@ -102,8 +103,13 @@ def make_module(
     user: Callable[[], nn.Module] | None,
     *,
     deferred: bool = False,
+    sharded: bool = False,
 ) -> BuiltModule:
-    """Build and check this rank's module; if ``deferred``, its parameters take no memory until placed."""
+    """Build and check this rank's module.
+
+    If ``deferred``, its weights take no memory until they are placed. If they are also to be ``sharded``, the
+    module is on its :func:`planning_device`.
+    """
     if isinstance(user, nn.Module):
         raise ModelError(
             f"model: got a {type(user).__name__} itself; expected a function that makes one, for "
@@ -114,10 +120,12 @@ def make_module(
         factory, dtype = partial(_call_factory, config, dataset, user), config.training.dtype
         if deferred:
             module, fallback = build_deferred(factory, device, dtype and getattr(torch, dtype))
+            module.to(device := planning_device(module, device, sharded))
         else:
             module, fallback = CASTS[dtype](factory().to(device)), None
         x = read_samples(dataset.train, np.arange(2) % len(dataset.train), device)[0]
         trial = try_out(module, x)
+        fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
         matrices = frozenset[str]() if config.training.rest is None else _hidden(config, module, x)
     if config.training.rest is not None and not matrices:
         raise ModelError(

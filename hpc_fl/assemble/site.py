@@ -29,6 +29,7 @@ from hpc_fl.assemble.stages import (
     make_stages,
     options_with_partial_norms,
     require_apart,
+    unsharded_warning,
 )
 from hpc_fl.assemble.work import make_executor, make_work, steps_of_each, with_speeds
 from hpc_fl.collectives.cost import choose_codec
@@ -172,6 +173,8 @@ class Site:
             yield f"warning: {host_memory_warning(self.build_fallback)}"
         if reason := why_unsharded(self.config, self.world.local_rank):
             yield f"warning: parallel.shards has no effect, because {reason}"
+        if self.stages is not None and (warning := unsharded_warning(self.stages.plan)):
+            yield warning
         for option in options_with_partial_norms(self.config):
             yield (
                 f"warning: with parallel.party_ranks, {option} acts on each rank's layers separately, so the "
@@ -216,9 +219,14 @@ def make_site(
         return dataset or read_data(asked, round_)
 
     parties = make_parties(asked, read(0), transport, device, placement, before)
-    distributed = is_distributed(asked, workers)
     built = build_within_memory(
-        asked, parties.dataset, device, model, deferred=distributed, local_ranks=world.local_size
+        asked,
+        parties.dataset,
+        device,
+        model,
+        deferred=is_distributed(asked, workers),
+        sharded=workers is not None and workers.sharded,
+        local_ranks=world.local_size,
     )
     config, why_codec = _decided(asked, parties, built.shared_shapes, world)
     footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()

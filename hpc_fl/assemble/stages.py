@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from functools import partial
 from itertools import chain
+from typing import Final
 
 import numpy as np
 import torch
@@ -29,6 +30,9 @@ from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.loop import Backward
 from hpc_fl.training.losses import Loss, batch_weight
 from hpc_fl.training.measure import read_samples
+
+_MOST_UNSHARDED: Final = 0.2
+"""Beyond this share, the first of two devices stores more than 0.6 of the model."""
 
 
 def divide_ranks(config: Config, world: Transport) -> tuple[Transport, Transport | None]:
@@ -68,6 +72,17 @@ def options_with_partial_norms(config: Config) -> list[str]:
     return [option for option, partial_ in chosen.items() if partial_ and config.parallel.party_ranks > 1]
 
 
+def unsharded_warning(plan: Plan) -> str | None:
+    """Return a warning if tensor parallelism over several devices leaves much of the model undivided."""
+    if len(set(plan.groups[0])) == 1 or plan.unsharded_share <= _MOST_UNSHARDED:
+        return None
+    return (
+        f"warning: parallel.shards leaves {plan.unsharded_share:.0%} of the weights on the first device, "
+        "because it divides only the parameters of linear and embedding layers. Use parallel.stages to "
+        "spread other layers."
+    )
+
+
 def make_stages(
     config: Config,
     built: BuiltModule,
@@ -94,8 +109,9 @@ def make_stages(
     owners = {stages.pipeline.owner[name] for name, p in module.named_parameters() if p.requires_grad}
     if idle := set(range(config.parallel.party_ranks)) - owners:
         raise ConfigError(
-            f"parallel.party_ranks: nothing is trained in the layers of rank {min(idle)} of a party: divide "
-            "the model by parallel.cuts or parallel.balance: parameters, or take fewer ranks"
+            f"parallel.party_ranks: nothing is trained in the layers of rank {min(idle)} of a party. "
+            "Choose parallel.cuts or parallel.balance so that every rank gets a trainable parameter, or "
+            "spread frozen layers over the devices of one rank with parallel.stages."
         )
     if party is not None:
         require_same_rows(parties, party)
@@ -129,23 +145,23 @@ def plan_split(
     groups: Sequence[Transport] = (),
 ) -> Plan:
     """Choose cuts that suit the free memory of every party's devices. Every rank must call this."""
-    options, device = replace(_options(config, workers), footprint=footprint), workers.devices[0]
+    options = replace(_options(config, workers), footprint=footprint)
     by_rank = allgather_json(world, free_per_group(module, workers, world))
     if world.size == 1:  # A process that plans alone stands for every rank of a party.
         by_rank *= config.parallel.party_ranks
     size = config.parallel.party_ranks
     by_party = [list(chain(*by_rank[first : first + size])) for first in range(0, len(by_rank), size)]
     free = [min(theirs[place % len(theirs)] for theirs in by_party) for place in range(len(options.devices))]
-    with single_layers_fit(device):
-        example = example_batch(config, module, parties, device)
+    with single_layers_fit(workers.devices[0]):
+        example = example_batch(config, module, parties)
         return make_plan(module.train(), example, options, workers, groups, free=free)
 
 
-def example_batch(config: Config, module: nn.Module, parties: Parties, device: torch.device) -> tuple[Tensor]:
-    """Return a batch of the size that a party trains on."""
+def example_batch(config: Config, module: nn.Module, parties: Parties) -> tuple[Tensor]:
+    """Return a batch of the size that a party trains on, on the module's device."""
     count = max(config.training.batch_size or int(parties.sizes.max()), config.parallel.microbatches)
     chosen = np.arange(count) % len(parties.dataset.train)
-    x = read_samples(parties.dataset.train, chosen, device)[0]
+    x = read_samples(parties.dataset.train, chosen, next(module.parameters()).device)[0]
     return (fitting_input(module, x),)
 
 

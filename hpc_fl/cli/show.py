@@ -114,6 +114,7 @@ def plan(
 ) -> None:
     """Predict the run's peak memory on each device and, for a split model, show its stages."""
     from hpc_fl.assemble import MemoryPlan
+    from hpc_fl.assemble.stages import unsharded_warning
     from hpc_fl.parallel import picture
     from hpc_fl.parallel.split import host_memory_warning
 
@@ -131,6 +132,8 @@ def plan(
         typer.echo(f"warning: on this machine, {error}", err=True)
     if memory.is_split:
         found, options = memory.stages, memory.stages.options
+        if warning := unsharded_warning(found):
+            typer.echo(warning, err=True)
         typer.echo(f"\n{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
         console.print(picture.table(found))
         step, advice = picture.planned(found), picture.advice(found, memory.unsplit_seconds())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,22 +12,28 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hpc_fl.models.deferred import DeferredTensor, deferred_tensors
 from hpc_fl.models.deferred.operators import Operator, tensors_in
+from hpc_fl.models.deferred.storage import DeferredStorage
 
 
-class StepMemory(NamedTuple):
-    """A step's peak bytes of activations and gradients, and its widest tensor's bytes per sample."""
+class EvaluationMemory(NamedTuple):
+    """Bytes per sample without autograd: the peak of each stage, and the widest tensor."""
 
-    peak: int
+    peaks: list[int]
     widest: int
 
 
 class _Allocations(TorchDispatchMode):
-    """Records, for each new tensor, its bytes and those of all new tensors that are alive."""
+    """Records each new tensor's stage, the bytes of new tensors alive in that stage, and its own bytes.
 
-    def __init__(self) -> None:
+    A tensor belongs to the stage whose weights were used last.
+    """
+
+    def __init__(self, stages: Mapping[DeferredStorage, int]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.timeline, self._live = [(0, 0)], 0
+        self.timeline, self._live = [(0, 0, 0)], Counter[int]()
+        self._stages, self._stage = stages, 0
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -36,15 +43,18 @@ class _Allocations(TorchDispatchMode):
         self, func: Operator, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         output = func(*args, **(kwargs or {}))
+        for operand in tensors_in(args):
+            if isinstance(operand, DeferredTensor):
+                self._stage = self._stages.get(operand.deferred_storage, self._stage)
         created = () if func.is_view else _storages(output) - _storages((args, kwargs))
         for storage in sorted(created, key=len):
-            self.add(storage.nbytes())
-            self.timeline.append((self._live, storage.nbytes()))
-            weakref.finalize(storage, self.add, -storage.nbytes())
+            self.add(storage.nbytes(), self._stage)
+            self.timeline.append((self._stage, self._live[self._stage], storage.nbytes()))
+            weakref.finalize(storage, self.add, -storage.nbytes(), self._stage)
         return output
 
-    def add(self, nbytes: int) -> None:
-        self._live += nbytes
+    def add(self, nbytes: int, stage: int = 0) -> None:
+        self._live[stage] += nbytes
 
 
 def _storages(tree: object) -> set[torch.UntypedStorage]:
@@ -53,7 +63,7 @@ def _storages(tree: object) -> set[torch.UntypedStorage]:
 
 def step_memory(
     module: nn.Module, loss: Callable[[int], Tensor], batch_size: int, accumulates: bool = False
-) -> StepMemory:
+) -> int:
     """Extrapolate the allocations of a forward and backward pass from two and three samples.
 
     Args:
@@ -63,20 +73,47 @@ def step_memory(
         accumulates: Whether the gradients of an earlier batch exist throughout the pass.
 
     Returns:
-        The estimate, which excludes the weights and the workspaces inside operators.
+        The peak bytes of activations and gradients, without the weights and the workspaces inside operators.
     """
-    two, three = (np.array(_timeline(module, loss, count, accumulates)) for count in (2, 3))
+    two, three = (np.array(_timeline(module, loss, count, accumulates))[:, 1] for count in (2, 3))
     if two.shape != three.shape:  # The operations depend on the data, so only the peaks are comparable.
-        two, three = two.max(0, keepdims=True), three.max(0, keepdims=True)
-    per_sample = (three - two).clip(min=0)
-    return StepMemory(int((two + (batch_size - 2) * per_sample)[:, 0].max()), int(per_sample[:, 1].max()))
+        two, three = two.max(keepdims=True), three.max(keepdims=True)
+    return int((two + (batch_size - 2) * (three - two).clip(min=0)).max())
+
+
+@torch.no_grad()
+def evaluation_memory(
+    module: nn.Module, forward: Callable[[int], object], stages: Sequence[frozenset[str]]
+) -> EvaluationMemory:
+    """Measure how a forward pass without autograd grows from two to three samples.
+
+    Args:
+        module: The deferred module.
+        forward: A function that calls the module with a given number of samples.
+        stages: The names of the parameters and buffers that each stage uses.
+    """
+    weights = deferred_tensors(module)
+    stage_of = {
+        weights[name].deferred_storage: stage
+        for stage, names in reversed(list(enumerate(stages)))
+        for name in names & weights.keys()
+    }
+    timelines = []
+    for count in (2, 3):
+        with _Allocations(stage_of) as allocations:
+            forward(count)
+        timelines.append(np.array(allocations.timeline))
+    two, three = timelines
+    growth = three - two if two.shape == three.shape else three // 3
+    peaks = [int(growth[three[:, 0] == stage, 1].max(initial=0)) for stage in range(len(stages))]
+    return EvaluationMemory(peaks, int(growth[:, 2].max()))
 
 
 def _timeline(
     module: nn.Module, loss: Callable[[int], Tensor], count: int, accumulates: bool
-) -> list[tuple[int, int]]:
+) -> list[tuple[int, int, int]]:
     trained: list[Any] = [one for one in module.parameters() if one.requires_grad]
-    allocations = _Allocations()
+    allocations = _Allocations({})
     allocations.add(sum(one.nbytes for one in trained) if accumulates else 0)
 
     def drop_gradient(parameter: Tensor) -> None:

@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpc_fl.errors import ModelError
-from hpc_fl.slots import as_bytes, fitting_input
+from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.slots import fitting_input
 
 
 def check_outputs(classes: int) -> None:
@@ -60,28 +61,15 @@ def try_out(module: nn.Module, x: Tensor) -> Trial:
     with torch.random.fork_rng(devices=[x.device] if x.is_cuda else []):
         if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):
             _forward(module.eval(), x)  # which leaves running statistics alone
-        before = {name: as_bytes(buffer).clone() for name, buffer in module.named_buffers()}
-        held = dict(module.named_buffers())
-        outputs = _forward(module.train(), x)
-        smallest = 1
-        try:
-            module(fitting_input(module, x[:1]))
-        except Exception:  # whatever it says: two samples were no trouble
-            smallest = 2
-    changed = frozenset(
-        name
-        for name, buffer in module.named_buffers()
-        if name in before and not torch.equal(as_bytes(buffer), before[name])
-    )
-    for name in changed:
-        if not torch.equal(
-            as_bytes(held[name]), before[name]
-        ):  # else the module has put another in its place
-            held[name].copy_(before[name].view(held[name].dtype).view(held[name].shape))
-        owner, _, key = name.rpartition(".")
-        module.get_submodule(owner)._buffers[key] = held[name]
+        with preserved_buffers(module) as changed:
+            outputs = _forward(module.train(), x)
+            smallest = 1
+            try:
+                module(fitting_input(module, x[:1]))
+            except Exception:  # whatever it says: two samples were no trouble
+                smallest = 2
     module.train(training)
-    return Trial(outputs, changed, smallest)
+    return Trial(outputs, frozenset(changed), smallest)
 
 
 def _forward(module: nn.Module, x: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
 from hpc_fl.multidevice import MultiDeviceTensor, parts_of
-from hpc_fl.multidevice.layers import column_parallel, join_on, shards_of, vocabulary_parallel
+from hpc_fl.multidevice.layers import column_parallel, join_on, row_parallel, shards_of, vocabulary_parallel
 
 _METADATA: Final = frozenset({
     "__len__", "__hash__", "_version", "data_ptr", "device", "dim", "dtype", "element_size", "grad_fn",
@@ -76,6 +76,8 @@ class DeviceDispatcher(TorchFunctionMode):
                 return join_on(column_parallel(devices, *args, **kwargs), -1, device)
             if func is functional.embedding:
                 return vocabulary_parallel(devices, args[1], args[0], kwargs.get("padding_idx"))
+        if func is torch.addmm and isinstance(args[-1], MultiDeviceTensor) and not kwargs:
+            return row_parallel(*args)
 
         def move(tensor: Tensor) -> Tensor:
             if isinstance(tensor, MultiDeviceTensor):

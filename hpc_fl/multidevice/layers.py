@@ -62,6 +62,16 @@ def column_parallel(devices: Devices, x: Tensor, weight: Tensor, bias: Tensor | 
     return [functional.linear(x.to(w.device), w, b) for w, b in zip(weights, biases, strict=True)]
 
 
+def row_parallel(bias: Tensor, x: Tensor, weight: MultiDeviceTensor) -> Tensor:
+    """Compute ``addmm`` for a weight stored as (inputs, outputs), as in GPT-2, on its first device."""
+    first, *others = shards = shards_of(weight)
+    own, *slices = x.split([len(shard) for shard in shards], -1)  # type: ignore[no-untyped-call]
+    total = torch.addmm(bias.to(first.device), own.to(first.device), first)
+    for part, shard in zip(slices, others, strict=True):
+        total = total + (part.to(shard.device) @ shard).to(first.device)
+    return total
+
+
 def vocabulary_parallel(devices: Devices, weight: Tensor, ids: Tensor, padding: int | None) -> Tensor:
     """Look up ``ids``, each device in its own rows of ``weight``; the result is on the first device."""
     total, start, last = torch.zeros((), device=devices[0]), 0, len(devices) - 1

@@ -20,7 +20,7 @@ from torch.export.graph_signature import InputKind
 from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError
-from hpc_fl.models.deferred import DeferredTensor
+from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.parallel.samples import by_sample, divide, size_of, sizes_of
 from hpc_fl.slots import replace_tensors
 
@@ -135,8 +135,8 @@ def capture(module: nn.Module, example: Arguments, samples: Sequence[str] = ()) 
 
 @contextmanager
 def _placeholders(module: nn.Module) -> Iterator[None]:
-    """Replace deferred parameters with plain tensors that take no memory; a trace reads only their shapes."""
-    deferred = {name: p for name, p in module.named_parameters() if isinstance(p, DeferredTensor)}
+    """Replace deferred tensors with plain tensors that take no memory; a trace reads only their shapes."""
+    deferred = deferred_tensors(module)
     zeros = {k: torch.zeros((), dtype=p.dtype, device=p.device).expand(p.shape) for k, p in deferred.items()}
     replace_tensors(module, zeros)
     try:
@@ -156,6 +156,7 @@ def _exported(module: nn.Module, example: Arguments) -> Capture:
         )  # torch 2.6 has another default
     if program.graph_signature.buffers_to_mutate:
         raise ModelError("it writes buffers in a way that cannot be divided")
+    _disable_metadata_checks(program.graph_module)
     nodes, names = list(program.graph.nodes), _first_names(module)
     placeholders = dict(zip((node.name for node in nodes), nodes, strict=True))
     inputs, tensors = [], dict[fx.Node, str | Tensor]()
@@ -174,6 +175,16 @@ def _exported(module: nn.Module, example: Arguments) -> Capture:
     assert program.call_spec.out_spec is not None
     outputs = pytree.tree_unflatten(list(returned), program.call_spec.out_spec)
     return Capture(operations, tuple(inputs), tensors, outputs, program.graph_module)
+
+
+def _disable_metadata_checks(root: fx.GraphModule) -> None:
+    """Stop casts from asserting the traced dtype and device of their input, which autocast changes."""
+    for module in root.modules():
+        if isinstance(module, fx.GraphModule):
+            for node in module.graph.nodes:
+                if str(node.target) == "aten._assert_tensor_metadata.default":
+                    node.args, node.kwargs = node.args[:1], {}
+            module.recompile()
 
 
 class _Through(fx.Tracer):

@@ -51,7 +51,10 @@ class Part:
 
     def on(self, device: torch.device) -> Self:
         """Return this part for ``device``; a trace records calls such as ``arange(n, device=x.device)``."""
-        tensors = tuple(which if isinstance(which, str) else which.to(device) for which in self.tensors)
+        tensors = tuple(
+            which.to(device) if isinstance(which, Tensor) and which.device == self.device else which
+            for which in self.tensors
+        )
         run = self.run if device == self.device else _retargeted(self.run, self.device, device)
         return replace(self, run=run, tensors=tensors, device=device)
 

@@ -54,8 +54,9 @@ class Footprint:
         training: The copies during local training.
         between: The most copies at other times (exchange, checkpoint), when there are no gradients.
         least: The copies that are certain to exist together with the gradients.
-        step: The temporary copies during an optimiser step.
+        step: The further copies during an optimiser step.
         scratch: The temporary copies of the largest tensor during an optimiser step.
+        gathers: Whether the gradients move into one of the copies before the optimiser step.
         master_weights: Whether parameters of other dtypes have a float32 copy.
     """
 
@@ -64,6 +65,7 @@ class Footprint:
     least: float = 0.0
     step: float = 0.0
     scratch: float = 0.0
+    gathers: bool = False
     master_weights: bool = False
 
     def peak(self, tensors: Sequence[TensorSize], backward: float, evaluation: float = 0.0) -> int:
@@ -75,7 +77,11 @@ class Footprint:
             evaluation: The peak bytes of activations in an evaluation.
         """
         copy, largest = sum(one.master for one in tensors), max((one.master for one in tensors), default=0)
-        stepping = sum(one.gradient for one in tensors) + self.step * copy + self.scratch * largest
+        gradients, temporaries = (
+            sum(one.gradient for one in tensors),
+            self.step * copy + self.scratch * largest,
+        )
+        stepping = max(gradients, temporaries) if self.gathers else gradients + temporaries
         training = self.training * copy + max(backward, stepping)
         return round(
             self._weights(tensors) + max(training, self.between * copy, self.least * copy + evaluation)

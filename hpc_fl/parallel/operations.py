@@ -20,13 +20,18 @@ class Context:
     """One pass of a micro-batch through a stage. ``seed`` names its random numbers: with the same seed it
     draws the same ones, however the model is divided. ``deferred``: what is left to do for the gradients of
     weights. ``statistics``: what BatchNorm adds to; None where the batch has been counted already.
-    ``devices``: those over which layers are divided, the stage's own first.
+    ``devices``: those over which layers are divided, the stage's own first. ``placed``: whether the weights
+    are stored on these devices, so that one which is not sharded should be used where it is.
     """
 
     def __init__(
-        self, seed: int, statistics: Statistics | None = None, devices: Sequence[torch.device] = ()
+        self,
+        seed: int,
+        statistics: Statistics | None = None,
+        devices: Sequence[torch.device] = (),
+        placed: bool = False,
     ) -> None:
-        self.seed, self.statistics, self.devices = seed, statistics, devices
+        self.seed, self.statistics, self.devices, self.placed = seed, statistics, devices, placed
         self.deferred: list[Callable[[], None]] = []
 
     def kept(self, number: int, like: Tensor, p: float) -> Tensor:
@@ -80,7 +85,7 @@ class _Linear(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         (x,), weight, bias = ctx.saved_tensors, ctx.weight, ctx.bias
-        rows = grad.flatten(0, -2)
+        rows, x = grad.flatten(0, -2), x.to(grad.dtype)  # Under autocast, the output has another dtype.
 
         def later() -> None:
             add_gradient(weight, rows.t() @ x.flatten(0, -2))  # addmm_ takes longer than both, with MKL
@@ -88,7 +93,7 @@ class _Linear(torch.autograd.Function):
                 add_gradient(bias, rows.sum(0))
 
         ctx.context.deferred.append(later)
-        return None, grad @ weight if ctx.needs_input_grad[1] else None, None, None
+        return None, grad @ weight.to(grad.dtype) if ctx.needs_input_grad[1] else None, None, None
 
 
 class _Convolution(torch.autograd.Function):
@@ -105,26 +110,26 @@ class _Convolution(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         (x,), weight, bias, form = ctx.saved_tensors, ctx.weight, ctx.bias, ctx.form
-        sizes = None if bias is None else bias.shape
+        sizes, x = None if bias is None else bias.shape, x.to(grad.dtype)
+
+        def gradients(*wanted: bool) -> Any:
+            return aten.convolution_backward(grad, x, weight.to(grad.dtype), sizes, *form, wanted)
 
         def later() -> None:
-            wanted = [False, True, bias is not None]
-            _, of_weight, of_bias = aten.convolution_backward(grad, x, weight, sizes, *form, wanted)
+            _, of_weight, of_bias = gradients(False, True, bias is not None)
             add_gradient(weight, of_weight)
             if bias is not None:
                 add_gradient(bias, of_bias)
 
         ctx.context.deferred.append(later)
-        of_x = None
-        if ctx.needs_input_grad[1]:
-            of_x = aten.convolution_backward(grad, x, weight, sizes, *form, [True, False, False])[0]
+        of_x = gradients(True, False, False)[0] if ctx.needs_input_grad[1] else None
         return None, of_x, None, None, None
 
 
 def add_gradient(weight: Tensor, grad: Tensor) -> None:
     """Adds to ``weight.grad``, as a backward pass does; nothing for weights that are frozen."""
     if weight.requires_grad:
-        weight.grad = grad if weight.grad is None else weight.grad.add_(grad)
+        weight.grad = grad.to(weight.dtype) if weight.grad is None else weight.grad.add_(grad)
 
 
 def _linear(context: Context, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from hpc_fl.comm.transport import Transport
 from hpc_fl.multidevice import place_like
 from hpc_fl.parallel.messages import receive_value, send_value
-from hpc_fl.slots import Slot, as_bytes, named_tensors
+from hpc_fl.slots import Slot, as_bytes, named_tensors, named_weights
 
 
 class Ownership:
@@ -39,6 +39,9 @@ class Ownership:
         }
         self.owners = {name: ranks[0] for name, ranks in users.items()}
         self._tied = {name: users[name] for name, _ in module.named_parameters() if len(users[name]) > 1}
+        parameters, weights = dict(module.named_parameters()), named_weights(module)
+        self.exclusive = frozenset(name for name in weights if name in parameters or len(users[name]) == 1)
+        """The tensors that a placed module has only on the ranks that use them; all ranks keep the others."""
 
     def _tensor(self, name: str) -> Tensor:
         return Slot(self._module, name).tensor

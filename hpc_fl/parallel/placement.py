@@ -16,8 +16,8 @@ def place_tensors(
 ) -> None:
     """Move the module's tensors to their devices, loading one at a time.
 
-    A tensor goes to this rank's first stage that uses it. Parameters of other ranks become meta tensors and
-    are never loaded. Every rank keeps all buffers.
+    A tensor goes to this rank's first stage that uses it. Parameters and large buffers of other ranks become
+    meta tensors and are never loaded.
 
     Args:
         module: The module to change.
@@ -26,14 +26,16 @@ def place_tensors(
         sharded: The names of the parameters to split by rows over the devices of their stage.
     """
     stage_of = {name: stage for stage in reversed(pipeline.here) for name in stage.part.named}
-    parameters = {name for name, _ in module.named_parameters()}
+    exclusive = pipeline.ownership.exclusive
     replaced: dict[str, Tensor] = {}
     for name, value in values:
         stage, tensor = stage_of.get(name, pipeline.here[0]), Slot(module, name).tensor
-        if name in parameters and name not in stage_of and pipeline.owner[name] != pipeline.rank:
+        if name in exclusive and name not in stage_of and pipeline.owner[name] != pipeline.rank:
             replaced[name] = torch.empty(value.shape, dtype=value.dtype, device="meta")
         elif name in sharded:
             replaced[name] = split_rows(materialize(value), stage.devices)
         else:
             tensor.grad, tensor.data = None, materialize(value).to(stage.device)
     replace_tensors(module, replaced)
+    for stage in pipeline.here:
+        stage.placed = len(set(stage.devices)) == len(stage.devices)

@@ -102,6 +102,11 @@ class Plan:
         return [self.costs[begin:end] for begin, end in zip((0, *self.ends), self.ends, strict=False)]
 
     @cached_property
+    def tensors(self) -> list[frozenset[str]]:
+        """The names of the parameters and buffers that each stage uses."""
+        return [frozenset(name for cost in layers for name in cost.tensors) for layers in self.stages]
+
+    @cached_property
     def schedule(self) -> Schedule:
         """For a whole batch."""
         options = self.options
@@ -145,13 +150,31 @@ class Plan:
         """Return the peak bytes of a stage over all of its shards."""
         return self._peak([_Place(stage)])
 
-    def device_memory(self, evaluation: float = 0.0) -> dict[tuple[int, torch.device], int]:
+    @property
+    def unsharded_share(self) -> float:
+        """The share of the weights' bytes that tensor parallelism leaves on the first device of a stage."""
+        sizes = self.sizes.values()
+        return sum(one.nbytes for one in sizes if not one.sharded) / sum(one.nbytes for one in sizes)
+
+    def device_memory(self, evaluation: Sequence[float] = ()) -> dict[tuple[int, torch.device], int]:
         """Return the peak bytes by rank in the party and device, with devices named as on this rank.
 
         Args:
-            evaluation: The bytes of activations during an evaluation.
+            evaluation: The bytes of activations in each stage during an evaluation.
         """
-        return {key: self._peak(places, evaluation) for key, places in self._places().items()}
+        peaks = {key: self._peak(places, evaluation) for key, places in self._places().items()}
+        first, planning = self.groups[0][0], self._planning()
+        return {key: max(peak, planning * (key[1] == first)) for key, peak in peaks.items()}
+
+    def _planning(self) -> int:
+        """Return the peak bytes of a rank's first device, which runs every layer while the plan is made."""
+        traced_here = self.capture.device == self.groups[0][0]
+        peak = max(size.nbytes + size.gradient for size in self.sizes.values()) * traced_here
+        place = _Place(0, 0, len(self.groups[0]))
+        for cost in self.costs:
+            sizes = (self.sizes[name].on_shard(0, place.shards) for name in cost.tensors)
+            peak = max(peak, sum(size.nbytes + size.gradient for size in sizes) + _on_shard(cost, place).kept)
+        return round(peak)
 
     def require_fit(self, module: nn.Module, rank: int, world: Transport) -> None:
         """Check the stages of ``rank`` in its party against the free memory. Every rank must call this.
@@ -177,7 +200,7 @@ class Plan:
 
     def _tensors(self, places: Sequence[_Place]) -> tuple[list[TensorSize], list[TensorSize]]:
         """Return the tensors that ``places`` store, and their copies of tied weights of earlier stages."""
-        used = [{name for cost in layers for name in cost.tensors} for layers in self.stages]
+        used = self.tensors
         stored, tied = list[TensorSize](), list[TensorSize]()
         for stage, shard, shards in places:
             for name in used[stage]:
@@ -185,16 +208,36 @@ class Plan:
                 (tied if earlier else stored).append(self.sizes[name].on_shard(shard, shards))
         return stored, tied
 
-    def _peak(self, places: Sequence[_Place], evaluation: float = 0.0) -> int:
+    def _peak(self, places: Sequence[_Place], evaluation: Sequence[float] = ()) -> int:
         stored, tied = self._tensors(places)
         gradients = [size.gradient for size in (*stored, *tied)]
         backward = sum(gradients) + sum(size.nbytes for size in tied)
         if self.options.microbatches > 1:  # A new gradient exists briefly next to the accumulated one.
             backward += max(gradients, default=0)
-        for stage, _, shards in places:
-            backward += sum(_activations(self.options, stage, self.stages[stage])) / shards
+        for place in places:
+            costs = [_on_shard(cost, place) for cost in self.stages[place.stage]]
+            backward += sum(_activations(self.options, place.stage, costs)) - self._handover(place, costs)
         backward += max(self._temporaries(place.stage) * (place.shard == 0) for place in places)
-        return self.options.footprint.peak(stored, backward, evaluation)
+        evaluating = (evaluation[s] / (shards if shard else 1) for s, shard, shards in places if evaluation)
+        return self.options.footprint.peak(stored, backward, max(evaluating, default=0))
+
+    def _handover(self, place: _Place, costs: Sequence[Cost]) -> float:
+        """Return the bytes saved if no forward pass follows the first backward pass of a stage.
+
+        That pass frees each layer's activations while it creates the layer's gradients.
+        """
+        options = self.options
+        frees = options.checkpointing == "never" and options.schedule != "zero_bubble"
+        if not frees or _in_flight(options, place.stage) < options.microbatches:
+            return 0
+        seen, gradients = set[str](), []
+        for cost in reversed(costs):
+            sizes = (self.sizes[name].on_shard(place.shard, place.shards) for name in cost.tensors - seen)
+            gradients.append(sum(size.gradient for size in sizes))
+            seen |= cost.tensors
+        freed = accumulate((cost.kept for cost in reversed(costs)), initial=0)
+        pairs = zip(freed, accumulate(gradients), strict=False)
+        return min((sum(gradients) - created + gone for gone, created in pairs), default=0)
 
     def _temporaries(self, stage: int) -> int:
         """Return the bytes of the widest activation's gradient, or of the loss if that takes more."""
@@ -202,18 +245,32 @@ class Plan:
         return max([loss, *(cost.given for cost in self.stages[stage])])
 
 
+def _on_shard(cost: Cost, place: _Place) -> Cost:
+    """Return the cost with the activations of one device; the first has the layer's outputs."""
+    if place.shards == 1:
+        return cost
+    measured = len(cost.kept_by_shard) == place.shards
+    kept = cost.kept_by_shard[place.shard] if measured else cost.kept // place.shards
+    return replace(cost, kept=kept, given=cost.given * (place.shard == 0))
+
+
 def keeps_little(checkpointing: Checkpointing, last: bool) -> bool:
     """Whether a micro-batch, the ``last`` of its batch or not, is computed again for its backward pass."""
     return checkpointing == "always" or (checkpointing == "except_last" and not last)
 
 
-def _activations(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
-    """Return the bytes that each layer would save for the backward passes in this stage."""
+def _in_flight(options: Options, stage: int) -> int:
+    """Return the most micro-batches that are between their forward and backward pass in this stage."""
     devices = len(options.devices)
     tasks = make_schedule(options.schedule, options.stages, devices, options.microbatches)[stage % devices]
     finish = max(task.kind for task in tasks)
     steps = [(task.kind == Kind.FORWARD) - (task.kind == finish) for task in tasks if task.stage == stage]
-    in_flight = max(accumulate(steps))
+    return max(accumulate(steps))
+
+
+def _activations(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
+    """Return the bytes that each layer would save for the backward passes in this stage."""
+    in_flight = _in_flight(options, stage)
     if options.checkpointing == "never":
         return [cost.kept * in_flight for cost in costs]
     return [cost.kept + cost.given * in_flight for cost in costs]
@@ -313,7 +370,8 @@ def _costs(
 
     def measure(number: int) -> None:
         if kinds.index(kinds[number]) == number:
-            measured[number] = measure_layers(found, layers, module, example, workers.devices[number])
+            devices = workers.groups[number][: None if workers.sharded else 1]
+            measured[number] = measure_layers(found, layers, module, example, *devices)
 
     workers.run(measure)
     return [measured[kinds.index(kind)] for kind in kinds]

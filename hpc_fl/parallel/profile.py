@@ -1,18 +1,23 @@
 """What the layers of a model cost: seconds and memory, measured on a micro-batch."""
 
 import time
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from hpc_fl.models.deferred import materialize
+from hpc_fl.multidevice import parts_of as shards_of
+from hpc_fl.multidevice.layers import split_rows
+from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.parallel.capture import Arguments, Capture
 from hpc_fl.parallel.cut import Layer, Part, parts_of
 from hpc_fl.parallel.operations import RANDOM
+from hpc_fl.parallel.shards import shardable, sharded
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.slots import named_tensors
 
@@ -24,7 +29,8 @@ class Cost:
     """Of one layer, for one micro-batch. ``forward``, ``backward``: seconds. ``weights``: bytes of the
     parameters and buffers that no layer before it uses; ``parameters``: their number; ``kept``: bytes that
     the backward pass needs; ``given``: bytes that later layers take. ``tensors``: the names of all
-    parameters and buffers that the layer uses.
+    parameters and buffers that the layer uses. ``kept_by_shard``: the part of ``kept`` on each device, if the
+    layer was measured on several.
     """
 
     layer: Layer
@@ -35,31 +41,53 @@ class Cost:
     kept: int
     given: int
     tensors: frozenset[str] = frozenset()
+    kept_by_shard: tuple[int, ...] = ()
+
+
+def planning_device(module: nn.Module, device: torch.device, is_sharded: bool) -> torch.device:
+    """Return where to check and trace the unsplit module before it is split over ``device`` and others.
+
+    That is the CPU if tensor parallelism is to divide a tensor that, with its gradient, takes more than half
+    of the model or of the device's free memory.
+    """
+    tensors = named_tensors(module).values()
+    if not is_sharded or any(map(is_lazy, tensors)):
+        return device
+    sizes = [one.numel() * one.element_size() * (1 + one.requires_grad) for one in tensors]
+    return torch.device("cpu") if 2 * max(sizes, default=0) > min(sum(sizes), free_bytes(device)) else device
 
 
 def measure_layers(
-    capture: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, device: torch.device
+    capture: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, *devices: torch.device
 ) -> list[Cost]:
-    """Measure each layer on ``device`` for the inputs ``example``; the module is unchanged.
+    """Measure each layer for ``example`` on one device, or sharded over several; the module is unchanged.
 
     Only one layer's weights are loaded at a time. Layers of the same structure get the median of their times,
     so that timing noise does not split a stack of equal blocks unevenly.
     """
     needed, tensors = capture.differentiable(module), named_tensors(module)
-    parts = parts_of(capture, layers, range(1, len(layers) + 1), lambda _: RANDOM)
+    by_rows = shardable(capture, module, len(devices)) if len(devices) > 1 else frozenset()
+    parts = parts_of(
+        capture,
+        layers,
+        range(1, len(layers) + 1),
+        lambda nodes: {**RANDOM, **(sharded(nodes) if by_rows else {})},
+    )
     last_use = {name: number for number, part in enumerate(parts) for name in part.takes}
     values, seen = dict(capture.named(example)), set[str]()
     similar: dict[Hashable, list[Cost]] = {}
     costs: list[tuple[Cost, list[Cost]]] = []
     for number, (layer, part) in enumerate(zip(layers, parts, strict=True)):
         inputs = [values[name] for name in part.takes]
-        forward, backward, kept, outputs = _measure(part, tensors, inputs, needed, device)
+        forward, backward, kept, outputs = _measure(part, tensors, inputs, needed, devices, by_rows)
         values.update(zip(part.gives, outputs, strict=True))
         values = {name: value for name, value in values.items() if last_use.get(name, -1) > number}
         new = [tensors[name] for name in part.named - seen]
         seen |= part.named
         trainable = sum(tensor.numel() for tensor in new if tensor.requires_grad)
-        cost = Cost(layer, forward, backward, trainable, _bytes(new), kept, _bytes(outputs), part.named)
+        cost = Cost(
+            layer, forward, backward, trainable, _bytes(new), sum(kept), _bytes(outputs), part.named, kept
+        )
         group = similar.setdefault(_structure(part, tensors, inputs), [])
         group.append(cost)
         costs.append((cost, group))
@@ -90,48 +118,54 @@ def _measure(
     tensors: Mapping[str, Tensor],
     inputs: Sequence[Any],
     needed: frozenset[str],
-    device: torch.device,
-) -> tuple[float, float, int, Sequence[Any]]:
-    """Return a layer's forward and backward seconds, the bytes of its saved activations, and its outputs."""
+    devices: Sequence[torch.device],
+    by_rows: Collection[str],
+) -> tuple[float, float, tuple[int, ...], Sequence[Any]]:
+    """Return a layer's forward and backward seconds, its saved bytes on each device, and its outputs."""
     loaded = {}
     for name in part.named:
         is_buffer = not isinstance(tensors[name], nn.Parameter)
-        value = materialize(tensors[name]).to(device, copy=is_buffer)
+        value = materialize(tensors[name])
+        value = split_rows(value, devices) if name in by_rows else value.to(devices[0], copy=is_buffer)
         loaded[name] = value.requires_grad_(tensors[name].requires_grad)
-    stage = Stage(part, loaded.__getitem__, [device], part.named)
-    weights = {tensor.untyped_storage().data_ptr() for tensor in loaded.values()}
-    saved: dict[int, int] = {}
+    stage = Stage(part, loaded.__getitem__, devices, part.named)
+    stage.placed = True
+    weights = {one.untyped_storage().data_ptr() for tensor in loaded.values() for one in shards_of(tensor)}
+    saved: dict[int, tuple[int, int]] = {}
 
     def record(tensor: Tensor) -> Tensor:
         storage = tensor.untyped_storage()
-        saved[storage.data_ptr()] = storage.nbytes()
+        shard = devices.index(tensor.device) if tensor.device in devices else 0
+        saved[storage.data_ptr()] = shard, storage.nbytes()
         return tensor.detach()  # an output that referred to its own graph would never be freed
 
     stage.begin(needed)
     with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         outputs = stage.forward(0, inputs, 0)
     forward, backward = zip(*(_timed(stage, inputs, needed) for _ in range(_TIMES)), strict=True)
-    kept = sum(size for address, size in saved.items() if address not in weights)
+    activations = [one for address, one in saved.items() if address not in weights]
+    kept = tuple(sum(size for on, size in activations if on == shard) for shard in range(len(devices)))
     return median(forward), median(backward), kept, outputs
 
 
 def _timed(stage: Stage, taken: Sequence[Any], needed: frozenset[str]) -> tuple[float, float]:
     """Seconds of a pass forward and of one back."""
     stage.begin(needed)
-    begin = _now(stage.device)
+    begin = _now(stage)
     given = stage.forward(0, taken, 0)
-    between = _now(stage.device)
+    between = _now(stage)
     gradients = [
         torch.ones_like(value) if name in needed and isinstance(value, Tensor) else None
         for name, value in zip(stage.part.gives, given, strict=True)
     ]
-    begun = _now(stage.device)
+    begun = _now(stage)
     stage.backward(0, gradients)
-    return between - begin, _now(stage.device) - begun
+    return between - begin, _now(stage) - begun
 
 
-def _now(device: torch.device) -> float:
-    """Seconds, when all that was asked of the device is done."""
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
+def _now(stage: Stage) -> float:
+    """Return the time in seconds once the stage's devices are idle."""
+    for device in stage.devices:
+        if device.type == "cuda":
+            torch.cuda.synchronize(device)
     return time.perf_counter()

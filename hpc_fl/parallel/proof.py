@@ -14,10 +14,13 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError
+from hpc_fl.models.preserve import preserved_buffers
 from hpc_fl.parallel.capture import Arguments, Capture
 from hpc_fl.parallel.cut import Layer, parts_of
 
 _TOLERANCE: Final = 1e-2
+_ROUNDINGS: Final = 32
+"""The tolerance for 16-bit weights in units of their epsilon, as a trace may use other kernels."""
 _ROUNDING: Final = 1e-3
 
 
@@ -37,7 +40,10 @@ def require_same(capture: Capture, module: nn.Module, example: Arguments) -> Non
         values = part.run(None, *(named[name] for name in part.takes), *tensors)
         return capture.outputs_of({**named, **dict(zip(part.gives, values, strict=True))})
 
-    actual, expected = (_gradient_sketches(run, module) for run in (captured, lambda: module(*example)))
+    with preserved_buffers(module):
+        actual = _gradient_sketches(captured, module)
+    with preserved_buffers(module):
+        expected = _gradient_sketches(lambda: module(*example), module)
     total = torch.stack([sketch.norm().double() for sketch in expected.values()]).norm()
     # The second term tolerates gradients that are zero up to rounding, such as a bias before BatchNorm has.
     errors = {
@@ -45,8 +51,11 @@ def require_same(capture: Capture, module: nn.Module, example: Arguments) -> Non
         for name, sketch in expected.items()
         if sketch.isfinite().all() and total > 0
     }
+    epsilon = max(
+        torch.finfo(one.dtype).eps for one in held.values() if one.is_floating_point() and one.itemsize > 1
+    )
     worst = max(errors, key=errors.__getitem__, default="")
-    if worst and errors[worst] > _TOLERANCE:
+    if worst and errors[worst] > max(_TOLERANCE, _ROUNDINGS * epsilon):
         raise ModelError(
             f"the model cannot be split: the gradients of {worst} would be others. The backward pass of a "
             "custom autograd.Function is lost, and no_grad() may be: use torch's own operations and detach()"
@@ -56,10 +65,13 @@ def require_same(capture: Capture, module: nn.Module, example: Arguments) -> Non
 def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, Tensor]:
     """Return a small projection of each trainable parameter's gradient, holding one gradient at a time."""
     trained = {name: one for name, one in module.named_parameters() if one.requires_grad}
-    buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
     outputs = _seeded_outputs(run, next(iter(trained.values())).device)
     if not outputs:
-        raise ModelError("the model cannot be split: nothing that it returns depends on its parameters")
+        raise ModelError(
+            "the model cannot be split: nothing that it returns depends on its parameters when it is traced. "
+            "If it uses torch.utils.checkpoint, remove that or pass use_reentrant=False, and set "
+            "parallel.checkpointing to save memory."
+        )
     sketches = dict.fromkeys(trained, torch.zeros(()))
 
     def keep_sketch(name: str, gradient: Tensor | None) -> Tensor | None:
@@ -73,9 +85,6 @@ def _gradient_sketches(run: Callable[[], Any], module: nn.Module) -> dict[str, T
         for name, parameter in trained.items():
             hooks.enter_context(parameter.register_hook(partial(keep_sketch, name)))  # type: ignore[no-untyped-call]
         torch.autograd.grad(outputs, list(trained.values()), weights, allow_unused=True)
-    with torch.no_grad():
-        for name, buffer in module.named_buffers():
-            buffer.copy_(buffers[name])
     return sketches
 
 

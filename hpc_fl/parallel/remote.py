@@ -17,6 +17,8 @@ from torch.utils import _pytree as pytree
 from hpc_fl.comm.transport import Transport
 from hpc_fl.multidevice.forward import DeviceDispatcher, name_of, tensors_in
 from hpc_fl.parallel.messages import receive_value, send_value
+from hpc_fl.parallel.ownership import Ownership
+from hpc_fl.slots import named_tensors
 
 _LAYERS: Final = frozenset({
     functional.linear, functional.embedding, functional.embedding_bag, functional.conv1d, functional.conv2d,
@@ -30,15 +32,16 @@ class RankDispatcher(DeviceDispatcher):
     """A callable that runs ``module`` without gradients; every rank of the party must call it alike.
 
     Args:
-        module: The module, in which the parameters that only other ranks use are meta tensors.
+        module: The module, in which the weights that only other ranks use are meta tensors.
         party: The ranks that share the module.
-        owners: The rank that trains each parameter, by name.
+        ownership: The rank that stores each weight.
     """
 
-    def __init__(self, module: nn.Module, party: Transport, owners: Mapping[str, int]) -> None:
+    def __init__(self, module: nn.Module, party: Transport, ownership: Ownership) -> None:
         super().__init__(module)
         self._party = party
-        self._owners = {id(parameter): owners[name] for name, parameter in module.named_parameters()}
+        tensors = named_tensors(module)
+        self._owners = {id(tensors[name]): ownership.owners[name] for name in ownership.exclusive}
 
     def __call__(self, *arguments: Any) -> Any:
         with torch.no_grad():

@@ -7,7 +7,7 @@
 
 Shoeybi et al.: Megatron-LM: Training Multi-Billion Parameter Language Models Using Model Parallelism, 2019.
 
-A weight that is stored over several devices is always split by output features, which keeps each shard
+A weight that is stored over several devices is always split by its first dimension, which keeps each shard
 contiguous in the flat buffer. The hidden units are then gathered before W2, and no weight is ever copied.
 """
 
@@ -19,7 +19,14 @@ from torch import Tensor, fx, nn
 from torch.nn import functional
 
 from hpc_fl.multidevice import MultiDeviceTensor
-from hpc_fl.multidevice.layers import column_parallel, join_on, scatter, vocabulary_parallel
+from hpc_fl.multidevice.layers import (
+    column_parallel,
+    join_on,
+    row_parallel,
+    scatter,
+    shards_of,
+    vocabulary_parallel,
+)
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.operations import Context, Replacements, attention
 
@@ -81,10 +88,19 @@ def shardable(capture: Capture, module: nn.Module, shards: int = 2) -> frozenset
 def _takes_shards(operation: fx.Node, parameter: fx.Node) -> bool:
     if operation.target == aten.embedding.default:
         return not any(operation.args[3:])
+    if operation.target == aten.addmm.default:
+        return parameter not in operation.args[:2] and not operation.kwargs
     return operation.target == aten.linear.default and operation.args[0] is not parameter
 
 
-def _columns(context: Context, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Apart:
+def _is_undivided(context: Context, weight: Tensor) -> bool:
+    """Return whether a placed stage has all of ``weight`` on its first device, as it has a computed one."""
+    return context.placed and not isinstance(weight, MultiDeviceTensor)
+
+
+def _columns(context: Context, number: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Apart:
+    if _is_undivided(context, weight):
+        return Apart(scatter(_linear(context, number, x, weight, bias), -1, context.devices))
     return Apart(column_parallel(context.devices, x, weight, bias))
 
 
@@ -93,6 +109,9 @@ def _linear(
 ) -> Tensor:
     """Compute a linear layer whose output is needed whole on the first device."""
     home = context.devices[0]
+    if _is_undivided(context, weight):
+        bias = join_on(shards_of(bias), 0, home) if isinstance(bias, MultiDeviceTensor) else bias
+        return functional.linear(join_on(x, -1, home) if isinstance(x, Apart) else x, weight, bias)
     if isinstance(x, Apart) and any(isinstance(one, MultiDeviceTensor) for one in (weight, bias)):
         x = join_on(x, -1, home)
     if isinstance(x, Tensor):
@@ -104,10 +123,16 @@ def _linear(
     return found if bias is None else found + bias
 
 
+def _addmm(_: Context, __: int, bias: Tensor, x: Tensor, weight: Tensor, **scales: Any) -> Tensor:
+    if isinstance(weight, MultiDeviceTensor):
+        return row_parallel(bias, x, weight)
+    return torch.addmm(bias, x, weight, **scales)
+
+
 def _embedding(
     context: Context, _: int, weight: Tensor, ids: Tensor, padding: int = -1, *options: bool
 ) -> Tensor:
-    if any(options) or len(weight) < len(context.devices):
+    if any(options) or len(weight) < len(context.devices) or _is_undivided(context, weight):
         return aten.embedding(weight, ids, padding, *options)  # type: ignore[no-any-return]
     return vocabulary_parallel(context.devices, weight, ids, padding)
 
@@ -155,6 +180,7 @@ def _each(target: Callable[..., Tensor]) -> Callable[..., Apart]:
 _EACH: Final[Replacements] = {target: _each(target) for target in ELEMENTWISE}
 _WHOLE: Final[Replacements] = {
     aten.linear.default: _linear,
+    aten.addmm.default: _addmm,
     aten.embedding.default: _embedding,
     aten.scaled_dot_product_attention.default: _heads,
 }

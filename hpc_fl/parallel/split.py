@@ -17,6 +17,7 @@ from hpc_fl.parallel.operations import RANDOM, WEIGHTS_LATER, WHOLE_BATCHES
 from hpc_fl.parallel.pipeline import Pipeline
 from hpc_fl.parallel.placement import place_tensors
 from hpc_fl.parallel.plan import Checkpointing, Options, Plan, make_plan
+from hpc_fl.parallel.profile import planning_device
 from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.samples import divide
 from hpc_fl.parallel.shards import shardable, sharded
@@ -135,7 +136,7 @@ class Split:
         if not self._placed:
             return self.module(*arguments)
         if self.party is not None and self.party.size > 1:
-            return RankDispatcher(self.module, self.party, self.pipeline.owner)(*arguments)
+            return RankDispatcher(self.module, self.party, self.pipeline.ownership)(*arguments)
         return DeviceDispatcher(self.module)(*arguments)
 
     __call__ = forward
@@ -159,10 +160,11 @@ class Split:
     def gather(self) -> None:
         """Update this rank's copies of what other ranks train; every rank of the party must call it.
 
-        A placed module has such copies only of buffers and tied weights.
+        A placed module has such copies only of small or shared buffers and of tied weights.
         """
         ownership = self.pipeline.ownership
-        ownership.broadcast(name for name, _ in self.module.named_buffers())
+        absent = ownership.exclusive if self._placed else frozenset()
+        ownership.broadcast(name for name, _ in self.module.named_buffers() if name not in absent)
         if self._placed:
             ownership.send_tied_weights()
         else:
@@ -246,7 +248,10 @@ def split(
     built, reason = build_deferred(module, workers.devices[0])
     if reason is not None:
         warnings.warn(host_memory_warning(reason), RuntimeWarning, stacklevel=2)
-    arguments = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(workers.devices[0]), arguments)
-    model = Split(built, make_plan(built.train(), arguments, options, workers, groups), workers, party)
+    device = planning_device(built, workers.devices[0], workers.sharded)
+    arguments = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(device), arguments)
+    model = Split(
+        built, make_plan(built.to(device).train(), arguments, options, workers, groups), workers, party
+    )
     model.place()
     return model

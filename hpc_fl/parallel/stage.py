@@ -48,6 +48,8 @@ class Stage:
     ) -> None:
         self.part, self.device, self.devices = part.on(devices[0]), devices[0], devices
         self.tensor, self.shared = tensor, shared
+        self.placed = False
+        """Whether the weights are stored on the stage's devices."""
         self._passes: dict[int, _Pass] = {}
         self._tensors: list[Tensor] = []
 
@@ -62,7 +64,9 @@ class Stage:
         self._statistics = Statistics(self._tensors)
 
     def _working(self, which: str | Tensor) -> Tensor:
-        home = self.tensor(which) if isinstance(which, str) else which
+        if not isinstance(which, str):
+            return which
+        home = self.tensor(which)
         if which not in self.shared and home.device == self.device:
             return home
         sharded = isinstance(home, MultiDeviceTensor)
@@ -88,7 +92,7 @@ class Stage:
         else it is computed again then.
         """
         taken = [_leaf(value, self.device, needed) for value, needed in zip(values, self._needs, strict=True)]
-        context = Context(seed, self._statistics, self.devices)
+        context = Context(seed, self._statistics, self.devices, self.placed)
         with torch.set_grad_enabled(keep and torch.is_grad_enabled()):
             given = self.part.run(context, *map(_alias, taken), *self._tensors)
         self._passes[microbatch] = _Pass(context, taken, given if keep else None)
@@ -118,7 +122,7 @@ class Stage:
             tensor.clone() if isinstance(which, str) and self._is_buffer(which) else tensor
             for which, tensor in zip(self.part.tensors, self._tensors, strict=True)
         ]
-        kept.context = Context(kept.context.seed, None, self.devices)
+        kept.context = Context(kept.context.seed, None, self.devices, self.placed)
         outputs: Values = self.part.run(kept.context, *map(_alias, kept.taken), *tensors)
         return outputs
 

@@ -21,6 +21,7 @@ from hpc_fl.models.deferred.graph import Geometry, HostData, steps_for
 from hpc_fl.models.deferred.operators import Operator, tensors_in
 from hpc_fl.models.deferred.storage import DeferredStorage, value_of
 from hpc_fl.models.deferred.tensor import DATA, DeferredTensor, assign_data, materialize
+from hpc_fl.slots import named_tensors, named_weights
 from hpc_fl.telemetry.units import format_bytes
 
 _SYNCHRONOUS_LOADING: Final = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -30,7 +31,7 @@ _RAW_ACCESS: Final = (Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage, T
 def build_deferred(
     factory: Callable[[], nn.Module], device: torch.device, dtype: torch.dtype | None = None
 ) -> tuple[nn.Module, str | None]:
-    """Build a module whose parameters hold no data, with about two layers in memory at a time.
+    """Build a module whose parameters and large buffers hold no data, with about two layers in memory.
 
     The weights and the state of the random generators are bitwise those of ``factory().to(device)``. If the
     factory raises while it is recorded, the generators are reset and the factory is called again without
@@ -38,12 +39,12 @@ def build_deferred(
 
     Args:
         factory: A function that returns the module.
-        device: The device that parameters report and compute on, and that buffers are moved to.
+        device: The device that parameters report and compute on, and that small buffers are moved to.
         dtype: The dtype for floating-point parameters and buffers, or None to keep their dtypes.
 
     Returns:
         The module, and the reason why its weights are in host memory (None if they are not). In both cases
-        every initialised dense parameter is a :class:`DeferredTensor`.
+        every initialised dense parameter and large buffer is a :class:`DeferredTensor`.
     """
     recorder, reason = _Recorder(), None
     try:
@@ -58,10 +59,13 @@ def build_deferred(
     if reason is not None:
         recorder.reset_generators()
         module = factory()
-    _defer_parameters(module)
+    _defer_weights(module)
     _materialize_other_tensors(module)
+    for layer in module.modules():
+        if any(map(is_lazy, layer.parameters(recurse=False))):
+            _defer_after_first_call(layer)
     module._apply(lambda one: one.to(device, dtype if one.is_floating_point() else None))  # type: ignore[no-untyped-call]
-    return module, reason or _host_memory_reason(module)
+    return module, reason or host_memory_reason(module)
 
 
 class _Recorder(TorchDispatchMode):
@@ -120,43 +124,57 @@ def _loading_in_this_thread() -> Iterator[None]:
             os.environ.pop(_SYNCHRONOUS_LOADING, None)
 
 
-def _defer_parameters(module: nn.Module) -> None:
-    """Turn the parameters that still own data into deferred tensors backed by a file or by host memory."""
-    for parameter in module.parameters():
-        if is_lazy(parameter) or not is_dense(parameter.data):
+def _defer_weights(module: nn.Module) -> None:
+    """Turn the weights that still own data into deferred tensors backed by a file or by host memory."""
+    for weight in named_weights(module).values():
+        if is_lazy(weight) or not is_dense(weight.data):
             continue
-        if isinstance(parameter, DeferredTensor):
-            value, nbytes = parameter.deferred_storage.snapshot(copy=False), parameter.deferred_storage.nbytes
+        if isinstance(weight, DeferredTensor):
+            value, nbytes = weight.deferred_storage.snapshot(copy=False), weight.deferred_storage.nbytes
         else:
-            data = parameter.untyped_storage()
+            data = weight.untyped_storage()
             value, nbytes = value_of(data, copy=False), data.nbytes()
-        storage = DeferredStorage(value, nbytes, parameter.device)
-        assign_data(parameter, DeferredTensor.over(storage, Geometry.of(parameter)))
+        storage = DeferredStorage(value, nbytes, weight.device)
+        assign_data(weight, DeferredTensor.over(storage, Geometry.of(weight)))
+
+
+def _defer_after_first_call(layer: nn.Module) -> None:
+    """Move a lazy layer's weights to host memory once they exist, so that they do not fill the device."""
+
+    def defer(*_: object) -> None:
+        handle.remove()
+        _defer_weights(layer)
+
+    handle = layer.register_forward_hook(defer)
 
 
 def _materialize_other_tensors(module: nn.Module) -> None:
-    """Give buffers and tensor attributes their data, except those that autograd derives from parameters."""
-    parameters = {id(parameter) for parameter in module.parameters()}
+    """Give small buffers and tensor attributes their data, except those derived from parameters."""
+    weights = {id(weight) for weight in named_weights(module).values()}
     for tensor in tensors_in([vars(layer) for layer in module.modules()]):
-        if isinstance(tensor, DeferredTensor) and id(tensor) not in parameters and tensor.is_leaf:
+        if isinstance(tensor, DeferredTensor) and id(tensor) not in weights and tensor.is_leaf:
             tensor.data = materialize(tensor).to(tensor.device)
 
 
+def deferred_tensors(module: nn.Module) -> dict[str, DeferredTensor]:
+    """Return the module's parameters and buffers that hold no data, by name."""
+    return {name: one for name, one in named_tensors(module).items() if isinstance(one, DeferredTensor)}
+
+
 def host_bytes(module: nn.Module) -> int:
-    """Return the bytes of host memory that back the module's deferred parameters, ignoring tiny tensors."""
-    parameters = [one for one in module.parameters() if isinstance(one, DeferredTensor)]
-    steps = steps_for(one.deferred_storage.value for one in parameters)
+    """Return the bytes of host memory that back the module's deferred tensors, ignoring tiny ones."""
+    steps = steps_for(one.deferred_storage.value for one in deferred_tensors(module).values())
     sizes = {step.storage._cdata: step.storage.nbytes() for step in steps if isinstance(step, HostData)}
     return sum(size for size in sizes.values() if size >= MIN_ELEMENTS * torch.float64.itemsize)
 
 
-def _host_memory_reason(module: nn.Module) -> str | None:
+def host_memory_reason(module: nn.Module) -> str | None:
     """Explain why weights are in host memory if they exceed the largest parameter or half of the model."""
     held = host_bytes(module)
-    weights = [one.nbytes for one in module.parameters() if isinstance(one, DeferredTensor)]
+    weights = [one.nbytes for one in deferred_tensors(module).values()]
     if held <= min(max(weights, default=0), sum(weights) / 2):
         return None
     return (
         f"{format_bytes(held)} of the initial weights come neither from torch's initialisers nor from a "
-        "safetensors file (for example from NumPy, torch.load or a module that already exists)"
+        "safetensors file (for example from NumPy, torch.load, lazy layers or a module that already exists)"
     )

@@ -1,0 +1,219 @@
+"""Models that are not plain stacks of equal layers: large buffers, one huge layer, lazy layers, autocast."""
+
+import gc
+
+import pytest
+import standin
+import torch
+from laws.training_laws import config
+from test_memory_plan import STAGES, WIDTH, case_of, checked_peaks
+from test_split_training import MOMENTUM, assert_same_result, train
+from torch import nn
+from torch.nn import functional
+
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.multidevice import parts_of
+from hpc_fl.parallel import split
+from hpc_fl.session import Session
+
+pytestmark = [
+    pytest.mark.gpus(2),
+    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+]
+
+GPUS = ["cuda:0", "cuda:1"]
+SHARDS = {"stages": 1, "shards": 2, "devices": GPUS}
+
+
+class Quantised(nn.Module):
+    """A linear layer whose frozen weight is an int8 buffer."""
+
+    def __init__(self, inputs, outputs, persistent=True):
+        super().__init__()
+        self.register_buffer(
+            "weight", torch.randint(-99, 99, (outputs, inputs), dtype=torch.int8), persistent
+        )
+        self.bias = nn.Parameter(torch.zeros(outputs))
+
+    def forward(self, x):
+        return functional.linear(x, self.weight.to(x.dtype) / 1000, self.bias).tanh()
+
+
+class Queue(nn.Module):
+    """Changes a large buffer in training."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("queue", torch.randn(6000, 3))
+
+    def forward(self, x):
+        if self.training:
+            self.queue.lerp_(x.detach().mean(0), 0.1)
+        return x - self.queue[0]
+
+
+class Transposed(nn.Module):
+    """A linear layer whose weight is stored as (inputs, outputs), as in GPT-2."""
+
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.weight, self.bias = (
+            nn.Parameter(torch.randn(inputs, outputs)),
+            nn.Parameter(torch.randn(outputs)),
+        )
+
+    def forward(self, x):
+        return torch.addmm(self.bias, x, self.weight).tanh()
+
+
+class Casting(nn.Module):
+    """Casts an activation to float32, as RMSNorm does, and moves a tensor that is no buffer."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.last, self.table = nn.Conv1d(2, 4, 3), nn.Linear(12, 3), torch.randn(3)
+
+    def forward(self, x):
+        return self.last(self.first(x).float().flatten(1)) + (self.table * torch.arange(3)).to(x.device)
+
+
+def with_large_buffers():
+    layers = Quantised(5, 256), Quantised(256, 256), Quantised(256, 256, persistent=False)
+    return nn.Sequential(*layers, nn.Linear(256, 3), Queue())
+
+
+def wide_and_frozen():
+    module = nn.Sequential(nn.Linear(WIDTH, 64), nn.Linear(64, 2048), nn.GELU(), nn.Linear(2048, 3))
+    module[1:].requires_grad_(False)
+    return module
+
+
+def gradients(module):
+    return {name: one.grad.cpu() for name, one in module.named_parameters() if one.requires_grad}
+
+
+@pytest.mark.slow
+@pytest.mark.standin
+def test_large_buffers_that_exceed_one_gpu_are_built_and_placed_on_two():
+    def build():
+        return nn.Sequential(*(Quantised(256, 256) for _ in range(48)))
+
+    x = torch.randn(2, 256)
+    gc.collect()
+    with standin.capacity(int(0.9 * 48 * 256 * 256)):
+        model = split(build, x, devices=GPUS, balance="layers")
+    assert {str(buffer.device) for buffer in model.module.buffers()} == set(GPUS)
+
+
+def test_ranks_keep_only_their_own_large_buffers_and_match_the_cpu(tmp_path):
+    parallel = {"party_ranks": 2, "cuts": ["2"], "microbatches": 1}
+
+    def absent(transport):
+        session = Session(
+            config(parallel=parallel), transport, model=with_large_buffers, run_dir=tmp_path / "a"
+        )
+        return [name for name, buffer in session.site.model.module.named_buffers() if buffer.is_meta]
+
+    assert run_ranks(2, absent) == [["2.weight", "4.queue"], ["1.weight"]]
+    settings = {"rounds": 1, "training": MOMENTUM}
+    results = train(tmp_path / "split", 2, with_large_buffers, parallel=parallel, **settings)
+    (expected,) = train(tmp_path / "whole", 1, with_large_buffers, device="cpu", **settings)
+    assert_same_result(results, expected)
+    torch.testing.assert_close(results[0].model[2].weight, expected.model[2].weight)
+
+
+@pytest.mark.standin
+def test_a_layer_that_exceeds_one_gpu_is_planned_and_trained_in_shards(tmp_path):
+    def build():
+        return nn.Sequential(
+            nn.Linear(5, 512), nn.Linear(512, 1024).requires_grad_(False), nn.Linear(1024, 3)
+        )
+
+    settings = {"rounds": 1, "training": MOMENTUM, "evaluate": {"parties": False}}
+    gc.collect()
+    with standin.capacity(int(0.9 * 4 * 512 * 1024)):
+        results = train(tmp_path / "split", 1, build, parallel={"shards": 2}, **settings)
+    assert_same_result(results, *train(tmp_path / "whole", 1, build, device="cpu", **settings))
+
+
+def test_transposed_weights_are_sharded():
+    def build():
+        torch.manual_seed(0)
+        return nn.Sequential(Transposed(5, 7), Transposed(7, 3))
+
+    x, whole = torch.randn(4, 5), build()
+    model = split(build, x, microbatches=1, **SHARDS)
+    assert [len(part) for part in parts_of(model.module[1].weight)] == [4, 3]
+    model.backward(x, x, lambda outputs, _: outputs.square().mean())
+    whole(x).square().mean().backward()
+    torch.testing.assert_close(gradients(model.module), gradients(whole))
+    torch.testing.assert_close(model(x), whole(x))
+
+
+@pytest.mark.standin
+def test_a_weight_that_is_not_sharded_stays_on_its_device():
+    x = torch.randn(2, 256, device="cuda:0")
+    model = split(lambda: nn.Sequential(Quantised(256, 256), Quantised(256, 256)), x, **SHARDS)
+    with standin.record() as activity:
+        model.accumulate(x, 1, lambda outputs, _: outputs.sum())
+    assert activity.p2p.nbytes < 8 * x.nbytes  # A weight has 128 times the bytes of x.
+
+
+@pytest.mark.parametrize(
+    ("parallel", "layer", "warning"),
+    [
+        ({"shards": 2}, lambda: Quantised(256, 256), "shards leaves 92% of the weights on the first device"),
+        ({"stages": 2}, lambda: nn.LazyLinear(256), "could not be built layer by layer"),
+    ],
+)
+def test_a_split_that_saves_less_memory_than_expected_warns(tmp_path, parallel, layer, warning):
+    def build():
+        return nn.Sequential(nn.Linear(5, 256), layer(), layer(), nn.Linear(256, 3))
+
+    site = Session(config(parallel=parallel), solo(), model=build, run_dir=tmp_path / "run").site
+    assert warning in " ".join(site.remarks())
+
+
+@pytest.mark.parametrize("schedule", ["1f1b", "zero_bubble"])
+def test_casts_and_host_tensors_work_under_autocast(schedule):
+    def build():
+        torch.manual_seed(0)
+        return Casting()
+
+    x, whole = torch.randn(4, 2, 5), build().cuda()
+    model = split(build, x, devices=GPUS, schedule=schedule, microbatches=1)
+    with torch.autocast("cuda", torch.bfloat16):
+        model.backward(x, x, lambda outputs, _: outputs.square().mean())
+        loss = whole(x.cuda()).square().mean()
+    loss.backward()
+    torch.testing.assert_close(gradients(model.module), gradients(whole), rtol=0.02, atol=0.02)
+
+
+def test_bfloat16_rounding_in_the_trace_is_not_taken_for_a_lost_gradient():
+    class Rounded(nn.Linear):
+        def forward(self, x):  # Libraries choose other kernels while they are traced.
+            return super().forward(x) * (1 + 2**-6 * torch.compiler.is_exporting())
+
+    x = torch.randn(4, 5).bfloat16()
+    split(lambda: nn.Sequential(Rounded(5, 5), Rounded(5, 5)).bfloat16(), x, devices=GPUS)
+
+
+PLANNED = {
+    "evaluation": {
+        "model": {"name": "test_split_models:wide_and_frozen", "args": {}},
+        "data": {"test_samples": 64},
+    },
+    "evaluation in stages": {
+        "model": {"name": "test_split_models:wide_and_frozen", "args": {}},
+        "data": {"test_samples": 64},
+        **STAGES,
+    },
+    "fused": {"training": {"optimizer": {"name": "Adam", "fused": True}}},
+    "clipped": {"training": {"optimizer": {"name": "Adam"}, "clip_norm": 1, "steps": 1}},
+}
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize("name", PLANNED)
+def test_the_plan_follows_the_phase_that_takes_most_memory(name, tmp_path):
+    checked_peaks(case_of({"rounds": 2}, PLANNED[name]), tmp_path / "run")
