@@ -73,4 +73,6 @@ if __name__ == "__main__":
         with closing(runtime.start(transport=name)) as world:
             check_laws_with_one_rank_on_the_cpu(world)
             check_prepared_calls_see_new_values(world)
+            if name == "horovod":  # The ranks of a split party call this in every round.
+                assert world.agree(3 + 3 * world.rank) == 2
     print("all checks passed")

@@ -29,9 +29,9 @@ class HorovodTransport:
     """The ranks of an MPI communicator under Horovod; see Transport for the methods.
 
     Reductions of 32- and 64-bit floats and signed integers, allgather(v), broadcast and alltoall(v) are
-    Horovod's. Messages between two ranks, gather, barrier, windows, reductions of the other integers and
-    elements of 16 bytes go over `mpi`, a transport over the same communicator: Horovod has no operation for
-    them. What allgather and alltoall receive is copied once, as Horovod makes its own output.
+    Horovod's. Messages between two ranks, gather, barrier, agree, windows, reductions of the other integers
+    and elements of 16 bytes go over `mpi`, a transport over the same communicator: Horovod has no operation
+    for them. What allgather and alltoall receive is copied once, as Horovod makes its own output.
 
     A group that `split` makes of all ranks is a process set, one for each set of ranks, kept until the root
     closes. Horovod makes these with all ranks together, and orders them as these are: a true part of a split
@@ -198,7 +198,10 @@ class HorovodTransport:
     def revoke(self, *_: object, **__: object) -> NoReturn:
         raise TransportError("Horovod cannot go on without a rank; set comm.transport to mpi")
 
-    agree = shrink = revoke
+    shrink = revoke
+
+    def agree(self, flags: int) -> int:
+        return self._mpi.agree(flags)
 
     def close(self) -> None:
         if self._closed:
