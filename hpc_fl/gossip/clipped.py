@@ -32,7 +32,7 @@ class ClippedMixer(DirectMixer):
 
     def _apply(self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: Arrivals) -> None:
         before = rows.clone()
-        decoded = torch.zeros_like(rows[0])
+        decoded = torch.zeros_like(rows[0]) if len(rows) else rows  # A rank without nodes receives nothing.
 
         def take(reading: Reading | None, takers: Takers) -> None:
             if reading is None:

@@ -24,6 +24,7 @@ vertical-adam: {parties: 3, partition: vertical, model: towers, training: {optim
 
 gossip-overlap: {strategy: {name: dpsgd, overlap: true}, exchange: {topology: ring}}
 gossip-clipped: {exchange: {topology: ring, gossip: {radius: 0.03}}}
+gossip-clipped-idle-rank: {ranks: 3, parties: 2, exchange: {topology: ring, gossip: {radius: 0.03}}}
 gossip-hierarchical: {exchange: {topology: {name: hierarchical, group: rank}, codec: {name: topk, ratio: 0.1}}}
 gossip-adam: {exchange: {topology: ring}, training: {keep_optimizer: true, optimizer: {name: Adam, lr: 0.01}}}
 
