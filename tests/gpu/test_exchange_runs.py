@@ -1,5 +1,6 @@
 """Configured exchanges in whole runs: on a model split across GPUs, with a user's codec, and without CuPy."""
 
+from contextlib import closing
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,10 +11,13 @@ from matrix_cases import BASE, CASES, Case, merge
 from matrix_runner import CPU, GPU, run_leg
 from split_buffers import MARKS
 
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.errors import ConfigError
 from hpc_fl.multidevice import HostFallbackWarning
+from hpc_fl.session import Session
 
 pytestmark = MARKS
 
@@ -83,3 +87,20 @@ def test_users_codec_gets_host_copies_without_cupy_with_a_warning(tmp_path):
     case = case_with(exchange={"codec": f"{__name__}:NumpyOnly"})
     with standin.without_cupy(), pytest.warns(HostFallbackWarning, match="host copies.*need CuPy"):
         assert_resumed_run_matches_cpu(case, GPU, tmp_path)
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize("codec", ["onebit", "topk"])
+def test_whole_round_on_four_ranks_takes_at_most_8_synchronisations_and_24_launches(codec, tmp_path):
+    config = hpc_fl.make_config(case_with(exchange={"codec": codec}, training={"steps": 2}).settings)
+
+    def work(transport):
+        with closing(Session(config, transport, run_dir=tmp_path / "run")) as session:
+            session.federation.step()
+            with standin.record(this_thread=True) as activity:
+                session.federation.step()
+        return activity
+
+    for activity in run_ranks(4, work):
+        assert len(activity.syncs) <= 8, activity.syncs
+        assert 0 < len(activity.launches) <= 24, activity.launches
