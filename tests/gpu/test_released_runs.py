@@ -1,0 +1,33 @@
+"""Run folders of released versions resume on GPUs and reach the values of their own release."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from hpc_fl.cli.app import load
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.session import Session
+
+pytestmark = pytest.mark.gpus(2)
+
+RELEASED = Path(__file__).parents[1] / "released"
+
+
+@pytest.mark.parametrize(
+    ("name", "split"),
+    [
+        ("6520c21/lowrank", "stages"),
+        ("6520c21/choco", "shards"),
+        ("8d30dc4/fedadam", "shards"),
+        ("f7b0551/scaffold", "shards"),
+        ("f7b0551/split_adam", "party_ranks"),
+    ],
+)
+def test_a_released_run_resumes_on_two_gpus(name, split, tmp_path):
+    folder = shutil.copytree(RELEASED / name, tmp_path / "run")
+    expected = json.loads((RELEASED / f"{name}.expected.json").read_text())
+    asked = load(["rounds=8", "device=cuda", f"parallel.{split}=2"], folder)
+    for result in run_ranks(2, lambda world: Session(asked, world, run_dir=folder, resume=True).run(), 120):
+        assert result.loss == pytest.approx(expected["loss"], abs=1e-4)
