@@ -2,7 +2,6 @@
 
 from functools import partial
 
-import torch
 from torch import Tensor
 
 from hpc_fl.models.small_weights import make_small
@@ -18,7 +17,7 @@ def quantize_lazily(state: State) -> dict[str, Tensor]:
             result[name] = materialize(tensor)
             continue
         for key, row in _quantize_rows(name, tensor, 0, 1).items():
-            reader = partial(_read, name, tensor, key, row.numel())
+            reader = partial(_read, name, tensor, key, row)
             result[key] = LazyTensor((len(tensor), *row.shape[1:]), row.dtype, reader)
     return result
 
@@ -28,11 +27,14 @@ def _quantize_rows(name: str, tensor: Tensor, first: int, last: int) -> dict[str
     return make_small({name: read_range(tensor, first * width, last * width).view(-1, *tensor.shape[1:])})
 
 
-def _read(name: str, tensor: Tensor, key: str, width: int, start: int, stop: int) -> Tensor:
-    """Return the elements ``start:stop`` of the output ``key``, which has ``width`` elements a row."""
+def _read(name: str, tensor: Tensor, key: str, like: Tensor, start: int, stop: int) -> Tensor:
+    """Return the elements ``start:stop`` of the output ``key``, whose rows are like the row ``like``."""
+    width = like.numel()
     first, last = start // width, -(-stop // width)
     step = max(1, CHUNK * len(tensor) // tensor.numel())
-    blocks = [
-        _quantize_rows(name, tensor, row, min(row + step, last))[key] for row in range(first, last, step)
-    ]
-    return torch.cat(blocks).view(-1)[start - first * width : stop - first * width]
+    # Keeping each block's small result would fragment the heap until it is as large as the tensor.
+    rows = like.new_empty((last - first, *like.shape[1:]))
+    for row in range(first, last, step):
+        end = min(row + step, last)
+        rows[row - first : end - first] = _quantize_rows(name, tensor, row, end)[key]
+    return rows.view(-1)[start - first * width : stop - first * width]
