@@ -42,7 +42,7 @@ from hpc_fl.resilience.agreement import on_root
 from hpc_fl.resilience.behind import read_behind
 from hpc_fl.resilience.files import replace_durably
 from hpc_fl.resilience.model_file import write_model
-from hpc_fl.resilience.original_parameters import OriginalParameters
+from hpc_fl.resilience.original_parameters import OriginalParameters, repeatable
 from hpc_fl.resilience.space import require_space
 from hpc_fl.resilience.survival import survive
 from hpc_fl.rounds.balance import Placement
@@ -119,6 +119,8 @@ def train(
     asked = config or load_config()
     started = transport or runtime.start(comm, asked.comm.timeout, asked.comm.transport)
     folder = run_dir
+    if elastic and asked.parallel.party_ranks > 1:
+        model = repeatable(model)
 
     def attempt(transport: Transport, dead: str) -> Result:
         nonlocal folder

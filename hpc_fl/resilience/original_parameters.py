@@ -30,8 +30,7 @@ class OriginalParameters:
     def _call(self, factory: Factory) -> nn.Module:
         module = factory()
         if isinstance(module, nn.Module):
-            named = module.named_parameters()
-            self._by_module[module] = {name: ref(one) for name, one in named if type(one) is nn.Parameter}
+            self._by_module[module] = {name: ref(one) for name, one in _in_memory(module).items()}
         return module
 
     def restore(self, module: nn.Module) -> None:
@@ -43,3 +42,27 @@ class OriginalParameters:
                 original.data = current[name].data
                 restored[name] = original
         replace_tensors(module, restored)
+
+
+def repeatable(factory: Factory | None) -> Factory | None:
+    """Wrap a model function so that a module that it returns again has all its parameters again.
+
+    A rank drops the layers of its party's other ranks. After a rank has died, ``lambda: module`` would
+    therefore return a module with gaps. The wrapper keeps all parameters that are not deferred in memory.
+    """
+    if factory is None or isinstance(factory, nn.Module):
+        return factory
+    kept = WeakKeyDictionary[nn.Module, dict[str, nn.Parameter]]()
+
+    def make() -> nn.Module:
+        module = factory()
+        if isinstance(module, nn.Module):
+            replace_tensors(module, kept.setdefault(module, _in_memory(module)))
+        return module
+
+    return make
+
+
+def _in_memory(module: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the ordinary parameters by name; deferred and uninitialised ones are subclasses."""
+    return {name: one for name, one in module.named_parameters() if type(one) is nn.Parameter}

@@ -2,6 +2,9 @@
 
 import itertools
 import shutil
+from contextlib import suppress
+from copy import deepcopy
+from threading import get_ident
 
 import pytest
 import torch
@@ -12,7 +15,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import CheckpointError
-from hpc_fl.resilience import CheckpointStore, files, layout, lazy, tensor_file
+from hpc_fl.resilience import CheckpointStore, files, layout, lazy, remote, tensor_file
 from hpc_fl.resilience.model_file import find_checkpoint, read_party
 from hpc_fl.session import Session
 
@@ -180,6 +183,33 @@ def test_an_optimiser_made_before_a_split_run_trains_the_result(tmp_path):
         torch.testing.assert_close(dict(module.state_dict()), load_file(tmp_path / "model.safetensors"))
         assert [*map(id, module.parameters())] == [*map(id, optimizer.param_groups[0]["params"])]
         assert module[2].weight is module[0].weight
+
+
+def test_an_elastic_run_of_an_existing_module_survives_a_death_during_a_checkpoint(tmp_path, monkeypatch):
+    changes = {"rounds": 3, "training": ADAM, "checkpoint": {"every": 1}}
+    initial = tied()
+    (expected,) = on_ranks(tmp_path / "whole", None, lambda: deepcopy(initial), **changes)
+    read_range, dying = remote.read_range, {}
+
+    def read_or_die(*args):
+        if layout.rounds(tmp_path / "split" / "checkpoints") and (world := dying.get(get_ident())):
+            world.leave()
+            raise SystemExit
+        return read_range(*args)
+
+    def train(transport):
+        if transport.rank == 3:
+            dying[get_ident()] = transport
+        module, asked = deepcopy(initial), settings("4", **changes)
+        with suppress(SystemExit):
+            options = {"transport": transport, "run_dir": tmp_path / "split", "elastic": True}
+            return hpc_fl.train(asked, model=lambda: module, **options).model.state_dict()
+
+    monkeypatch.setattr(remote, "read_range", read_or_die)
+    monkeypatch.setattr("hpc_fl.comm.runtime.ulfm", lambda: True)
+    first, second, spare, dead = run_ranks(4, train, 120)
+    assert spare is dead is None
+    torch.testing.assert_close([first, second], [expected.model.state_dict()] * 2)
 
 
 def test_a_party_model_is_exported_with_its_ties(tmp_path):
