@@ -98,7 +98,7 @@ def make_stages(
 
     Raises:
         ModelError: If the module cannot be traced or does not fit.
-        ConfigError: If the split leaves a rank nothing to train.
+        ConfigError: If the model has fewer trainable tensors than a party has ranks.
     """
     module, groups = built.module, [group for group in (peers, party) if group is not None]
     plan = plan_split(config, module, parties, workers, footprint, world=world, groups=groups)
@@ -106,13 +106,15 @@ def make_stages(
     stages = Split(module, plan, workers, party)
     if not is_distributed(config, workers):
         return flatten_whole(config, materialized(built), world), stages
-    owners = {stages.pipeline.owner[name] for name, p in module.named_parameters() if p.requires_grad}
-    if idle := set(range(config.parallel.party_ranks)) - owners:
+    trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
+    if len(trained) < config.parallel.party_ranks:
         raise ConfigError(
-            f"parallel.party_ranks: nothing is trained in the layers of rank {min(idle)} of a party. "
-            "Choose parallel.cuts or parallel.balance so that every rank gets a trainable parameter, or "
-            "spread frozen layers over the devices of one rank with parallel.stages."
+            f"parallel.party_ranks: each of a party's {config.parallel.party_ranks} ranks needs a trainable "
+            f"tensor, but the model has only {len(trained)}. Use fewer ranks, or parallel.stages."
         )
+    lent = stages.pipeline.ownership.lend_to_idle_ranks(trained)
+    for stage in stages.pipeline.stages:
+        stage.shared |= lent
     if party is not None:
         require_same_rows(parties, party)
     stages.place(initial_values(module, world))

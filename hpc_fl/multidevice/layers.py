@@ -59,7 +59,8 @@ def column_parallel(devices: Devices, x: Tensor, weight: Tensor, bias: Tensor | 
     """Compute a linear layer, each device its slice of the output features."""
     weights = scatter(weight, 0, devices)
     biases = [None] * len(weights) if bias is None else scatter(bias, 0, devices)
-    return [functional.linear(x.to(w.device), w, b) for w, b in zip(weights, biases, strict=True)]
+    pairs = zip(weights, biases, strict=True)  # A tied weight may be on other devices than its bias.
+    return [functional.linear(x.to(w.device), w, b if b is None else b.to(w.device)) for w, b in pairs]
 
 
 def row_parallel(bias: Tensor, x: Tensor, weight: MultiDeviceTensor) -> Tensor:

@@ -21,8 +21,9 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError
 from hpc_fl.models.deferred import deferred_tensors
+from hpc_fl.parallel.rewrite import disable_metadata_checks, inline_no_grad_blocks
 from hpc_fl.parallel.samples import by_sample, divide, size_of, sizes_of
-from hpc_fl.slots import replace_tensors
+from hpc_fl.slots import named_tensors, replace_tensors
 
 Arguments = tuple[Any, ...]
 """What a module is called with."""
@@ -156,7 +157,6 @@ def _exported(module: nn.Module, example: Arguments) -> Capture:
         )  # torch 2.6 has another default
     if program.graph_signature.buffers_to_mutate:
         raise ModelError("it writes buffers in a way that cannot be divided")
-    _disable_metadata_checks(program.graph_module)
     nodes, names = list(program.graph.nodes), _first_names(module)
     placeholders = dict(zip((node.name for node in nodes), nodes, strict=True))
     inputs, tensors = [], dict[fx.Node, str | Tensor]()
@@ -169,22 +169,21 @@ def _exported(module: nn.Module, example: Arguments) -> Capture:
         else:
             tensors[node] = program.constants[str(spec.target)]
     if not any(map(size_of, inputs)):
-        raise ModelError("the code takes batches of one size only, or the example has a single sample")
+        raise ModelError(
+            "the code takes batches of one size only (write x.shape[0] instead of len(x)), or the example "
+            "has a single sample"
+        )
+    held = named_tensors(module)
+    inline_no_grad_blocks(
+        program.graph_module, {n: held[k] for n, k in tensors.items() if isinstance(k, str)}
+    )
+    disable_metadata_checks(program.graph_module)
+    nodes = list(program.graph.nodes)
     operations = tuple(node for node in nodes if node.op not in ("placeholder", "output"))
     returned: Any = nodes[-1].args[0]
     assert program.call_spec.out_spec is not None
     outputs = pytree.tree_unflatten(list(returned), program.call_spec.out_spec)
     return Capture(operations, tuple(inputs), tensors, outputs, program.graph_module)
-
-
-def _disable_metadata_checks(root: fx.GraphModule) -> None:
-    """Stop casts from asserting the traced dtype and device of their input, which autocast changes."""
-    for module in root.modules():
-        if isinstance(module, fx.GraphModule):
-            for node in module.graph.nodes:
-                if str(node.target) == "aten._assert_tensor_metadata.default":
-                    node.args, node.kwargs = node.args[:1], {}
-            module.recompile()
 
 
 class _Through(fx.Tracer):

@@ -1,6 +1,7 @@
 """Track which rank of a party trains each tensor, and keep the other ranks' copies up to date."""
 
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -42,6 +43,26 @@ class Ownership:
         parameters, weights = dict(module.named_parameters()), named_weights(module)
         self.exclusive = frozenset(name for name in weights if name in parameters or len(users[name]) == 1)
         """The tensors that a placed module has only on the ranks that use them; all ranks keep the others."""
+
+    def lend_to_idle_ranks(self, trained: Collection[str]) -> frozenset[str]:
+        """Make each rank without a trainable parameter the owner of a small one, and return their names.
+
+        Such a rank can then take part in optimiser steps and exchanges like any other. The parameter is
+        treated as a tied weight. A rank stays idle if the others have no parameter to spare.
+
+        Args:
+            trained: The names of the trainable parameters.
+        """
+        lent = set[str]()
+        for rank in range(1 if self._party is None else self._party.size):
+            counts = Counter(self.owners[name] for name in trained)
+            spare = [name for name in trained if counts[self.owners[name]] > 1]
+            if spare and not counts[rank]:
+                name = min(spare, key=lambda name: (self._tensor(name).numel(), name))
+                users = self._tied.get(name, [self.owners[name]])
+                self._tied[name], self.owners[name] = [rank, *(one for one in users if one != rank)], rank
+                lent.add(name)
+        return frozenset(lent)
 
     def _tensor(self, name: str) -> Tensor:
         return Slot(self._module, name).tensor

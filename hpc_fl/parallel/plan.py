@@ -1,5 +1,6 @@
 """How a model is divided: which layers each stage has, and what that is expected to take."""
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -32,6 +33,7 @@ pass.
 """
 
 _CUTS: Final = 20
+_ATTEMPTS: Final = 3
 _LOSS_TENSORS: Final = 4
 """The logits, the log-probabilities, and the gradients of both."""
 
@@ -212,14 +214,22 @@ class Plan:
         stored, tied = self._tensors(places)
         gradients = [size.gradient for size in (*stored, *tied)]
         backward = sum(gradients) + sum(size.nbytes for size in tied)
-        if self.options.microbatches > 1:  # A new gradient exists briefly next to the accumulated one.
-            backward += max(gradients, default=0)
+        # A new gradient exists briefly next to the accumulated one.
+        accumulating = max(gradients, default=0) * (self.options.microbatches > 1)
+        backward += accumulating + max(map(self._reused, places))
         for place in places:
             costs = [_on_shard(cost, place) for cost in self.stages[place.stage]]
             backward += sum(_activations(self.options, place.stage, costs)) - self._handover(place, costs)
         backward += max(self._temporaries(place.stage) * (place.shard == 0) for place in places)
         evaluating = (evaluation[s] / (shards if shard else 1) for s, shard, shards in places if evaluation)
         return self.options.footprint.peak(stored, backward, max(evaluating, default=0))
+
+    def _reused(self, place: _Place) -> float:
+        """Return the bytes in which autograd adds up the gradients of a weight that several layers use."""
+        uses = Counter(name for cost in self.stages[place.stage] for name in cost.tensors)
+        sizes = (self.sizes[name] for name, count in uses.items() if count > 1)
+        # Only plain tensors are added in place.
+        return max(((1 + one.sharded) * one.on_shard(*place[1:]).gradient for one in sizes), default=0)
 
     def _handover(self, place: _Place, costs: Sequence[Cost]) -> float:
         """Return the bytes saved if no forward pass follows the first backward pass of a stage.
@@ -319,27 +329,46 @@ def make_plan(
     room = [
         available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
     ]
-    if options.cuts:
-        ends = tuple(range(1, options.stages + 1))
-    else:
-        stored = _stored_bytes(costs[0], sizes, options.footprint)
-        memory = [np.add(stored, _activations(options, s, costs[0])).tolist() for s in range(options.stages)]
-        ends = balance(
-            list(map(BALANCES[options.balance], costs[0])),
-            options.stages,
-            speeds=[_total(costs[0]) / _total(costs[stage % len(costs)]) for stage in range(options.stages)],
-            memory=memory,
-            limits=relaxed_limits(memory, room),
-        )
+    plan = Plan(
+        options, found, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
+    )
+    if not options.cuts:
+        speeds = [_total(costs[0]) / _total(costs[stage % len(costs)]) for stage in range(options.stages)]
+        plan = _balanced(plan, speeds)
     for group in groups:
-        agreed = np.array(ends)  # ranks have measured different times
+        agreed = np.array(plan.ends)  # ranks have measured different times
         group.broadcast(agreed)
-        ends = tuple(agreed.tolist())
-    plan = Plan(options, found, tuple(costs[0]), ends, sizes, workers.groups, room)
+        plan = replace(plan, ends=tuple(agreed.tolist()))
     if free is None:
         for rank in range(ranks):
             plan.require_fit(module, rank, solo())
     return plan
+
+
+def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
+    """Return ``plan`` with the cuts that balance its stages within their room, or that exceed it least.
+
+    The search adds up bytes by layer, which misses copies of tied weights and temporaries. If these make a
+    stage too large, they are taken from its room and the search is repeated.
+    """
+    options, stages = plan.options, range(plan.options.stages)
+    stored = _stored_bytes(plan.costs, plan.sizes, options.footprint)
+    memory = [np.add(stored, _activations(options, stage, plan.costs)).tolist() for stage in stages]
+    work, limits = list(map(BALANCES[options.balance], plan.costs)), list(plan.room)
+    tried: list[tuple[float, Plan]] = []
+    for _ in range(_ATTEMPTS):
+        ends = balance(
+            work, options.stages, speeds=speeds, memory=memory, limits=relaxed_limits(memory, limits)
+        )
+        plan = replace(plan, ends=ends)
+        peaks = [plan.memory(stage) for stage in stages]
+        excess = max(peak - room for peak, room in zip(peaks, plan.room, strict=True))
+        if excess <= 0:
+            return plan
+        tried.append((excess, plan))
+        counted = [sum(memory[stage][(0, *ends)[stage] : ends[stage]]) for stage in stages]
+        limits = [plan.room[stage] - peaks[stage] + counted[stage] for stage in stages]
+    return min(tried, key=lambda attempt: attempt[0])[1]
 
 
 def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> list[float]:

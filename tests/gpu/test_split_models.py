@@ -1,6 +1,7 @@
 """Models that are not plain stacks of equal layers: large buffers, one huge layer, lazy layers, autocast."""
 
 import gc
+import math
 
 import pytest
 import standin
@@ -12,8 +13,11 @@ from torch import nn
 from torch.nn import functional
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.errors import ConfigError
 from hpc_fl.multidevice import parts_of
 from hpc_fl.parallel import split
+from hpc_fl.parallel.plan import Options, make_plan
+from hpc_fl.parallel.workers import Workers
 from hpc_fl.session import Session
 
 pytestmark = [
@@ -88,6 +92,29 @@ def wide_and_frozen():
     return module
 
 
+def tied_embedding():
+    module = nn.Sequential(
+        nn.Embedding(1000, 64), *(nn.Linear(64, 64) for _ in range(6)), nn.Linear(64, 1000)
+    )
+    module[-1].weight = module[0].weight
+    return module
+
+
+class FrozenBackbone(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.backbone = nn.Sequential(
+            nn.Linear(5, 7), nn.ReLU(inplace=True), nn.Linear(7, 7), nn.Linear(7, 7)
+        )
+        self.backbone[:3].requires_grad_(False)  # The last layer is frozen by no_grad() alone.
+        self.head = nn.Linear(7, 3)
+
+    def forward(self, x):
+        with torch.no_grad():
+            features = self.backbone(x)
+        return self.head(features)
+
+
 def gradients(module):
     return {name: one.grad.cpu() for name, one in module.named_parameters() if one.requires_grad}
 
@@ -134,6 +161,37 @@ def test_a_layer_that_exceeds_one_gpu_is_planned_and_trained_in_shards(tmp_path)
     with standin.capacity(int(0.9 * 4 * 512 * 1024)):
         results = train(tmp_path / "split", 1, build, parallel={"shards": 2}, **settings)
     assert_same_result(results, *train(tmp_path / "whole", 1, build, device="cpu", **settings))
+
+
+def test_a_backbone_under_no_grad_is_cut_and_a_rank_may_have_only_frozen_layers(tmp_path):
+    settings = {"training": MOMENTUM | {"keep_optimizer": True}}
+    for rounds, cut in enumerate(("backbone.2", "head"), 1):
+        parallel = {"party_ranks": 2, "cuts": [cut]}
+        results = train(tmp_path / "split", 2, FrozenBackbone, rounds=rounds, parallel=parallel, **settings)
+    assert_same_result(
+        results, *train(tmp_path / "whole", 1, FrozenBackbone, rounds=2, device="cpu", **settings)
+    )
+
+
+def test_a_party_needs_a_trainable_tensor_for_each_rank(tmp_path):
+    def build():
+        return nn.Sequential(nn.Linear(5, 7).requires_grad_(False), nn.Linear(7, 3, bias=False))
+
+    with pytest.raises(ConfigError, match="2 ranks needs a trainable tensor, but the model has only 1"):
+        train(tmp_path / "run", 2, build, parallel={"party_ranks": 2})
+
+
+def test_a_tied_weight_may_be_sharded_over_other_devices_than_its_bias():
+    ids = torch.arange(4)
+    model = split(tied_embedding, ids, stages=2, shards=2, devices=GPUS + GPUS[::-1], balance="layers")
+    assert model(ids).shape == (4, 1000)
+
+
+def test_cuts_leave_room_for_the_copy_of_a_tied_weight():
+    module, workers = tied_embedding(), Workers.on([torch.device("cpu")] * 2)
+    options, ids = Options(2, workers.devices, balance="layers"), (torch.arange(4),)
+    room = 0.95 * make_plan(module, ids, options, workers).memory(1)
+    assert make_plan(module, ids, options, workers, free=[math.inf, room]).memory(1) <= room
 
 
 def test_transposed_weights_are_sharded():
@@ -207,6 +265,11 @@ PLANNED = {
         "model": {"name": "test_split_models:wide_and_frozen", "args": {}},
         "data": {"test_samples": 64},
         **STAGES,
+    },
+    "tied shards": {
+        "model": {"name": "test_split_models:tied_embedding"},
+        "data": {"task": "tokens", "shape": [2], "classes": 1000},
+        "parallel": {"shards": 2},
     },
     "fused": {"training": {"optimizer": {"name": "Adam", "fused": True}}},
     "clipped": {"training": {"optimizer": {"name": "Adam"}, "clip_norm": 1, "steps": 1}},
