@@ -88,8 +88,11 @@ class Checkpointer:
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:
         """Read this rank's slices of ``snapshot``, and ``warn`` of what a change of the split affects."""
-        lost = set[str]()
-        select = partial(self._split.select, meta=snapshot.meta, lost=lost)
+        lost, same_cuts = set[str](), True
+        if self._site.party is not None and "owners" not in snapshot.meta:
+            fits = all(map(self._split.may_fit, snapshot.parties.values()))
+            same_cuts = all(allgather_json(self._site.world, fits))
+        select = partial(self._split.select, meta=snapshot.meta, lost=lost, same_cuts=same_cuts)
         shared = select(snapshot.tensors)
         parties = {party: select(state) for party, state in snapshot.parties.items()}
         self._rounds.restore(RoundState(shared, parties))

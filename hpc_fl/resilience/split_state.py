@@ -25,6 +25,7 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError
 from hpc_fl.flat import STATISTICS, FlatModel
+from hpc_fl.resilience import unrecorded_split
 from hpc_fl.resilience.lazy import byte_chunks
 from hpc_fl.resilience.rank_layout import RankLayout
 from hpc_fl.resilience.remote import RemoteTensors
@@ -90,13 +91,23 @@ class SplitState:
         ids = [list(states)] if self._party is None else allgather_json(self._party, list(states))
         return {party: self.join(states.get(party, {}), remote) for party in sorted(set().union(*ids))}
 
-    def select(self, stored: State, meta: Mapping[str, Any], lost: set[str]) -> dict[str, Tensor]:
+    def may_fit(self, stored: State) -> bool:
+        """Return whether a party's state of format 3 may have been stored with this rank's present layers."""
+        suffix = f"@{self._rank}/{self._ranks}"
+        own = {name.removesuffix(suffix): one for name, one in stored.items() if name.endswith(suffix)}
+        places = {name: one for name, one in stored.items() if name.endswith(".place")}  # equal on all ranks
+        return unrecorded_split.fits(own | places, self._model.segments, self._fragmenter)
+
+    def select(
+        self, stored: State, meta: Mapping[str, Any], lost: set[str], *, same_cuts: bool
+    ) -> dict[str, Tensor]:
         """Return this rank's part of a stored state.
 
         Args:
             stored: The shared state of a checkpoint, or that of one party.
             meta: The checkpoint's metadata.
             lost: Receives the names of the tensors that cannot be carried over to the present split.
+            same_cuts: Whether to take a checkpoint that does not record its cuts for one of the present cuts.
 
         Raises:
             CheckpointError: If the checkpoint is that of another model.
@@ -106,10 +117,9 @@ class SplitState:
             return dict(stored)
         before = self._stored_layout(meta)
         whole, by_rank = self._classify(stored, ranks)
-        if before is None:
-            unchanged = ranks == self._ranks and self._optimizer_fits(by_rank)
-        else:
-            unchanged = ranks == self._ranks and before.owners == self._parameters.owners
+        if before is not None:
+            same_cuts = before.owners == self._parameters.owners
+        unchanged = same_cuts and ranks == self._ranks
         own: dict[str, Tensor] = {}
         if unchanged:
             own = {name: parts[self._rank] for name, parts in by_rank.items() if self._rank in parts}
@@ -166,26 +176,6 @@ class SplitState:
         if _of_one_tensor(name):
             return ()
         return self._parameters, self._values, *([self._statistics] if STATISTICS in name else [])
-
-    def _optimizer_fits(self, by_rank: ByRank) -> bool:
-        """Return whether every rank's optimiser tensors can belong to its parameters with their indices.
-
-        Under other cuts, one rank's tensors may well fit parameters of the same shape in other layers. Some
-        rank then has fewer parameters than before, so all ranks must be checked.
-        """
-        for name, parts in by_rank.items():
-            if match := _OPTIMIZER.fullmatch(name):
-                for rank, tensor in parts.items():
-                    own, index = self._parameters.local.get(rank, []), int(match[1])
-                    if index >= len(own) or not _broadcasts(tensor, own[index].shape):
-                        return False
-        return True
-
-
-def _broadcasts(tensor: Tensor, shape: tuple[int, ...]) -> bool:
-    """Return whether ``tensor`` is a scalar, or has ``shape`` up to dimensions of size 1."""
-    sizes = zip(tensor.shape, shape, strict=False)
-    return tensor.ndim in (0, len(shape)) and all(size in (1, full) for size, full in sizes)
 
 
 def _of_one_tensor(name: str) -> bool:

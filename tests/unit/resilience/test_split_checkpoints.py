@@ -121,13 +121,13 @@ def test_fragments_keep_residuals_and_updates_in_flight_under_another_split(tmp_
     assert "is reset" not in caplog.text
 
 
-def rewrite_in_format_3(folder, on_first_rank):
+def rewrite_in_format_3(folder, on_first_rank=2):
     """Number the stored optimiser state per rank, and forget the split."""
     old = stored(folder)
     old.format = 3
     del old.meta["owners"]
     for state in old.parties.values():
-        for name in list(state):
+        for name in [name for name in state if name.startswith("optimizer.")]:
             _, index, key = name.split(".")
             rank = int(int(index) >= on_first_rank)
             state[f"optimizer.{int(index) - on_first_rank * rank}.{key}@{rank}/2"] = state.pop(name)
@@ -137,7 +137,7 @@ def rewrite_in_format_3(folder, on_first_rank):
 def test_optimiser_state_of_format_3_resumes_with_its_split_and_warns_with_another(tmp_path, caplog):
     on_ranks(tmp_path, "2", plain, rounds=1, training=ADAM)
     expected = stored(tmp_path)
-    rewrite_in_format_3(tmp_path, 2)
+    rewrite_in_format_3(tmp_path)
     found = on_ranks(tmp_path, "2", plain, snapshot_of, training=ADAM)[0]
     torch.testing.assert_close(found.parties, expected.parties, rtol=0, atol=0)
     on_ranks(tmp_path, None, plain, rounds=2, training=ADAM)
@@ -154,6 +154,24 @@ def test_optimiser_state_of_format_3_never_goes_to_another_layer_of_the_same_sha
     found = on_ranks(tmp_path, "1", uniform, snapshot_of, training=ADAM, data=data)[0]
     assert not any(found.parties.values())
     assert "this state is reset: optimizer.0" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ({"groups": 2, "exchange": {"codec": "onebit"}}, "exchange.update.server"),
+        ({"strategy": STREAMING, "exchange": {"codec": "topk", "collective": "allgather"}}, "exchange.0"),
+    ],
+    ids=["shards", "fragments"],
+)
+def test_exchange_state_of_format_3_is_reset_only_under_other_cuts(changes, name, tmp_path, caplog):
+    on_ranks(tmp_path, "2", plain, rounds=1, **changes)
+    rewrite_in_format_3(tmp_path)
+    on_ranks(tmp_path, "2", plain, snapshot_of, **changes)
+    assert "is reset" not in caplog.text
+    on_ranks(tmp_path, "4", plain, rounds=2, **changes)
+    assert f"this state is reset: {name}" in caplog.text
 
 
 def test_a_resume_without_rounds_keeps_an_intact_checkpoint_and_repairs_a_damaged_model(tmp_path):
