@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias
 
 from pydantic import BaseModel, Field, NonNegativeInt, TypeAdapter, ValidationError, model_validator
 
-from hpc_fl.errors import HpcFlError
+from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.rundir import RunDir
 from hpc_fl.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, StagesRan
 from hpc_fl.telemetry.jsonl import EVENTS_FILE, read_jsonl
@@ -181,7 +181,16 @@ class RunRecords:
         """Why the run ended; else, as a run that is killed cannot say so, that no end is known."""
         sessions = self.events_of("RunStarted", "RunFinished")
         ended = sessions and sessions[-1]["event"] == "RunFinished"
-        return str(sessions[-1]["reason"]) if ended else "in progress, or killed"
+        reason = str(sessions[-1]["reason"]) if ended else "in progress, or killed"
+        return reason.partition(": epsilon")[0] if self.missing_noise else reason
+
+    @cached_property
+    def missing_noise(self) -> str | None:
+        """The privacy noise that the release which began the run omitted, so that no epsilon holds."""
+        try:
+            return RunDir(self.path).missing_noise()
+        except ConfigError:  # A report also opens folders whose config.yaml or versions.json is damaged.
+            return None
 
     @property
     def finished(self) -> bool:

@@ -15,7 +15,7 @@ from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.privacy.accounting import Release
 from hpc_fl.privacy.schemes import Paillier
-from hpc_fl.report import sites
+from hpc_fl.report import sites, write_report
 from hpc_fl.telemetry import read_jsonl
 from hpc_fl.training.loop import LoopExecutor
 
@@ -116,10 +116,14 @@ def test_only_affected_runs_of_format_3_lose_their_epsilon():
     assert not any(formats.missing_noise(one, 3) for one in valid)
 
 
-def test_a_stored_run_without_noise_resumes_warns_and_never_reports_an_epsilon(tmp_path, caplog):
+def test_a_stored_run_without_noise_resumes_warns_and_never_reports_an_epsilon(tmp_path, caplog, monkeypatch):
     folder = tmp_path / "run"
     shutil.copytree(Path(__file__).parents[2] / "released/f7b0551/without_noise/overlap", folder)
     assert "; epsilon" not in sites.lines([folder])[0][0]
+    monkeypatch.setattr("hpc_fl.report.html._PLOTS", {})
+    page = write_report(folder).read_text()
+    assert "No privacy guarantee" in page
+    assert "epsilon 2.48" not in page
     for rounds in (3, 4):
         caplog.clear()
         hpc_fl.train(load([f"rounds={rounds}"], folder), transport=solo(), run_dir=folder, resume=True)
