@@ -72,13 +72,14 @@ def copy_into(target: Tensor, source: Tensor) -> Tensor:
         CheckpointError: If ``source`` has another shape, unless it is in memory and can be broadcast.
     """
     sizes = zip(reversed(source.shape), reversed(target.shape), strict=False)
-    if not isinstance(source, LazyTensor) and all(size in (1, full) for size, full in sizes):
-        return target.copy_(source)
-    if source.shape != target.shape:
+    broadcasts = not isinstance(source, LazyTensor) and all(size in (1, full) for size, full in sizes)
+    if source.shape != target.shape and not broadcasts:
         raise CheckpointError(
             f"the checkpoint has a tensor of shape {tuple(source.shape)} where the run needs "
             f"{tuple(target.shape)}. Resume with the model that wrote it."
         )
+    if not isinstance(source, LazyTensor):
+        return target.copy_(source)
     for start, stop in _chunk_bounds(source):
         views = list(_views(target.detach(), start, stop))
         parts = torch.split(source.reader(start, stop), [view.numel() for view in views])

@@ -174,6 +174,14 @@ def test_exchange_state_of_format_3_is_reset_only_under_other_cuts(changes, name
     assert f"this state is reset: {name}" in caplog.text
 
 
+def test_damage_to_one_party_sends_all_ranks_back_to_the_previous_checkpoint(tmp_path):
+    changes = {"groups": 2, "rounds": 2, "training": ADAM, "checkpoint": {"every": 1}}
+    on_ranks(tmp_path, "2", plain, **changes)
+    file = find_checkpoint(tmp_path) / "parties-0002.safetensors"
+    file.write_bytes(file.read_bytes()[:-4] + bytes(4))
+    assert on_ranks(tmp_path, "2", plain, lambda session: session.federation.round, **changes) == [1] * 4
+
+
 def test_a_resume_without_rounds_keeps_an_intact_checkpoint_and_repairs_a_damaged_model(tmp_path):
     changes = {"rounds": 1, "exchange": {"codec": "lowrank"}}
     (expected,) = on_ranks(tmp_path, None, plain, **changes)
