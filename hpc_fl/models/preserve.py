@@ -43,7 +43,7 @@ def _snapshot(buffer: Tensor) -> Tensor:
 
 
 def _equal(tensor: Tensor, saved: Tensor) -> bool:
-    deferred = isinstance(tensor, DeferredTensor) and isinstance(saved, DeferredTensor)
-    if deferred and tensor.deferred_storage.snapshot() == saved.deferred_storage.value:
+    values = [one.deferred_storage.snapshot() for one in (tensor, saved) if isinstance(one, DeferredTensor)]
+    if len(values) == 2 and values[0] == values[1]:
         return True
     return torch.equal(as_bytes(materialize(tensor).cpu()), as_bytes(materialize(saved)))

@@ -142,7 +142,8 @@ def test_ranks_keep_only_their_own_large_buffers_and_match_the_cpu(tmp_path):
         return [name for name, buffer in session.site.model.module.named_buffers() if buffer.is_meta]
 
     assert run_ranks(2, absent) == [["2.weight", "4.queue"], ["1.weight"]]
-    settings = {"rounds": 1, "training": MOMENTUM}
+    train(tmp_path / "split", 2, with_large_buffers, parallel=parallel, rounds=1, training=MOMENTUM)
+    settings = {"rounds": 2, "training": MOMENTUM}
     results = train(tmp_path / "split", 2, with_large_buffers, parallel=parallel, **settings)
     (expected,) = train(tmp_path / "whole", 1, with_large_buffers, device="cpu", **settings)
     assert_same_result(results, expected)
