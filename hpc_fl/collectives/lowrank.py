@@ -13,6 +13,7 @@ NeurIPS 2019. Two collectives in one fixed order, whatever the number of matrice
 Factors are held transposed, (r, m) and (r, q): MKL multiplies C^T by a thin P ten times slower than P^T by C.
 """
 
+import logging
 from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from typing import Final
@@ -128,10 +129,18 @@ class LowRankMean(Summed):
         return super().state() | ({} if self._start is None else {_FACTORS: self._start})
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """The factors are those of any of the states: all ranks have the same."""
+        """Restore the residual and the factors, which are identical in all states.
+
+        Factors are only a warm start. Those of other matrices, as after a change of the pipeline's cuts, are
+        dropped with a warning.
+        """
         super().restore(*states)
         self._sent = None
         found = [state[_FACTORS] for state in states if _FACTORS in state]
+        if found and found[0].numel() != (expected := sum(_right(self.codec))):
+            message = "lowrank: the stored factors have %d elements instead of %d, so they are reset"
+            logging.getLogger(__name__).warning(message, found[0].numel(), expected)
+            found = []
         self._start = found[0].cpu().clone() if found else None
 
 
