@@ -20,12 +20,12 @@ HERE: Final = Path(__file__).parent
 SOURCES: Final = HERE.parents[1] / "kernels" / "cuda"
 FILES: Final = tuple(sorted(path.stem for path in SOURCES.glob("*.cu")))
 FLAGS: Final = (
-    *("-std=c++17", "-O1", "-g", "-fPIC", "-shared", "-fno-strict-aliasing"),
+    *("-std=c++17", "-O2", "-g1", "-fPIC", "-shared", "-fno-strict-aliasing"),
     # As on the GPU, each operation rounds.
     "-ffp-contract=off",
     *("-Wall", "-Wextra", "-Werror", "-Wno-unknown-pragmas", "-Wno-unused-function"),
 )
-SANITIZE: Final = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all")
+SANITIZE: Final = ("-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 
 ENTRIES: Final = """
 static const simt::Entry entries[] = {{{}}};

@@ -42,7 +42,7 @@ struct Fiber {
     bool waits;             // it ran only to wait once more
     const char* operation;  // of the warp, and the lanes it names
     unsigned mask;
-    uint64_t given, taken[32];
+    uint64_t given;
     void* stack = nullptr;
 #if defined(__x86_64__)
     void* at;
@@ -54,7 +54,8 @@ struct Fiber {
 struct Block {
     unsigned number;
     std::vector<Fiber> fibers;
-    std::vector<char> shared;  // its shared memory while another block runs
+    std::vector<uint64_t> given;  // by thread, what it gave to the last warp operation that completed
+    std::vector<char> shared;     // its shared memory while another block runs
 };
 
 struct Machine {
@@ -210,12 +211,13 @@ static std::vector<unsigned> permuted(unsigned count) {
     std::vector<unsigned> order(count);
     for (unsigned i = 0; i < count; ++i) order[i] = machine.order == Order::REVERSE ? count - 1 - i : i;
     if (machine.order == Order::SHUFFLED)
-        for (unsigned i = count; i > 1; --i) std::swap(order[i - 1], order[dice() % i]);
+        for (unsigned i = count; i > 1; --i) std::swap(order[i - 1], order[uint64_t{dice()} * i >> 32]);
     return order;
 }
 
 // Lets go the lanes of a warp that have all met the same operation.
-static bool release_warp(Fiber* lanes, unsigned count) {
+// They all read `given` in the next turn, before another operation can complete and overwrite it.
+static bool release_warp(Fiber* lanes, uint64_t* given, unsigned count) {
     bool any = false;
     for (unsigned l = 0; l < count; ++l) {
         if (lanes[l].state != State::WARP) continue;
@@ -226,13 +228,10 @@ static bool release_warp(Fiber* lanes, unsigned count) {
                 all = m < count && lanes[m].state == State::WARP && lanes[m].mask == mask &&
                       lanes[m].operation == lanes[l].operation;
         if (!all) continue;
-        uint64_t given[32] = {};
-        for (unsigned m = 0; m < count; ++m) given[m] = lanes[m].given;
-        for (unsigned m = 0; m < count; ++m)
-            if (mask >> m & 1) {
-                std::memcpy(lanes[m].taken, given, sizeof given);
-                lanes[m].state = State::RUNS;
-            }
+        for (unsigned m = 0; m < count; ++m) {
+            given[m] = lanes[m].given;
+            if (mask >> m & 1) lanes[m].state = State::RUNS;
+        }
         any = true;
     }
     return any;
@@ -272,7 +271,8 @@ static Turn turn(Block& block) {
         for (Fiber& f : block.fibers) f.state = State::RUNS;
     moved |= barrier == block.fibers.size();
     for (size_t w = 0; w < block.fibers.size(); w += 32)
-        moved |= release_warp(&block.fibers[w], static_cast<unsigned>(std::min<size_t>(32, block.fibers.size() - w)));
+        moved |= release_warp(&block.fibers[w], &block.given[w],
+                              static_cast<unsigned>(std::min<size_t>(32, block.fibers.size() - w)));
     machine.idle += waited;
     if (ended || barrier == block.fibers.size()) machine.idle = 0;
     return done == block.fibers.size() ? Turn::ENDED : moved ? Turn::MOVED : Turn::STUCK;
@@ -282,8 +282,13 @@ static void start(Block& block, unsigned number, size_t slot) {
     block.number = number;
     const size_t threads = machine.block_size.x;
     block.fibers.resize(threads);
+    block.given.assign((threads + 31) / 32 * 32, 0);
     block.shared.assign(shared_size(), '\xA5');
-    while (machine.stacks.size() < (slot + 1) * threads) machine.stacks.push_back(std::malloc(STACK));
+    while (machine.stacks.size() < (slot + 1) * threads) {
+        // Allocations this large begin at the same offset of a page, where all stacks would share a few cache sets.
+        const size_t stagger = machine.stacks.size() * 320 % 4096;
+        machine.stacks.push_back(static_cast<char*>(std::malloc(STACK + stagger)) + stagger);
+    }
     for (size_t t = 0; t < threads; ++t)
         prepare(block.fibers[t], static_cast<unsigned>(t), machine.stacks[slot * threads + t]);
     if (machine.block == &block) machine.block = nullptr;
@@ -325,7 +330,7 @@ static const uint64_t* exchange(const char* operation, unsigned mask, uint64_t g
     Fiber& self = *machine.fiber;
     self.operation = operation, self.mask = mask, self.given = given;
     pause(State::WARP);
-    return self.taken;
+    return &machine.block->given[self.thread.x / 32 * 32];
 }
 
 template <class T>

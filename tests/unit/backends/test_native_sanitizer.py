@@ -21,7 +21,7 @@ INCLUDES = (
 )
 SOURCES = TESTS.parent / "kernels" / "cpu"
 FLAGS = ("-std=c++17", "-ffp-contract=off", "-fopenmp", "-fPIC")
-SANITIZERS = ("-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=undefined")
+SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=undefined")
 NOT_OURS = "nanobind.cpp"
 """It takes the compiler most of the time, and has tests of its own."""
 TIME_LIMIT = 300.0
