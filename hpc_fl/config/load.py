@@ -70,7 +70,8 @@ def make_section(kind: type[Made], tree: Mapping[str, Any]) -> Made:
 
 def dump_config(config: Config) -> str:
     """The resolved configuration as YAML; :func:`load_config` reads it back to an equal one."""
-    return yaml.safe_dump(config.model_dump(mode="json"), sort_keys=False)
+    dumper = yaml.CSafeDumper if yaml.__with_libyaml__ else yaml.SafeDumper
+    return yaml.dump(config.model_dump(mode="json"), Dumper=dumper, sort_keys=False)
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
