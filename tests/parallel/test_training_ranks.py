@@ -31,6 +31,7 @@ def runs_here(law: object) -> bool:
     return ranks == 3 if law in OF_EVERY_CODEC else ranks != 4 or law in OF_GROUPS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", [law for law in LAWS if runs_here(law)])
 def test_law(
     law: Callable[[Transport, Path], None],

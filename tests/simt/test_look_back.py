@@ -53,6 +53,7 @@ def test_sums_of_open_and_closed_tiles(tmp_path: Path, need: Callable[[object, s
     assert all(finds(folder, tile, closed) for tile, closed in CASES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [

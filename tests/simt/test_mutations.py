@@ -70,6 +70,7 @@ def caught(folder: Path, law: str) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=[f"{m.where}: {m.new[-40:] or m.old}" for m in MUTATIONS])
 def test_a_mistake_is_caught(tmp_path: Path, mutation: Mutation, need: Callable[[object, str], None]) -> None:
     need(shutil.which("g++"), "g++")

@@ -54,7 +54,10 @@ def compile_once(nvrtc, text, architecture):
     return json.loads((cached_build(inputs, build) / "result.json").read_text())
 
 
-@pytest.mark.parametrize("architecture", ARCHITECTURES)
+@pytest.mark.parametrize(
+    "architecture",
+    [*(pytest.param(sm, marks=pytest.mark.slow) for sm in ARCHITECTURES[:-1]), ARCHITECTURES[-1]],
+)
 @pytest.mark.parametrize("file", FILES)
 def test_kernels_compile_without_warnings_or_arrays_in_local_memory(nvrtc, file, architecture):
     size, log = compile_once(nvrtc, source(file), architecture)

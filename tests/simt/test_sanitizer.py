@@ -40,6 +40,7 @@ def run_sanitized(folder: Path, laws: Iterable[str]) -> "subprocess.CompletedPro
     return subprocess.run(command, env=env, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_no_kernel_leaves_its_arrays(tmp_path: Path, need: Callable[[object, str], None]) -> None:
     need(shutil.which("g++"), "g++")
     build(tmp_path, sanitize=True)
@@ -47,6 +48,7 @@ def test_no_kernel_leaves_its_arrays(tmp_path: Path, need: Callable[[object, str
     assert done.returncode == 0, done.stderr[-4000:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [

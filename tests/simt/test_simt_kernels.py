@@ -26,12 +26,13 @@ from simt.subject import subject, subject_on
 SAMPLED = 32 * 1024
 
 
-@pytest.mark.parametrize("n", SIZES)
+@pytest.mark.parametrize("n", [pytest.param(n, marks=pytest.mark.slow) if n >= 1000 else n for n in SIZES])
 @pytest.mark.parametrize("law", LAWS)
 def test_law(built: Path, law: str, n: int) -> None:
     LAWS[law](subject(built, Order.SHUFFLED, seed=n + 1), n)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [order for order in Order if order is not Order.SHUFFLED])
 @pytest.mark.parametrize("law", LAWS)
 def test_law_in_another_order(built: Path, law: str, order: Order) -> None:
@@ -45,6 +46,7 @@ def test_what_a_peer_may_send(built: Path, hostile: str, order: Order) -> None:
     HOSTILE[hostile](subject(built, order))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", Order)
 @pytest.mark.parametrize("kind", ["gaussian", "heavy", "zeros", "equal", "ties", "ascending", "few"])
 def test_topk_of_more_than_the_sample_takes(built: Path, kind: str, order: Order) -> None:

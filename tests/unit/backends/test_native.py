@@ -45,6 +45,7 @@ def test_refuses_what_a_peer_may_send(subject: Subject, hostile: str) -> None:
     HOSTILE[hostile](subject)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", LAWS)
 def test_equals_the_reference_over_many_blocks(subject: Subject, law: str) -> None:
     """Parts of several threads, samples smaller than the buffer, guesses that fail."""
@@ -116,6 +117,7 @@ def test_the_number_of_threads_changes_no_bit() -> None:
     assert len(set(found)) == 1
 
 
+@pytest.mark.slow
 def test_threads_that_begin_together_have_the_same_kernels() -> None:
     """In new processes, since what is loaded stays loaded."""
     begin = """

@@ -70,12 +70,14 @@ def run(library: Path, flips: int) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=TIME_LIMIT)
 
 
+@pytest.mark.slow
 def test_no_kernel_leaves_its_arrays(objects: dict[str, Path], tmp_path: Path) -> None:
     done = run(linked(objects.values(), tmp_path), 100)
     assert done.returncode == 0, done.stderr[-4000:]
     assert int(done.stdout.split()[-1]) > 700, "hardly any of the altered payloads was refused"
 
 
+@pytest.mark.slow
 def test_a_step_too_far_is_found(objects: dict[str, Path], tmp_path: Path) -> None:
     wrong = tmp_path / "sparse.cpp"
     text = (SOURCES / wrong.name).read_text()

@@ -121,6 +121,7 @@ def test_memory_gives_every_rank_as_many_parties_and_samples() -> None:
     assert four.data.options()["samples"] == 4 * one.data.options()["samples"]
 
 
+@pytest.mark.slow
 def test_a_small_benchmark_from_end_to_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run_benchmark("round", ["shape=lr", "rounds=2", "ranks=1"], tmp_path / "round.json")
     first, record = json.loads((tmp_path / "round.json").read_text())

@@ -191,6 +191,7 @@ def test_the_picture_and_the_table_show_every_scheme(
     assert "FAILS" in out
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_a_small_benchmark_from_end_to_end(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -163,6 +163,7 @@ def test_an_option_that_cannot_be_is_named(options: dict[str, str], named: str) 
         next(gossip.run(options))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_short_exchanges_from_end_to_end() -> None:
     (records,) = gossip.run({"where": "small", "exchanges": "20"})

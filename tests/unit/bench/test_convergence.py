@@ -52,6 +52,7 @@ def dense(tmp_path_factory: pytest.TempPathFactory) -> float:
     return trained(tmp_path_factory.mktemp("dense") / "run", "identity")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_every_codec_learns_and_is_smaller(name: str, dense: float, tmp_path: Path) -> None:
     accuracy, ratio = trained(tmp_path / "run", CASES[name][1])
@@ -63,6 +64,7 @@ def test_what_is_reached_with_one_percent_is_owed_to_error_feedback(dense: float
     assert trained(tmp_path / "run", CASES["topk1"][1], feedback=False)[0] < dense - NEAR
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_the_benchmark_runs_from_end_to_end(tmp_path: Path) -> None:
     path = tmp_path / "small.yaml"

@@ -108,6 +108,7 @@ def test_the_resolved_configuration_can_be_used_again(tmp_path: Path) -> None:
     assert "name: fedyogi" in first.stdout
 
 
+@pytest.mark.slow
 def test_data_draws_the_partition(tmp_path: Path) -> None:
     done = hpc_fl("data", "parties=4", "-o", "labels.png", cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -75,6 +75,7 @@ def _fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.fsync", lambda _: None)
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(
     max_examples=40,

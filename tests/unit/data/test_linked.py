@@ -128,6 +128,7 @@ def test_layers_at_each_site_are_those_of_one_module(tmp_path: Path, optimizer: 
         torch.testing.assert_close(parties[2][3][f"top.{name}"], one, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [

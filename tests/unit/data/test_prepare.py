@@ -362,6 +362,7 @@ def test_tables_of_numbers_are_as_they_were(tmp_path: Path) -> None:
         score(RunDir(tmp_path / "run"), tmp_path / "a.csv")
 
 
+@pytest.mark.slow
 def test_two_classes_are_scored_as_people_ask(tmp_path: Path) -> None:
     """The numbers are scikit-learn's, though only counts travel; and a rare class may count alike."""
     rng = np.random.default_rng(0)

@@ -92,6 +92,7 @@ def test_a_run_that_was_interrupted_goes_on(tmp_path: Path) -> None:
     assert torch.equal(params_of(run(solo(), tmp_path / "cut", exchange=PERSONAL, resume=True)), whole)
 
 
+@pytest.mark.slow
 def test_a_tenth_of_the_bytes_serves_parties_as_well(tmp_path: Path) -> None:
     """On samples that each party has held out, against federated averaging with all elements."""
     found = {}

@@ -24,6 +24,7 @@ def test_law(law: Callable[[Transport], None], size: int) -> None:
     run_ranks(size, law)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS[2:])
 @pytest.mark.parametrize("graph", pairwise_laws.GRAPHS)
 def test_many_exchanges(graph: str, size: int) -> None:

@@ -31,6 +31,7 @@ def x():
     return LAYOUT.distribute(torch.arange(12.0))
 
 
+@pytest.mark.slow
 @settings(max_examples=8, derandomize=True, phases=[Phase.generate])
 @given(st.integers(0, 1000), st.tuples(*[st.lists(st.integers(0, laws.N), max_size=3)] * 4), st.booleans())
 def test_operations_match_plain_tensors_for_any_split(seed, cuts, inference):

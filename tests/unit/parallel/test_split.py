@@ -73,6 +73,7 @@ class _Noisy(nn.Module):
         return logits
 
 
+@pytest.mark.slow
 def test_random_numbers_and_statistics_do_not_depend_on_the_stages() -> None:
     torch.manual_seed(0)
     x, y, start = torch.randn(12, 6), torch.randint(0, 3, (12,)), _Noisy()
@@ -119,6 +120,7 @@ def test_running_statistics_are_those_of_whole_batches() -> None:
         torch.testing.assert_close(found, wanted, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["transformer", "llama", "mlp"])
 def test_layers_over_several_devices_are_the_same_layers(name: str) -> None:
     case = make_case(name)

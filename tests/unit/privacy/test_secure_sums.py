@@ -149,6 +149,7 @@ def test_ranks_get_the_sum_of_integers(ranks: int, n: int) -> None:
         np.testing.assert_allclose(found, want, rtol=2e-7, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_short_integers_are_right_on_average(bits: int) -> None:
     x = torch.linspace(-1, 1, 600)

@@ -155,6 +155,7 @@ def test_who_trained_when_is_drawn(tmp_path: Path) -> None:
     assert np.allclose(bars, [(0, 0, 0.1), (2, 0, 0.2), (2, 0.2, 0.1)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "records",
     [

@@ -93,6 +93,7 @@ def test_every_edge_and_node_is_drawn_once(tmp_path: Path, graph: str, size: int
         assert len(nodes.get_offsets()) == size  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3, 30])
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("graph", ["ring", "one-peer"])

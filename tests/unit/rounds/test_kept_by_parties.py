@@ -119,6 +119,7 @@ def test_personal_heads_learn_what_one_model_cannot(strategy: str, codec: str, t
     assert (heads[0]["head.weight"] - heads[1]["head.weight"]).abs().max() > 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["dpsgd", "d2", "sgp", "gradient_tracking"])
 def test_neighbours_mix_what_is_not_personal(strategy: str, tmp_path: Path) -> None:
     topology = {"name": "directed_ring" if strategy == "sgp" else "ring"}

@@ -177,6 +177,7 @@ def test_a_full_buffer_without_age_is_federated_averaging(tmp_path: Path) -> Non
     assert torch.equal(full, params_of(run(solo(), tmp_path / "fedavg")))
 
 
+@pytest.mark.slow
 def test_a_buffer_leans_towards_fast_parties(tmp_path: Path) -> None:
     """With small steps x ends at the mean of the b_i, weighed by their slopes and by how often they come."""
     periods = np.array([1.0, 2.0, 4.0])
@@ -189,6 +190,7 @@ def test_a_buffer_leans_towards_fast_parties(tmp_path: Path) -> None:
     assert found == pytest.approx((often * reached * B).sum() / (often * reached).sum(), abs=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["asynchronous", {"name": "ssp", "bound": 3}])
 def test_admm_reaches_the_optimum_however_often_parties_arrive(pace: Any, tmp_path: Path) -> None:
     """Where the buffer leans: sum of a_i (w - b_i) = 0 for any periods."""

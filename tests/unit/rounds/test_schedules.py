@@ -112,6 +112,7 @@ def check(seed: int, folder: Path) -> None:
     assert [record["counted"] for record in records] == [record["counted"] for record in again]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 60, 20))
 def test_each_update_counts_once(first: int, tmp_path: Path) -> None:
     for seed in range(first, first + 20):

@@ -129,6 +129,7 @@ def test_who_will_be_left_out_says_so_and_changes_nothing() -> None:
         assert not selection.parties[2]["update"].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
 def test_what_is_not_sent_is_not_missed(codec: str, tmp_path: Path) -> None:
     found = {}

@@ -29,6 +29,7 @@ def student(**more: Any) -> dict[str, Any]:
     return {"model": {"name": "mlp", "hidden": [16]}, "steps": 1000, **more}
 
 
+@pytest.mark.slow
 def test_a_smaller_model_answers_like_the_larger_one(tmp_path: Path) -> None:
     def ranks(transport: Transport) -> None:
         session = Session(config(student=student(), **DIGITS), transport, run_dir=tmp_path / "run")

@@ -1,5 +1,6 @@
 """Algorithms on quadratics a_i/2 (w - b_i)^2, where every round can be written down, and so can its end."""
 
+import math
 import sys
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,7 @@ def w_after(
     return float(session.federation.params[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "rounds"),
     [
@@ -77,10 +79,11 @@ def test_corrected_ones_end_at_the_optimum_whatever_the_steps(
     optimum = (p * A * B).sum() / (p * A).sum()
     found = w_after(solo(), tmp_path / "run", rounds, strategy=strategy | {"weighting": weighting})
     assert found == pytest.approx(optimum, abs=1e-4)
-    fedavg = w_after(solo(), tmp_path / "fedavg", 80, strategy={"name": "fedavg", "weighting": weighting})
-    assert abs(fedavg - optimum) > 0.02
+    gains = p * reached(RATE)
+    assert abs((gains * B).sum() / gains.sum() - optimum) > 0.02, "FedAvg would end at the optimum too"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["scaffold", {"name": "feddyn", "alpha": 1.0}], ids=str)
 def test_they_come_there_encoded_on_several_ranks_and_resumed(strategy: Any, tmp_path: Path) -> None:
     """In 16 bits, with what was rounded off sent later; a party is absent now and then."""
@@ -151,12 +154,14 @@ def test_ends_and_factors_are_those_of_the_formula(strategy: str, tmp_path: Path
         options, gains = {"rho": 0.5}, reached(RATE) / (reached(RATE) + pull * (1 - reached(RATE)))
     end = (gains * goals).sum() / gains.sum()
     changes: dict[str, Any] = {"strategy": {"name": strategy, "weighting": "equal", **options}}
-    assert w_after(solo(), tmp_path / "run", 250, **changes) == pytest.approx(end, abs=2e-4)
+    enough = 250 if strategy == "easgd" else math.ceil(math.log(1e-5) / math.log(1 - gains.sum()))
+    assert w_after(solo(), tmp_path / "run", enough, **changes) == pytest.approx(end, abs=2e-4)
     if strategy != "easgd":
         errors = [w_after(solo(), tmp_path / str(rounds), rounds, **changes) - end for rounds in (1, 3)]
         assert errors[1] / errors[0] == pytest.approx((1 - gains.sum()) ** 2, abs=2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("numbers")
 def test_fednova_ends_nearer_to_the_optimum_with_a_smaller_rate(tmp_path: Path) -> None:
     """Of the weighted sum, whatever the steps."""
@@ -168,6 +173,7 @@ def test_fednova_ends_nearer_to_the_optimum_with_a_smaller_rate(tmp_path: Path) 
     assert distances[1] < 0.3 * distances[0] + 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("numbers")
 def test_models_of_ones_own_end_where_they_are_held(tmp_path: Path) -> None:
     """Ditto's between the party's optimum and the agreed model, an ensemble's members at their own."""

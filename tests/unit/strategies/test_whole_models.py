@@ -85,6 +85,7 @@ def unlabelled(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(folder / "*.np*")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 def test_distillation_is_near_the_ensemble_and_better_than_averaging(
     shared: bool, unlabelled: str, tmp_path: Path

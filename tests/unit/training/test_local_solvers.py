@@ -59,6 +59,7 @@ def test_a_party_alone_solves_its_problem_in_a_round(tmp_path: Path) -> None:
     assert np.allclose(solved(tmp_path, rounds=3, parties=1), expected, atol=2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cohort", ["all", {"name": "uniform", "size": 3}])
 @pytest.mark.parametrize("l1", [0.02, 0.5])
 def test_admm_finds_the_lasso(l1: float, cohort: Any, tmp_path: Path) -> None:
@@ -104,6 +105,7 @@ def objective(w: Any, l2: float) -> float:
     return float(((x @ w - y) ** 2).mean() + l2 / 2 * (w**2).sum())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("l2", [0.1, 1.0])
 @pytest.mark.parametrize("cohort", ["all", {"name": "uniform", "size": 3}])
 def test_cocoa_finds_the_ridge_regression_and_bounds_its_error(
@@ -173,6 +175,7 @@ def test_ranks_find_the_same_dual_solution(tmp_path: Path) -> None:
         assert one["duality_gap"] == pytest.approx(other["duality_gap"], rel=1e-3, abs=1e-7)
 
 
+@pytest.mark.slow
 def test_variance_reduction_comes_to_the_optimum_at_a_constant_rate(tmp_path: Path) -> None:
     """Where plain steps of one batch go on to wander."""
     expected = LinearRegression(fit_intercept=False).fit(*table()).coef_

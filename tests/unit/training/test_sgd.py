@@ -67,6 +67,7 @@ def test_sgd_with_an_option_of_its_own_implementation_is_torchs() -> None:
     assert isinstance(foreach, torch.optim.SGD)
 
 
+@pytest.mark.slow
 def test_a_default_run_does_not_import_the_compiler() -> None:
     program = (
         "import sys, tempfile; from hpc_fl import make_config, train;"
