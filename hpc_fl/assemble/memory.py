@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import gc
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -27,6 +26,7 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config
 from hpc_fl.flat import buffers_by_rule, personal_names
 from hpc_fl.models.activations import evaluation_memory, step_memory
+from hpc_fl.models.deferred.heap import trim_heap
 from hpc_fl.parallel.capacity import free_bytes, read_counters
 from hpc_fl.parallel.memory import tensor_sizes
 from hpc_fl.parallel.plan import Plan
@@ -255,6 +255,5 @@ def plan_stages(config: Config) -> tuple[Plan, float]:
 def _resident() -> int:
     """Return this process's resident bytes, without the freed memory that the C library retains."""
     gc.collect()
-    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
-        trim(0)
+    trim_heap()
     return read_counters(Path("/proc/self/status")).get("VmRSS", 0)

@@ -13,6 +13,8 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor, UntypedStorage
 
+from hpc_fl.models.deferred.heap import trim_heap
+
 CPU: Final = torch.device("cpu")
 META: Final = torch.device("meta")
 
@@ -120,4 +122,5 @@ def evaluate(value: Value) -> UntypedStorage:
         live |= {(step, i): made for i, made in enumerate(step.run([fetch(one) for one in step.inputs]))}
         uses.subtract(one.value[:2] for one in step.inputs)
         live = {key: storage for key, storage in live.items() if uses[key]}
+    trim_heap(live[value[:2]].nbytes())
     return live[value[:2]]

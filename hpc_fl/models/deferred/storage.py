@@ -7,6 +7,7 @@ from torch import UntypedStorage
 
 from hpc_fl.models.deferred.files import file_range
 from hpc_fl.models.deferred.graph import CPU, HostData, Value, evaluate, moved
+from hpc_fl.models.deferred.heap import trim_heap
 
 
 def value_of(storage: UntypedStorage, copy: bool) -> Value:
@@ -42,6 +43,7 @@ class DeferredStorage:
         """Drop the cached contents if they can be recomputed."""
         if not self.exposed:
             self.data = None
+            trim_heap(self.nbytes)
 
     def snapshot(self, copy: bool = True) -> Value:
         """Return the current contents as a value; see :func:`value_of` for ``copy``."""
