@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from threading import Lock
+from threading import RLock
 from typing import Any, Final
 
 import torch
@@ -28,8 +28,8 @@ from hpc_fl.slots import named_tensors, replace_tensors
 Arguments = tuple[Any, ...]
 """What a module is called with."""
 
-_ONE_AT_A_TIME: Final = Lock()
-"""torch.export is for one thread; ranks may be threads."""
+TRACING: Final = RLock()
+"""torch.export patches all modules of the process, so ranks that are threads may run none meanwhile."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -124,7 +124,7 @@ def capture(module: nn.Module, example: Arguments, samples: Sequence[str] = ()) 
     reasons = []
     for way in (_exported, _followed):
         try:
-            with _ONE_AT_A_TIME, _placeholders(module):
+            with TRACING, _placeholders(module):
                 return replace(way(module, example), lengths=lengths, samples=tuple(samples), device=device)
         except Exception as error:  # whatever it says: it is for the user
             reasons.append(str(error).strip().partition("\n")[0])

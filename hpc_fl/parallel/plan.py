@@ -18,7 +18,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError
 from hpc_fl.parallel.balance import balance, relaxed_limits
 from hpc_fl.parallel.capacity import Demand, allocated_on, fair_shares, require_fit
-from hpc_fl.parallel.capture import Arguments, Capture, capture
+from hpc_fl.parallel.capture import TRACING, Arguments, Capture, capture
 from hpc_fl.parallel.cut import Layer, layers_by_hand, layers_of
 from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
 from hpc_fl.parallel.profile import Cost, measure_layers
@@ -318,11 +318,12 @@ def make_plan(
         raise ConfigError(f"parallel.balance: got {options.balance!r}, expected one of {', '.join(BALANCES)}")
     if options.cuts and len(options.cuts) != options.stages - 1:
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
-    found = capture(module, example, options.samples)
-    layers = layers_by_hand(found, options.cuts) if options.cuts else layers_of(found)
-    microbatch = found.divide(example, options.microbatches)[1][0]
-    require_same(found, module, microbatch)
-    costs = _costs(found, layers, module, microbatch, workers)
+    with TRACING:
+        found = capture(module, example, options.samples)
+        layers = layers_by_hand(found, options.cuts) if options.cuts else layers_of(found)
+        microbatch = found.divide(example, options.microbatches)[1][0]
+        require_same(found, module, microbatch)
+        costs = _costs(found, layers, module, microbatch, workers)
     sizes = tensor_sizes(module, shardable(found, module, workers.shards) if workers.sharded else ())
     places, ranks = len(options.devices), len(options.devices) // len(workers.groups)
     available = free or free_per_group(module, workers, solo()) * ranks

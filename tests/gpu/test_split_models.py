@@ -2,6 +2,7 @@
 
 import gc
 import math
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import standin
@@ -16,6 +17,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import ConfigError
 from hpc_fl.multidevice import parts_of
 from hpc_fl.parallel import split
+from hpc_fl.parallel.capture import TRACING
 from hpc_fl.parallel.plan import Options, make_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.session import Session
@@ -255,6 +257,18 @@ def test_bfloat16_rounding_in_the_trace_is_not_taken_for_a_lost_gradient():
 
     x = torch.randn(4, 5).bfloat16()
     split(lambda: nn.Sequential(Rounded(5, 5), Rounded(5, 5)).bfloat16(), x, devices=GPUS)
+
+
+def test_no_thread_traces_while_another_checks_its_module():
+    class Watching(nn.Linear):
+        def forward(self, x):
+            with ThreadPoolExecutor(1) as other:
+                assert not other.submit(
+                    lambda: TRACING.acquire(blocking=False) and not TRACING.release()
+                ).result()
+            return super().forward(x)
+
+    split(nn.Sequential(Watching(5, 5), nn.Linear(5, 5)), torch.randn(4, 5))
 
 
 PLANNED = {
