@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, get_args, get_origin
 
+import pytest
 import yaml
 
 from hpc_fl.collectives.sparse import SCHEMES
@@ -77,6 +78,9 @@ noise-distributed: {ranks: 3, parties: 3, exchange: {secure: {}}}
 solver-cocoa: {data: {task: regression, classes: null}, training: {batch_size: null, optimizer: null}}
 """)
 """Further settings that a generated case needs, by the name of the case."""
+
+QUICK = ("strategy-scaffold", "strategy-dpsgd", "codec-topk", "codec-onebit", "noise-local", "mode-streaming")
+"""The cases that also run in the quick tier."""
 
 VIRTUAL_TIME = {"simulate": {"periods": [1, 2, 1, 3]}}
 
@@ -213,6 +217,14 @@ def feature_cases():
     features = yaml.safe_load(Path(__file__).with_name("matrix_features.yaml").read_text())
     for name, changes in features.items():
         yield make_case(name, **changes)
+
+
+def as_parameters(cases):
+    """Return the cases as named pytest parameters, all but ``QUICK`` marked as slow."""
+    return [
+        pytest.param(case, id=case.name, marks=() if case.name in QUICK else pytest.mark.slow)
+        for case in cases
+    ]
 
 
 CASES = [*strategy_cases(), *exchange_cases(), *privacy_cases(), *training_cases(), *feature_cases()]

@@ -44,12 +44,14 @@ def assert_resumed_run_matches_cpu(case, devices, folder, tolerance=1e-5):
     torch.testing.assert_close(found.values, expected.values, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["exchange-unsent", "exchange-personal", "mode-secure-sparse"])
 def test_selected_elements_of_a_split_model_match_the_cpu(name, tmp_path):
     (case,) = (case for case in CASES if case.name == name)
     assert_resumed_run_matches_cpu(case, SPLIT, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
 def test_streaming_fragments_on_one_or_both_gpus_match_the_cpu(codec, tmp_path):
     strategy = {"name": "diloco", "fragments": 3, "delay": 1}
@@ -57,6 +59,7 @@ def test_streaming_fragments_on_one_or_both_gpus_match_the_cpu(codec, tmp_path):
     assert_resumed_run_matches_cpu(case, SPLIT, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", [{}, {"topology": "ring"}], ids=["allgather", "gossip"])
 def test_users_codec_gets_host_copies_of_a_split_model_with_a_warning(exchange, tmp_path):
     case = case_with(exchange={"codec": f"{__name__}:NumpyOnly", **exchange})

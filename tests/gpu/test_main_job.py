@@ -6,6 +6,7 @@ import pytest
 from jobs import mpirun
 
 
+@pytest.mark.slow
 @pytest.mark.standin
 @pytest.mark.usefixtures("mpi")
 def test_a_model_too_large_for_one_gpu_trains_compressed_and_resumes_as_on_the_cpu(tmp_path):

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from matrix_cases import CASES, make_case, strategy_cases
+from matrix_cases import CASES, as_parameters, make_case, strategy_cases
 from matrix_runner import check_case
 
 import hpc_fl
 from hpc_fl.strategies.specs import SPECS, FedAvgMSpec
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", as_parameters(CASES))
 def test_run_resumed_across_devices_matches_cpu(case, tmp_path):
     check_case(case, tmp_path)
 

@@ -15,7 +15,7 @@ import pytest
 import standin
 import torch
 import yaml
-from matrix_cases import BASE, CASES, make_case, merge
+from matrix_cases import BASE, CASES, as_parameters, make_case, merge
 from matrix_runner import CPU, GPU, changed, run_leg
 from split_components import hourglass
 
@@ -77,7 +77,7 @@ def assert_matches_cpu(case, values, folder):
 SPLIT_CASES = list(generate_cases())
 
 
-@pytest.mark.parametrize("case", SPLIT_CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", as_parameters(SPLIT_CASES))
 def test_two_stages_match_cpu_without_gathering_the_model(case, tmp_path):
     if case.ranks == 2 and case.settings["parties"] > 2 and not EVERYTHING:
         case = replace(case, ranks=1)
@@ -95,6 +95,7 @@ def cases_named(*names):
     return [replace(by_name[name], ranks=1) for name in names]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     SPLIT_CASES if EVERYTHING else cases_named("prune-structured", "strategy-ensemble", "training-adam"),

@@ -73,6 +73,7 @@ def checked_peaks(case, folder):
     return peaks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "split"), [*((name, STAGES) for name in FEATURES), ("sgd", SHARDS)])
 def test_each_of_two_gpus_peaks_at_most_at_six_tenths_of_one_as_planned(name, split, tmp_path):
     (whole,) = checked_peaks(case_of(FEATURES[name]), tmp_path / "whole")
@@ -80,6 +81,7 @@ def test_each_of_two_gpus_peaks_at_most_at_six_tenths_of_one_as_planned(name, sp
     assert max(first, second) <= 0.6 * whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACTIVATIONS)
 @pytest.mark.parametrize("split", [{}, STAGES], ids=["whole", "stages"])
 def test_the_plan_holds_where_activations_outweigh_the_weights(name, split, tmp_path):
@@ -106,6 +108,7 @@ def test_a_model_that_cannot_fit_is_rejected_on_every_rank_with_the_sizes(models
     assert not (tmp_path / "run" / "metrics.jsonl").exists()
 
 
+@pytest.mark.slow
 def test_frozen_weights_that_exceed_one_gpu_are_built_trained_and_exported_on_two(tmp_path):
     def build():
         layers = [torch.nn.Linear(WIDTH, WIDTH) for _ in range(16)]

@@ -33,6 +33,7 @@ def devices_of(module):
     return {str(part.device) for parameter in module.parameters() for part in parts_of(parameter)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "how"),
     [
@@ -59,6 +60,7 @@ def test_loss_gradients_and_outputs_match_the_whole_model(name, how):
     torch.testing.assert_close(on_host(gradients(model.module)), expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 @pytest.mark.parametrize("how", ["stages", "stages of shards"])
 def test_unusual_modules_are_placed_as_they_are(name, how):

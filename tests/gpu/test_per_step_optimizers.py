@@ -102,6 +102,7 @@ def test_optimizer_rejects_a_model_on_several_devices(kind, options):
         build(kind, options, module, solo())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_horovod_interface_matches_cpu_under_mpirun():
     code, output = mpirun(2, Path(__file__).with_name("horovod_job.py"), seconds=400)

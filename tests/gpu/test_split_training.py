@@ -78,6 +78,7 @@ def assert_same_result(results, expected):
         assert result.loss == pytest.approx(expected.loss, rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "settings"), [(None, TRANSFORMER), (Unordered, {"training": MOMENTUM})])
 def test_a_run_resumed_with_every_kind_of_split_matches_the_cpu(tmp_path, model, settings):
     splits = {name: split for name, split in SPLITS.items() if model is None or name != "ranks of stages"}

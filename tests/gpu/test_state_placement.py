@@ -68,6 +68,7 @@ def assert_resume_is_bitwise_identical(case, folder, **objects):
     return stopped, resumed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_user_strategy_and_transform_resume_across_devices(layout, tmp_path):
     exchange = {"transforms": [f"{__name__}:Momentum"]}
@@ -75,6 +76,7 @@ def test_user_strategy_and_transform_resume_across_devices(layout, tmp_path):
     check_case(case, tmp_path, gpu=GPU | layout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_user_transform_of_a_streamed_fragment_resumes_across_devices(layout, tmp_path):
     case = make_case(
@@ -93,6 +95,7 @@ def test_undeclared_host_state_stays_on_the_host_when_a_gpu_run_resumes(tmp_path
     assert resumed.devices_at_start[0, "strategy.visits"] == {torch.device("cpu")}
 
 
+@pytest.mark.slow
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("split", [TWO_STAGES, {"parallel": {"shards": 2}}], ids=["stages", "shards"])
 def test_optimizer_state_and_personal_parameters_return_to_the_device_of_their_parameter(split, tmp_path):
@@ -115,6 +118,7 @@ def with_dropout():
     return nn.Sequential(*layers, nn.Linear(16, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

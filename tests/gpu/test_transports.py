@@ -68,6 +68,7 @@ def test_tls_transport_with_cuda_tensors(tmp_path):
         assert over_tls(tmp_path, 1, check_all_laws) == [None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_mpi_transport_under_mpirun():
     program = [sys.executable, "-m", "mpi4py", "-m", "gpu.transport_ranks"]
