@@ -23,7 +23,8 @@ from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.parallel.plan import Options, Plan, free_per_group, make_plan
+from hpc_fl.parallel.plan import Options, Plan
+from hpc_fl.parallel.planner import free_per_group, make_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.slots import fitting_input
 from hpc_fl.training.executor import LocalWork

@@ -1,7 +1,7 @@
-"""How a model is divided: which layers each stage has, and what that is expected to take."""
+"""The plan of a pipeline: the layers of each stage, and their expected time and memory."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
@@ -9,23 +9,15 @@ from random import Random
 from statistics import mean
 from typing import Final, Literal, NamedTuple
 
-import numpy as np
 import torch
 from torch import nn
 
-from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import ConfigError
-from hpc_fl.parallel.balance import balance, relaxed_limits
-from hpc_fl.parallel.capacity import Demand, allocated_on, fair_shares, require_fit
-from hpc_fl.parallel.capture import TRACING, Arguments, Capture, capture
-from hpc_fl.parallel.cut import Layer, layers_by_hand, layers_of
-from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
-from hpc_fl.parallel.profile import Cost, measure_layers
-from hpc_fl.parallel.proof import require_same
+from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit
+from hpc_fl.parallel.capture import Capture
+from hpc_fl.parallel.memory import Footprint, TensorSize
+from hpc_fl.parallel.profile import Cost
 from hpc_fl.parallel.schedule import Kind, Schedule, Task, Timeline, bubble, make_schedule, timeline
-from hpc_fl.parallel.shards import shardable
-from hpc_fl.parallel.workers import Workers
 
 Checkpointing = Literal["never", "except_last", "always"]
 """For which micro-batches a stage keeps only what it took, and computes the rest again before the backward
@@ -33,27 +25,25 @@ pass.
 """
 
 _CUTS: Final = 20
-_ATTEMPTS: Final = 3
 _LOSS_TENSORS: Final = 4
 """The logits, the log-probabilities, and the gradients of both."""
-
-BALANCES: Final[Mapping[str, Callable[[Cost], float]]] = {
-    "time": lambda cost: cost.forward + cost.backward,
-    "parameters": lambda cost: cost.parameters,
-    "memory": lambda cost: cost.weights + cost.kept,
-    "layers": lambda _: 1.0,
-}
-"""What is shared out evenly."""
 
 
 @dataclass(frozen=True)
 class Options:
-    """``stages`` on ``devices`` (stage s on number s mod D), a batch in ``microbatches``; ``schedule``: see
-    :mod:`hpc_fl.parallel.schedule`; ``balance``: of :data:`BALANCES`, unless ``cuts`` names the modules with
-    which the stages after the first begin. ``deferred_batchnorm``: see :mod:`hpc_fl.parallel.batchnorm`; else
-    running statistics move with each micro-batch. ``samples``: the names of the module's arguments that have
-    an element for each sample, where its code does not tell. ``footprint``: what a run holds besides
-    weights and gradients.
+    """The settings of a pipeline.
+
+    Attributes:
+        stages: The number of stages.
+        devices: The D devices of the party. Stage s runs on device s mod D.
+        microbatches: The number of parts into which a batch is divided.
+        schedule: The order of the passes; see :mod:`hpc_fl.parallel.schedule`.
+        checkpointing: The micro-batches whose activations are recomputed for the backward pass.
+        balance: The cost that the stages share evenly, a key of :data:`hpc_fl.parallel.planner.BALANCES`.
+        cuts: The modules with which the stages after the first begin. If given, ``balance`` is not used.
+        deferred_batchnorm: Whether running statistics are updated once per batch, not per micro-batch.
+        samples: The module's arguments that have a batch dimension, if tracing cannot tell.
+        footprint: The memory that a run needs besides weights and gradients.
     """
 
     stages: int
@@ -219,7 +209,7 @@ class Plan:
         backward += accumulating + max(map(self._reused, places))
         for place in places:
             costs = [_on_shard(cost, place) for cost in self.stages[place.stage]]
-            backward += sum(_activations(self.options, place.stage, costs)) - self._handover(place, costs)
+            backward += sum(activation_bytes(self.options, place.stage, costs)) - self._handover(place, costs)
         backward += max(self._temporaries(place.stage) * (place.shard == 0) for place in places)
         evaluating = (evaluation[s] / (shards if shard else 1) for s, shard, shards in places if evaluation)
         return self.options.footprint.peak(stored, backward, max(evaluating, default=0))
@@ -278,134 +268,9 @@ def _in_flight(options: Options, stage: int) -> int:
     return max(accumulate(steps))
 
 
-def _activations(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
+def activation_bytes(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
     """Return the bytes that each layer would save for the backward passes in this stage."""
     in_flight = _in_flight(options, stage)
     if options.checkpointing == "never":
         return [cost.kept * in_flight for cost in costs]
     return [cost.kept + cost.given * in_flight for cost in costs]
-
-
-def make_plan(
-    module: nn.Module,
-    example: Arguments,
-    options: Options,
-    workers: Workers,
-    groups: Sequence[Transport] = (),
-    *,
-    free: Sequence[float] | None = None,
-) -> Plan:
-    """Trace and measure a module, and choose the cuts that balance its stages within the free memory.
-
-    Args:
-        module: The module, which may be deferred.
-        example: The arguments of a whole batch.
-        options: The settings of the pipeline.
-        workers: This rank's devices.
-        groups: Ranks that must agree on the cuts. All of them must call this, and each rank 0 decides.
-        free: The bytes available at each of ``options.devices``. A caller that passes them also calls
-            :meth:`Plan.require_fit`. By default, every rank is taken to have this rank's free memory.
-
-    Returns:
-        The plan. If no cuts are expected to fit, it has those that exceed the memory least.
-
-    Raises:
-        ModelError: If the module cannot be divided, or if it cannot fit and ``free`` is not given.
-        ConfigError: If the options contradict each other.
-    """
-    make_schedule(options.schedule, options.stages, len(options.devices), options.microbatches)
-    if options.balance not in BALANCES:
-        raise ConfigError(f"parallel.balance: got {options.balance!r}, expected one of {', '.join(BALANCES)}")
-    if options.cuts and len(options.cuts) != options.stages - 1:
-        raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
-    with TRACING:
-        found = capture(module, example, options.samples)
-        layers = layers_by_hand(found, options.cuts) if options.cuts else layers_of(found)
-        microbatch = found.divide(example, options.microbatches)[1][0]
-        require_same(found, module, microbatch)
-        costs = _costs(found, layers, module, microbatch, workers)
-    sizes = tensor_sizes(module, shardable(found, module, workers.shards) if workers.sharded else ())
-    places, ranks = len(options.devices), len(options.devices) // len(workers.groups)
-    available = free or free_per_group(module, workers, solo()) * ranks
-    room = [
-        available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
-    ]
-    plan = Plan(
-        options, found, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
-    )
-    if not options.cuts:
-        speeds = [_total(costs[0]) / _total(costs[stage % len(costs)]) for stage in range(options.stages)]
-        plan = _balanced(plan, speeds)
-    for group in groups:
-        agreed = np.array(plan.ends)  # ranks have measured different times
-        group.broadcast(agreed)
-        plan = replace(plan, ends=tuple(agreed.tolist()))
-    if free is None:
-        for rank in range(ranks):
-            plan.require_fit(module, rank, solo())
-    return plan
-
-
-def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
-    """Return ``plan`` with the cuts that balance its stages within their room, or that exceed it least.
-
-    The search adds up bytes by layer, which misses copies of tied weights and temporaries. If these make a
-    stage too large, they are taken from its room and the search is repeated.
-    """
-    options, stages = plan.options, range(plan.options.stages)
-    stored = _stored_bytes(plan.costs, plan.sizes, options.footprint)
-    memory = [np.add(stored, _activations(options, stage, plan.costs)).tolist() for stage in stages]
-    work, limits = list(map(BALANCES[options.balance], plan.costs)), list(plan.room)
-    tried: list[tuple[float, Plan]] = []
-    for _ in range(_ATTEMPTS):
-        ends = balance(
-            work, options.stages, speeds=speeds, memory=memory, limits=relaxed_limits(memory, limits)
-        )
-        plan = replace(plan, ends=ends)
-        peaks = [plan.memory(stage) for stage in stages]
-        excess = max(peak - room for peak, room in zip(peaks, plan.room, strict=True))
-        if excess <= 0:
-            return plan
-        tried.append((excess, plan))
-        counted = [sum(memory[stage][(0, *ends)[stage] : ends[stage]]) for stage in stages]
-        limits = [plan.room[stage] - peaks[stage] + counted[stage] for stage in stages]
-    return min(tried, key=lambda attempt: attempt[0])[1]
-
-
-def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> list[float]:
-    """Return the bytes that each group of ``workers`` may use for the module. Every rank must call this."""
-    devices = [device for group in workers.groups for device in group]
-    shares = zip(devices, fair_shares(devices, world), strict=True)
-    free = {device: share + allocated_on(module, device) / devices.count(device) for device, share in shares}
-    return [len(group) * min(free[device] for device in group) for group in workers.groups]
-
-
-def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footprint: Footprint) -> list[int]:
-    """Return each layer's peak bytes for the tensors that no earlier layer uses."""
-    seen, stored, additive = set[str](), [], replace(footprint, scratch=0)
-    for cost in costs:
-        stored.append(additive.peak([sizes[name] for name in cost.tensors - seen], 0))
-        seen |= cost.tensors
-    return stored
-
-
-def _costs(
-    found: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, workers: Workers
-) -> list[list[Cost]]:
-    """By device, the costs of the layers; those of devices of one kind are measured once, with a device's
-    threads.
-    """
-    kinds = [torch.cuda.get_device_name(d) if d.type == "cuda" else d.type for d in workers.devices]
-    measured: dict[int, list[Cost]] = {}
-
-    def measure(number: int) -> None:
-        if kinds.index(kinds[number]) == number:
-            devices = workers.groups[number][: None if workers.sharded else 1]
-            measured[number] = measure_layers(found, layers, module, example, *devices)
-
-    workers.run(measure)
-    return [measured[kinds.index(kind)] for kind in kinds]
-
-
-def _total(costs: Sequence[Cost]) -> float:
-    return sum(cost.forward + cost.backward for cost in costs)

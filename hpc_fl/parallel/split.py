@@ -16,7 +16,8 @@ from hpc_fl.parallel.cut import parts_of
 from hpc_fl.parallel.operations import RANDOM, WEIGHTS_LATER, WHOLE_BATCHES
 from hpc_fl.parallel.pipeline import Pipeline
 from hpc_fl.parallel.placement import place_tensors
-from hpc_fl.parallel.plan import Checkpointing, Options, Plan, make_plan
+from hpc_fl.parallel.plan import Checkpointing, Options, Plan
+from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.samples import divide

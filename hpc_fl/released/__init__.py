@@ -50,6 +50,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         "data.picture": "draw label_matrix table",
         "data.synthetic": "SyntheticSource=_Synthetic",
     },
+    "hpc_fl.parallel.plan": {"parallel.planner": "BALANCES make_plan"},
     "hpc_fl.resilience.files": {"released.forms": "read_tensors"},
     "hpc_fl.rounds": {"released.forms": "part"},
     "hpc_fl.strategies": {

@@ -18,7 +18,8 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.multidevice import parts_of
 from hpc_fl.parallel import split
 from hpc_fl.parallel.capture import TRACING
-from hpc_fl.parallel.plan import Options, make_plan
+from hpc_fl.parallel.plan import Options
+from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.session import Session
 

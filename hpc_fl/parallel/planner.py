@@ -1,0 +1,159 @@
+"""Choose the cuts of a pipeline from measurements of the layers and of the free memory."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+import torch
+from torch import nn
+
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.comm.transport import Transport
+from hpc_fl.errors import ConfigError
+from hpc_fl.parallel.balance import balance, relaxed_limits
+from hpc_fl.parallel.capacity import allocated_on, fair_shares
+from hpc_fl.parallel.capture import TRACING, Arguments, Capture, capture
+from hpc_fl.parallel.cut import Layer, layers_by_hand, layers_of
+from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
+from hpc_fl.parallel.plan import Options, Plan, activation_bytes
+from hpc_fl.parallel.profile import Cost, measure_layers
+from hpc_fl.parallel.proof import require_same
+from hpc_fl.parallel.schedule import make_schedule
+from hpc_fl.parallel.shards import shardable
+from hpc_fl.parallel.workers import Workers
+
+_ATTEMPTS: Final = 3
+
+BALANCES: Final[Mapping[str, Callable[[Cost], float]]] = {
+    "time": lambda cost: cost.forward + cost.backward,
+    "parameters": lambda cost: cost.parameters,
+    "memory": lambda cost: cost.weights + cost.kept,
+    "layers": lambda _: 1.0,
+}
+"""The cost of a layer under each setting of ``parallel.balance``."""
+
+
+def make_plan(
+    module: nn.Module,
+    example: Arguments,
+    options: Options,
+    workers: Workers,
+    groups: Sequence[Transport] = (),
+    *,
+    free: Sequence[float] | None = None,
+) -> Plan:
+    """Trace and measure a module, and choose the cuts that balance its stages within the free memory.
+
+    Args:
+        module: The module, which may be deferred.
+        example: The arguments of a whole batch.
+        options: The settings of the pipeline.
+        workers: This rank's devices.
+        groups: Ranks that must agree on the cuts. All of them must call this, and each rank 0 decides.
+        free: The bytes available at each of ``options.devices``. A caller that passes them also calls
+            :meth:`Plan.require_fit`. By default, every rank is taken to have this rank's free memory.
+
+    Returns:
+        The plan. If no cuts are expected to fit, it has those that exceed the memory least.
+
+    Raises:
+        ModelError: If the module cannot be divided, or if it cannot fit and ``free`` is not given.
+        ConfigError: If the options contradict each other.
+    """
+    make_schedule(options.schedule, options.stages, len(options.devices), options.microbatches)
+    if options.balance not in BALANCES:
+        raise ConfigError(f"parallel.balance: got {options.balance!r}, expected one of {', '.join(BALANCES)}")
+    if options.cuts and len(options.cuts) != options.stages - 1:
+        raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
+    with TRACING:
+        found = capture(module, example, options.samples)
+        layers = layers_by_hand(found, options.cuts) if options.cuts else layers_of(found)
+        microbatch = found.divide(example, options.microbatches)[1][0]
+        require_same(found, module, microbatch)
+        costs = _costs(found, layers, module, microbatch, workers)
+    sizes = tensor_sizes(module, shardable(found, module, workers.shards) if workers.sharded else ())
+    places, ranks = len(options.devices), len(options.devices) // len(workers.groups)
+    available = free or free_per_group(module, workers, solo()) * ranks
+    room = [
+        available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
+    ]
+    plan = Plan(
+        options, found, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
+    )
+    if not options.cuts:
+        speeds = [_total(costs[0]) / _total(costs[stage % len(costs)]) for stage in range(options.stages)]
+        plan = _balanced(plan, speeds)
+    for group in groups:
+        agreed = np.array(plan.ends)  # ranks have measured different times
+        group.broadcast(agreed)
+        plan = replace(plan, ends=tuple(agreed.tolist()))
+    if free is None:
+        for rank in range(ranks):
+            plan.require_fit(module, rank, solo())
+    return plan
+
+
+def _balanced(plan: Plan, speeds: Sequence[float]) -> Plan:
+    """Return ``plan`` with the cuts that balance its stages within their room, or that exceed it least.
+
+    The search adds up bytes by layer, which misses copies of tied weights and temporaries. If these make a
+    stage too large, they are taken from its room and the search is repeated.
+    """
+    options, stages = plan.options, range(plan.options.stages)
+    stored = _stored_bytes(plan.costs, plan.sizes, options.footprint)
+    memory = [np.add(stored, activation_bytes(options, stage, plan.costs)).tolist() for stage in stages]
+    work, limits = list(map(BALANCES[options.balance], plan.costs)), list(plan.room)
+    tried: list[tuple[float, Plan]] = []
+    for _ in range(_ATTEMPTS):
+        ends = balance(
+            work, options.stages, speeds=speeds, memory=memory, limits=relaxed_limits(memory, limits)
+        )
+        plan = replace(plan, ends=ends)
+        peaks = [plan.memory(stage) for stage in stages]
+        excess = max(peak - room for peak, room in zip(peaks, plan.room, strict=True))
+        if excess <= 0:
+            return plan
+        tried.append((excess, plan))
+        counted = [sum(memory[stage][(0, *ends)[stage] : ends[stage]]) for stage in stages]
+        limits = [plan.room[stage] - peaks[stage] + counted[stage] for stage in stages]
+    return min(tried, key=lambda attempt: attempt[0])[1]
+
+
+def free_per_group(module: nn.Module, workers: Workers, world: Transport) -> list[float]:
+    """Return the bytes that each group of ``workers`` may use for the module. Every rank must call this."""
+    devices = [device for group in workers.groups for device in group]
+    shares = zip(devices, fair_shares(devices, world), strict=True)
+    free = {device: share + allocated_on(module, device) / devices.count(device) for device, share in shares}
+    return [len(group) * min(free[device] for device in group) for group in workers.groups]
+
+
+def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footprint: Footprint) -> list[int]:
+    """Return each layer's peak bytes for the tensors that no earlier layer uses."""
+    seen, stored, additive = set[str](), [], replace(footprint, scratch=0)
+    for cost in costs:
+        stored.append(additive.peak([sizes[name] for name in cost.tensors - seen], 0))
+        seen |= cost.tensors
+    return stored
+
+
+def _costs(
+    found: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, workers: Workers
+) -> list[list[Cost]]:
+    """By device, the costs of the layers; those of devices of one kind are measured once, with a device's
+    threads.
+    """
+    kinds = [torch.cuda.get_device_name(d) if d.type == "cuda" else d.type for d in workers.devices]
+    measured: dict[int, list[Cost]] = {}
+
+    def measure(number: int) -> None:
+        if kinds.index(kinds[number]) == number:
+            devices = workers.groups[number][: None if workers.sharded else 1]
+            measured[number] = measure_layers(found, layers, module, example, *devices)
+
+    workers.run(measure)
+    return [measured[kinds.index(kind)] for kind in kinds]
+
+
+def _total(costs: Sequence[Cost]) -> float:
+    return sum(cost.forward + cost.backward for cost in costs)
