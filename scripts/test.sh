@@ -53,16 +53,14 @@ run_suite() {
 }
 
 bash scripts/setup.sh dev
-if $all; then
-    bash scripts/install_test_tools.sh & # during the static checks; the tests report what is still missing
+if $all; then # during the static checks; the tests report whatever could not be installed
+    bash scripts/install_test_tools.sh &
+    bash scripts/install_horovod.sh &
 fi
 check ruff check .
 check ruff format --check .
 check mypy
-if $all; then
-    wait
-    bash scripts/install_horovod.sh || printf 'test: Horovod is not installed (see above), so its tests cannot run\n' >&2
-fi
+wait
 
 if (($#)); then
     run_tests "$@"

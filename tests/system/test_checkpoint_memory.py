@@ -8,6 +8,7 @@ import pytest
 from jobs import mpirun
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_no_rank_holds_a_copy_of_even_one_layer(tmp_path):
     """Each of the two ranks has one layer of 38 MB."""

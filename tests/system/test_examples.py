@@ -61,6 +61,7 @@ def test_training_step_by_step(tmp_path: Path) -> None:
     assert all(float(sent) < dense / 3 for _, _, sent, *_ in said), "four fifths of the steps have 1 bit"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("way", "messages"), [("gossip", 1.0), ("allreduce", 2 * (RANKS - 1) / RANKS)])
 def test_from_allreduce_to_gossip_in_one_line(way: str, messages: float, tmp_path: Path) -> None:
     script = EXAMPLES / "per_step_gossip.py"
@@ -72,6 +73,7 @@ def test_from_allreduce_to_gossip_in_one_line(way: str, messages: float, tmp_pat
     assert all(abs(float(sent) - 4 * messages) < 0.4 for _, _, sent, *_ in said)
 
 
+@pytest.mark.slow
 def test_own_code_by_name(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     settings = ["rounds=4", "telemetry.report=false", "telemetry.tensorboard=false"]
@@ -93,6 +95,7 @@ def make_pretrained(folder: Path) -> None:
     BertForSequenceClassification(config).save_pretrained(folder)
 
 
+@pytest.mark.slow
 def test_a_pretrained_model(tmp_path: Path) -> None:
     """Its upper layer is trained, and the lower ones stay."""
     folder = tmp_path / "model"
@@ -118,6 +121,7 @@ def make_writer(folder: Path) -> None:
     tokenizer.save(str(folder / "tokenizer.json"))
 
 
+@pytest.mark.slow
 def test_a_pretrained_language_model_whole_and_by_lora(tmp_path: Path) -> None:
     """Whole, all of it is trained, and tied weights stay tied; by LoRA it stays as it was."""
     folder = tmp_path / "writer"
@@ -142,6 +146,7 @@ def test_a_pretrained_language_model_whole_and_by_lora(tmp_path: Path) -> None:
 RELEASED = ROOT / "tests" / "released"
 
 
+@pytest.mark.slow
 def test_examples_of_earlier_releases(tmp_path: Path) -> None:
     """As they were, all in one job. Those that are the same today have been run above, or by test_run."""
     make_pretrained(tmp_path / "model")

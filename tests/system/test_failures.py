@@ -162,6 +162,7 @@ WAITS = {
 """What the others wait in; messages are not counted, so that it takes longer to be sure."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "wait", "ulfm"),
     [*((ending, "allreduce", False) for ending in ENDINGS), *(("exit", wait, True) for wait in WAITS)],
@@ -177,6 +178,7 @@ def test_one_rank_ends_outside_of_guard(tmp_path: Path, ending: str, wait: str, 
     assert output.count(said) == 1, output
 
 
+@pytest.mark.slow
 def test_who_leaves_early_and_is_not_needed_does_no_harm(tmp_path: Path) -> None:
     """Rank 1 has sent all that others need, and some come for it much later."""
     body = """
@@ -196,6 +198,7 @@ if transport.rank != 1:
     assert output.count("DONE") == 2
 
 
+@pytest.mark.slow
 def test_who_waits_for_whom_is_said(tmp_path: Path) -> None:
     """Once after a time, once more after twice that; the job goes on when the last one comes."""
     body = "if transport.rank == 1:\n    time.sleep(15)\ntransport.allreduce(np.zeros(4))"
@@ -415,6 +418,7 @@ def test_success_is_zero(tmp_path: Path, ulfm: bool) -> None:
     assert got == 0, output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["from hpc_fl.cli import main; main()", None], ids=["start", "guard"])
 def test_what_all_ranks_refuse_is_said_once(tmp_path: Path, program: str | None) -> None:
     """By rank 0, whatever rank leaves first, and without the launcher's report."""

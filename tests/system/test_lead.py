@@ -11,6 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from hpc_fl.errors import EXIT_RESUME
 
@@ -80,6 +81,7 @@ class Study:
             job.wait()
 
 
+@pytest.mark.slow
 def test_two_sites_without_a_port_go_on_without_the_third_until_it_is_back(tmp_path: Path) -> None:
     with Study(tmp_path, ("north", "south", "east"), "cohort: {within: 2}") as study:
         study.start("north")

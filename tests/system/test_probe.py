@@ -17,6 +17,7 @@ def hpc_fl(*words: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_what_was_measured_is_what_a_prediction_rests_on(tmp_path: Path) -> None:
     file = tmp_path / "machine.yaml"

@@ -21,8 +21,12 @@ pytestmark = pytest.mark.usefixtures("mpi")
     ("script", "said"),
     [
         ("simple.py", r"y = 3.00 x \+ -2.00, found by 3 ranks"),
-        ("synthetic.py", r"images/s: [\d.]+ a rank, [\d.]+ on 3 ranks"),
-        ("elastic.py", r"accuracy (0.9\d\d|1.000) after 6 epochs, at the end on 3 ranks"),
+        pytest.param("synthetic.py", r"images/s: [\d.]+ a rank, [\d.]+ on 3 ranks", marks=pytest.mark.slow),
+        pytest.param(
+            "elastic.py",
+            r"accuracy (0.9\d\d|1.000) after 6 epochs, at the end on 3 ranks",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_examples_of_horovod(script: str, said: str, tmp_path: Path) -> None:
@@ -68,7 +72,9 @@ FAILURES = {
 }
 
 
-@pytest.mark.parametrize("name", FAILURES)
+@pytest.mark.parametrize(
+    "name", [name if name == "error" else pytest.param(name, marks=pytest.mark.slow) for name in FAILURES]
+)
 def test_a_failure_is_shown_once(name: str, tmp_path: Path) -> None:
     """The others, which wait in a collective, end; the exit code is that of the rank that failed."""
     failure, wanted, said = FAILURES[name]
@@ -91,6 +97,7 @@ def test_a_failure_is_shown_once(name: str, tmp_path: Path) -> None:
     assert said in output
 
 
+@pytest.mark.slow
 def test_survivors_of_a_killed_rank_train_on(tmp_path: Path) -> None:
     """--elastic: the script's own state goes back to the last commit, and the job ends in order."""
     text = (EXAMPLES / "elastic.py").read_text()
@@ -125,6 +132,7 @@ def test_survivors_of_a_killed_rank_train_on(tmp_path: Path) -> None:
     assert re.search(r"accuracy (0.9\d\d|1.000) after 6 epochs, at the end on 2 ranks", output), output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
 def test_signals_reach_the_script(signum: signal.Signals, tmp_path: Path) -> None:
     """Which may save what it has, on each rank."""

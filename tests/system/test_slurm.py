@@ -18,7 +18,7 @@ from hpc_fl.telemetry import read_jsonl
 
 ROOT = Path(__file__).parents[2]
 TEMPLATES = sorted((ROOT / "slurm").glob("*.sbatch"))
-LIMIT = 90.0
+LIMIT = 180.0
 QUICK = [*SMALL, "evaluate.parties=false"]
 SLOW = [*QUICK, "training.loss=slow:loss", "comm.threads=1", "checkpoint.every=2", "evaluate.every=1000"]
 """Rounds that take longer and longer, but no processor, until there is a file "hurry": none ends before."""

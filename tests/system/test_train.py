@@ -90,6 +90,7 @@ def make():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("failure", "says"),
     [
@@ -108,6 +109,7 @@ def test_one_failing_rank_ends_the_run(tmp_path: Path, failure: str, says: str) 
     assert output.count("out of luck") <= 2, "the traceback is printed once"
 
 
+@pytest.mark.slow
 def test_a_failed_run_says_how_to_go_on(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN.format(failure="os.kill(os.getpid(), 9)", calls=100))
     words = [w for w in SMALL if not w.startswith("model")]

@@ -12,6 +12,7 @@ LIMIT = 120.0
 CONFIG = Path(__file__).parents[2] / "configs" / "digits.yaml"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 @pytest.mark.parametrize(
     ("words", "told"), [(["n=1e6"], "1000000 parameters"), ([str(CONFIG)], "digits.yaml")]
