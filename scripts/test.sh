@@ -53,14 +53,18 @@ run_suite() {
 }
 
 bash scripts/setup.sh dev
-if $all; then # during the static checks; the tests report whatever could not be installed
-    bash scripts/install_test_tools.sh &
-    bash scripts/install_horovod.sh &
-fi
 check ruff check .
 check ruff format --check .
-check mypy
-wait
+# mypy uses one core, for more than a minute the first time, so it runs beside the next steps.
+types="$(mktemp)"
+.venv/bin/python -m mypy >"$types" 2>&1 &
+mypy=$!
+if $all; then # the tests report whatever could not be installed
+    bash scripts/install_test_tools.sh &
+    tools=$!
+    bash scripts/install_horovod.sh || true
+    wait "$tools" || true
+fi
 
 if (($#)); then
     run_tests "$@"
@@ -69,11 +73,14 @@ elif $all; then
 else
     run_suite -m 'not (slow or root or horovod or mpich)'
     printf '%s\n' '== left out (bash scripts/test.sh --all runs them):' \
-        '   slow      long tests: mpirun with more ranks, sanitizers, convergence, most of the GPU matrix' \
+        '   slow      more ranks, sanitizers, convergence, most examples, most of the GPU matrix' \
         '   root      the virtual cluster and Slurm' \
         '   horovod   comparisons with Horovod, and Horovod as the transport' \
         '   mpich     runs under MPICH'
 fi
+printf '== mypy\n'
+wait "$mypy" || failed+=(mypy)
+cat -- "$types" && rm -f -- "$types"
 if ((${#failed[@]})); then
     printf '== failed: %s\n' "${failed[@]}"
     code=$((code ? code : 1))

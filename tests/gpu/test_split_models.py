@@ -292,6 +292,7 @@ PLANNED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.standin
 @pytest.mark.parametrize("name", PLANNED)
 def test_the_plan_follows_the_phase_that_takes_most_memory(name, tmp_path):

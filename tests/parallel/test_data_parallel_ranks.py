@@ -267,6 +267,7 @@ def error_of(model: nn.Module) -> float:
         return float(mse_loss(model(x), y))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSIONS)
 def test_compressed_gradients_learn(name: str) -> None:
     model, optimizer, _ = made(Case(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.05)))

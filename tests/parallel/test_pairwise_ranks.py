@@ -13,6 +13,7 @@ def test_law(law: Callable[[Transport], None], transport: Transport) -> None:
     law(transport)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", pairwise_laws.GRAPHS)
 def test_many_exchanges(graph: str, transport: Transport) -> None:
     if transport.size > 1:

@@ -49,6 +49,7 @@ def test_own_model_in_a_short_script(tmp_path: Path) -> None:
     assert losses(run_dir)[-1] < losses(run_dir)[0]
 
 
+@pytest.mark.slow
 def test_training_step_by_step(tmp_path: Path) -> None:
     script = EXAMPLES / "per_step.py"
     assert len(script.read_text().splitlines()) <= 30

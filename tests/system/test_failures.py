@@ -249,6 +249,7 @@ def test_survivors_are_left_alone(tmp_path: Path) -> None:
     assert "rank 1 did not end in order" in output
 
 
+@pytest.mark.slow
 def test_survivors_average_on(tmp_path: Path) -> None:
     job = Job(tmp_path, "", ranks=4, ulfm=True, text=SURVIVORS)
     job.until_working()

@@ -12,9 +12,15 @@ COLLECTIVES = files_of("dense", "mixer", "pairwise", "reduction", "sparse", "win
 
 
 @pytest.mark.usefixtures("mpi")
-@pytest.mark.parametrize("ranks", [2, *(pytest.param(ranks, marks=pytest.mark.slow) for ranks in (3, 4))])
-def test_parallel_tests_pass(ranks):
-    assert_tests_pass(ranks, "tests/parallel", seconds=900)
+def test_quick_parallel_tests_pass_on_two_ranks():
+    assert_tests_pass(2, "tests/parallel", "-m", "not slow")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("mpi")
+@pytest.mark.parametrize(("ranks", "markers"), [(2, "slow"), (3, ""), (4, "")])
+def test_parallel_tests_pass(ranks, markers):
+    assert_tests_pass(ranks, "tests/parallel", "-m", markers, seconds=900)
 
 
 @pytest.mark.slow

@@ -59,7 +59,7 @@ def test_four_ranks_leave_one_run_folder(tmp_path: Path) -> None:
     assert "accuracy" in output
 
 
-@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("signum", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)])
 def test_a_stopped_run_is_resumed(tmp_path: Path, signum: signal.Signals) -> None:
     process = start(tmp_path, "-n", "2", *SMALL, "rounds=100000", "evaluate.every=1000", "--run-dir", "run")
     wait_for(process, "/100000")

@@ -75,6 +75,7 @@ def test_an_unknown_device_is_refused() -> None:
         machine_of("tpu", 1)
 
 
+@pytest.mark.slow
 def test_it_runs_where_only_the_kernels_needs_are_met(tmp_path: Path) -> None:
     file = tmp_path / "records.json"
     command = [sys.executable, "-c", WITHOUT_EXTRAS, str(file)]

@@ -116,6 +116,7 @@ def test_data_draws_the_partition(tmp_path: Path) -> None:
     assert "labels.png" in done.stdout
 
 
+@pytest.mark.slow
 def test_plan_shows_the_stages(tmp_path: Path) -> None:
     done = hpc_fl("plan", "model=mlp", "parallel.stages=2", cwd=tmp_path)
     assert done.returncode == 0, done.stderr

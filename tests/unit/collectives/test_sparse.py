@@ -55,6 +55,7 @@ def test_law_of_all(law: Callable[[Transport], None], size: int) -> None:
     run_ranks(size, law)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 def test_laws_in_several_pieces(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """As with large buffers: what is sent is cut, and used while more of it travels."""

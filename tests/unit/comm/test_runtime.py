@@ -159,6 +159,7 @@ def test_guard_lets_success_pass_and_restores_the_hook() -> None:
     assert threading.excepthook is before
 
 
+@pytest.mark.slow
 def test_one_failing_rank_ends_all(capsys: pytest.CaptureFixture[str]) -> None:
     def fail(t: InProcessTransport) -> None:
         with guard(t):

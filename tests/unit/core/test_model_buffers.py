@@ -129,6 +129,7 @@ MORE: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"exchange": e} for e in ENCODED.values()] + list(MORE.values()))
 def test_statistics_are_means_by_any_exchange(changes: dict[str, Any], tmp_path: Path) -> None:
     """Of a model that does not train (its learning rate is next to nothing) they are the same by any way."""

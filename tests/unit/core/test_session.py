@@ -213,6 +213,7 @@ EDGES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", EDGES.values(), ids=EDGES)
 def test_unusual_runs_are_runs(tmp_path: Path, changes: dict[str, Any]) -> None:
     session = run(solo(), tmp_path / "run", rounds=2, **changes)

@@ -74,6 +74,7 @@ def left(mixer: Mixer, rounds: int) -> float:
     return distance(rows) / before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "share"), CHOCO.values(), ids=CHOCO)
 def test_choco_reaches_consensus(codec: Codec, share: float) -> None:
     placement = (tuple(range(NODES)),)
@@ -89,6 +90,7 @@ def graphs(make: Make) -> list[Schedule]:
     return [graph for graph in found if graph.static and graph.spectral_gap() > 0.1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "make"), list(enumerate(STATIC.values())), ids=STATIC)
 def test_choco_comes_to_agree_on_every_graph(place: int, make: Make) -> None:
     """Below a hundredth of the first distance. Each topology takes every third codec, each codec another

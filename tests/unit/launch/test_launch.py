@@ -255,6 +255,7 @@ def test_an_mpirun_that_outlives_its_ranks_is_ended(
     assert "mpirun did not end though its ranks had" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", ["sleep 0.6", "true"], ids=["seen", "never seen"])
 def test_ranks_that_wait_for_a_dead_one_are_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], dead: str
@@ -288,6 +289,7 @@ def test_ranks_that_wait_at_their_end_for_a_dead_one_are_ended(
     assert "rank 0 did not end in order: killed, or crashed; the others" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heard", [False, True])
 def test_a_rank_that_ends_by_a_code_of_its_own_ends_the_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], heard: bool

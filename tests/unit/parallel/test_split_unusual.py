@@ -87,6 +87,7 @@ MODULES: dict[str, Callable[[], nn.Module]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 @pytest.mark.parametrize(("schedule", "shards"), [("zero_bubble", 1), ("1f1b", 2)])
 def test_it_is_divided_as_it_is(name: str, schedule: str, shards: int) -> None:

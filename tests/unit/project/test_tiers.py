@@ -50,7 +50,7 @@ def test_quick_tier_installs_nothing_and_names_every_group_that_it_leaves_out(ru
     sessions = [call for call in calls if "-m pytest" in call]
     assert sessions
     assert all(f"-m not ({' or '.join(MARKERS)})" in session for session in sessions)
-    left_out = done.stdout.partition("== left out")[2].splitlines()[1:]
+    left_out = done.stdout.partition("== left out")[2].partition("== ")[0].splitlines()[1:]
     assert [line.split()[0] for line in left_out] == MARKERS
 
 
@@ -70,7 +70,7 @@ def test_ci_installs_everything_and_selects_every_test_folder(run_script):
 def test_a_failed_step_fails_the_run_without_stopping_it(run_script, step):
     done, calls = run_script("scripts/test.sh", "--all", FAIL=step)
     assert done.returncode != 0
-    assert " tests/system " in calls[-1]
+    assert any(" tests/system " in call for call in calls)
 
 
 def test_asserts_in_shared_checks_show_their_values():

@@ -77,6 +77,7 @@ def edges_of(step: Step, directed: bool) -> set[Any]:
     return set(pairs) if directed else set(map(frozenset, pairs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("directed", [False, True])
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("graph", GRAPHS)

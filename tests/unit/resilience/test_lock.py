@@ -58,6 +58,7 @@ def test_a_holder_on_another_machine_is_watched(tmp_path: Path) -> None:
         other.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", ["here", "elsewhere", "", "[]", '{"place":'])
 def test_a_dead_holder_is_no_hindrance(tmp_path: Path, left: str) -> None:
     """Dead on this machine, silent on another one, or cut short as it wrote."""

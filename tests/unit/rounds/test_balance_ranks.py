@@ -45,6 +45,7 @@ def test_parties_go_where_they_are_trained_sooner() -> None:
     assert others == [first, first]
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_with_the_same_bits_where_parties_have_moved(tmp_path: Path) -> None:
     def run(transport: Transport, balance: bool) -> tuple[torch.Tensor, tuple[int, ...]]:
         slow.here = transport.rank == 0

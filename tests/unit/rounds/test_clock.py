@@ -10,6 +10,7 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 @pytest.mark.parametrize("law", clock_laws.LAWS)
 def test_law(law: Callable[[Transport], None], size: int) -> None:

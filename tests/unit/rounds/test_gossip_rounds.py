@@ -21,6 +21,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", gossip_training_laws.LAWS)
 def test_law(law: Callable[[Transport, Path], None], tmp_path: Path) -> None:
     run_ranks(1, lambda transport: law(transport, tmp_path))

@@ -107,6 +107,7 @@ def two_heads(transport: Transport, folder: Path, *, resume: bool = False, **cha
     return session
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
 @pytest.mark.parametrize("strategy", ["fedavg", "scaffold", "fedprox", "easgd", "fedadam"])
 def test_personal_heads_learn_what_one_model_cannot(strategy: str, codec: str, tmp_path: Path) -> None:

@@ -158,6 +158,7 @@ def test_expectations_go_on_where_a_run_was_interrupted(cohort: dict[str, Any], 
     assert torch.equal(params_of(again), whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cohort",
     [

@@ -137,6 +137,7 @@ def reached(rate: float) -> Any:
     return 1 - (1 - rate * A) ** STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("numbers")
 @pytest.mark.parametrize("strategy", ["fedavg", "fednova", "fedprox", "easgd"])
 def test_ends_and_factors_are_those_of_the_formula(strategy: str, tmp_path: Path) -> None:

@@ -66,6 +66,7 @@ def test_an_ensemble_is_measured_exported_and_loaded_as_one(combine: str, tmp_pa
     assert last["model_accuracy"]["min"] == pytest.approx(min(each))
 
 
+@pytest.mark.slow
 def test_an_ensemble_is_no_worse_than_its_members_and_the_same_on_any_ranks(tmp_path: Path) -> None:
     alone = digits(solo(), tmp_path / "1", strategy="ensemble")
     run_ranks(3, lambda transport: digits(transport, tmp_path / "3", strategy="ensemble") and None)

@@ -121,6 +121,7 @@ def check(inner: Callable[[], nn.Module], loss: Loss, reason: str | None) -> Non
         torch.testing.assert_close(vmap[party], update, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*ALIKE, *REFUSED])
 def test_models(name: str) -> None:
     inner, reason = (ALIKE[name], None) if name in ALIKE else REFUSED[name]
