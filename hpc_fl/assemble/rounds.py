@@ -15,10 +15,11 @@ from torch import Tensor
 
 from hpc_fl import data
 from hpc_fl.assemble.codec import make_codec
-from hpc_fl.assemble.exchange import make_exchange, make_transforms
+from hpc_fl.assemble.exchange import make_exchange
 from hpc_fl.assemble.live import make_live
 from hpc_fl.assemble.parts import make_decentralised, make_strategy, no_rows
 from hpc_fl.assemble.site import Site
+from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.assemble.vertical import make_vertical
 from hpc_fl.assemble.work import make_executor, targets_of
 from hpc_fl.comm.control import allgather_bytes
@@ -76,7 +77,7 @@ def make_rounds(site: Site) -> Rounds:
         strategy = make_strategy(config)
         if isinstance(strategy, DiLoCo) and (strategy.fragments > 1 or strategy.delay):
             return _streaming(site, strategy, Evaluator(*measured, spread=spread, fits=fits), shared)
-        exchange = make_exchange(site, strategy)
+        exchange = make_exchange(site.exchange_context(), strategy)
         pace = site.cohort if isinstance(site.cohort, Pace) else make_live(site)
         if pace is not None and not pace.virtual:
             shared |= {"cohort": pace, "executor": pace}
@@ -114,7 +115,7 @@ def make_rounds(site: Site) -> Rounds:
         strategy=decentralised,
         exchange=_mixing(site, decentralised, site.schedule),
         evaluator=ConsensusEvaluator(*measured, parties=config.parties, spread=spread, fits=fits),
-        transforms=make_transforms(site, model.shared_segments),
+        transforms=make_transforms(site.exchange_context(), model.shared_segments),
         **shared,
     )
 
@@ -132,7 +133,7 @@ def _streaming(site: Site, strategy: DiLoCo, evaluator: Evaluator, shared: dict[
     steps = site.work.steps.steps
     assert steps is not None
     fragments = [
-        Fragment(slice(part[0].start, part[-1].stop), make_exchange(site, strategy, part))
+        Fragment(slice(part[0].start, part[-1].stop), make_exchange(site.exchange_context(), strategy, part))
         for part in cut(model.shared_segments, strategy.fragments)
     ]
     local = site.config.exchange.error_feedback.local

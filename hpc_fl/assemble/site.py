@@ -15,6 +15,7 @@ from torch import nn
 from hpc_fl import data
 from hpc_fl.assemble.before import NOTHING, Before
 from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
+from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.assemble.footprint import RunBuffers
 from hpc_fl.assemble.model import flatten_whole
@@ -91,6 +92,19 @@ class Site:
     ledger: Ledger = field(default_factory=Ledger)
     counts: Ledger = field(default_factory=Ledger)
     build_fallback: str | None = None
+
+    def exchange_context(self) -> ExchangeContext:
+        """Return the part of the run that exchanges and their transforms are built from."""
+        return ExchangeContext(
+            config=self.config,
+            model=self.model,
+            transport=self.transport,
+            placement=self.parties.placement,
+            expected=self.cohort.expected(),
+            ledger=self.ledger,
+            counts=self.counts,
+            spans=self.spans,
+        )
 
     def facts(self) -> dict[str, str]:
         """Short texts for people: what is trained on what, and how."""

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from hpc_fl.assemble.apply import scores_of, write_scores
-from hpc_fl.assemble.exchange import make_transforms
 from hpc_fl.assemble.linked import Linked
 from hpc_fl.assemble.site import Site
+from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.assemble.work import targets_of
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.data.linked import ASKED
@@ -43,7 +43,7 @@ def make_vertical(site: Site, shared: dict[str, Any]) -> VerticalRounds:
         test=parties.test,
         judge=first if linked is None else linked.judge,
         codec=None if dense else section.codec.make(CODECS, (1,), seed=site.config.seed),
-        transforms=make_transforms(site, site.model.shared_segments),
+        transforms=make_transforms(site.exchange_context(), site.model.shared_segments),
         targets=targets_of(recipe, site.work.loss),
         measured_by=getattr(site.work.loss, "plain", None),
         apart=None if linked is None else _apart(site, linked),

@@ -1,0 +1,42 @@
+"""The inputs that the builders of exchanges, mixers and transforms share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.flat import FlatModel
+from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.telemetry.spans import Spans
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExchangeContext:
+    """The model whose updates are exchanged, and the ranks that exchange them.
+
+    Attributes:
+        config: The resolved configuration.
+        model: The model, whose layout gives the lengths and devices of the buffers.
+        transport: The ranks that take part.
+        placement: The ids of the parties that each rank hosts.
+        expected: The expected number of parties in a round.
+        ledger: Counts the bytes that are sent.
+        counts: Counts events in transforms, such as clipped updates.
+        spans: Times the phases of a round.
+    """
+
+    config: Config
+    model: FlatModel
+    transport: Transport
+    placement: tuple[Sequence[int], ...]
+    expected: int
+    ledger: Ledger
+    counts: Ledger
+    spans: Spans
+
+    @property
+    def hosted(self) -> Sequence[int]:
+        """The ids of the parties that this rank hosts."""
+        return self.placement[self.transport.rank]
