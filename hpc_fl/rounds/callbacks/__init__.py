@@ -1,0 +1,1 @@
+"""Optional features of a run, each of which joins the round loop as a callback."""

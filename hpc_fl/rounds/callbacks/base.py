@@ -1,0 +1,82 @@
+"""The interface through which optional features join the round loop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.exchange import Mixed
+from hpc_fl.rounds.registry import StateRegistry
+from hpc_fl.training.context import Round
+from hpc_fl.training.evaluate import Scores
+from hpc_fl.training.executor import StepHook, Trained
+
+
+class Callback:
+    """An optional feature of a run. Every method does nothing unless it is overridden.
+
+    Every rank has the same callbacks in the same order and calls the same methods, so a method may
+    communicate. The exceptions are :meth:`step_hook` and :meth:`on_trained`, which concern hosted parties
+    only. Rounds are numbered from 0. The calls of one round are, in order::
+
+        before_round
+            step_hook, on_trained, after_server_step    (only in modes that have a global model)
+        after_round
+        after_evaluation                                (only in rounds that are evaluated)
+        metrics, after_record
+        checkpoint_meta, after_checkpoint               (only in rounds that are saved)
+    """
+
+    def register_state(self, registry: StateRegistry) -> None:
+        """Register the tensors that belong in a checkpoint."""
+
+    def checkpoint_meta(self) -> Mapping[str, Any]:
+        """Return the entries, as JSON values, to add to a checkpoint's metadata."""
+        return {}
+
+    def restore_meta(self, meta: Mapping[str, Any]) -> None:
+        """Load the entries of :meth:`checkpoint_meta`, which a checkpoint of an older release may lack."""
+
+    def before_round(self, round_: int) -> None:
+        """Run before any party trains in the round."""
+
+    def step_hook(self) -> StepHook | None:
+        """Return a hook for this round's local steps. It runs after the strategy's hook."""
+        return None
+
+    def on_trained(self, trained: Trained, params: Tensor, weights: NDArray[np.float32]) -> None:
+        """Inspect hosted parties that have finished training, given the global model and their weights."""
+
+    def after_server_step(self, params: Tensor, round_: Round) -> None:
+        """Change the new global model in place, identically on every rank. Skipped if no update counted."""
+
+    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+        """Run when the round's exchange and server step are done."""
+
+    def after_evaluation(self, scores: Scores) -> None:
+        """Receive the scores of the round that has just ended."""
+
+    def metrics(self) -> Mapping[str, Any]:
+        """Return the entries to add to the round's record."""
+        return {}
+
+    def after_record(self, rounds_done: int, metrics: Mapping[str, Any]) -> None:
+        """Run when the round has been measured. ``metrics`` holds the entries of all callbacks."""
+
+    def after_checkpoint(self) -> None:
+        """Run when a checkpoint has been written and further rounds follow."""
+
+    def stop_reason(self) -> str | None:
+        """Return why the run is complete before its last round, or None. This must not communicate.
+
+        The loop asks before the first round, and after each round and evaluation.
+        """
+        return None
+
+    def summary(self) -> Mapping[str, str]:
+        """Return the rows to add to the table at the end of the run."""
+        return {}
