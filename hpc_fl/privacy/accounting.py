@@ -7,6 +7,7 @@ Mironov: Rényi Differential Privacy, 2017; Abadi et al.: Deep Learning with Dif
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import inf
@@ -16,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.errors import ConfigError
+from hpc_fl.privacy.record import Event, Relation
 
 if TYPE_CHECKING:
     from dp_accounting import DpEvent, NeighboringRelation
@@ -108,4 +110,34 @@ def noise_for(release: Release, epsilon: float, rounds: int, delta: float) -> fl
         low, high = (low, middle) if enough(middle) else (middle, high)
         if high - low < 1e-3 * high:
             break
+    return high
+
+
+def relation_of(calls: Mapping[Event, int]) -> Relation:
+    """Return the neighbouring relation under which all of the calls have a bound."""
+    replaces = any(event.relation == "replace_one" or event.drawn is not None for event in calls)
+    return "replace_one" if replaces else "add_or_remove"
+
+
+def epsilon_of(calls: Mapping[Event, int], delta: float) -> float:
+    """Return the epsilon at ``delta`` of a composition of calls, under :func:`relation_of` them."""
+    replaces, total, orders = relation_of(calls) == "replace_one", 0.0, None
+    for event, count in calls.items():
+        if event.drawn is not None:
+            release = Release(event.multiplier, drawn=event.drawn)
+        else:
+            release = Release(event.multiplier / 2) if replaces else Release(event.multiplier, event.rate)
+        orders, divergences = _divergences(release)
+        total = total + count * divergences
+    return 0.0 if orders is None else float(dp_accounting().rdp.compute_epsilon(orders, total, delta)[0])
+
+
+def calibrate(calls: Callable[[float], Mapping[Event, int]], epsilon: float, delta: float) -> float:
+    """Return the smallest noise multiplier, to a thousandth, whose ``calls`` stay within a budget."""
+    if epsilon_of(calls(_MOST), delta) > epsilon:
+        raise ConfigError(f"epsilon {epsilon:g} at delta {delta:g}: not within reach")
+    low, high = 1e-3, _MOST
+    while high > 1.001 * low:
+        middle = (low * high) ** 0.5
+        low, high = (low, middle) if epsilon_of(calls(middle), delta) <= epsilon else (middle, high)
     return high
