@@ -9,6 +9,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
 from hpc_fl.config.exchange import ExchangeSection
+from hpc_fl.config.modes import Mode
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.pairing import problems_of
 from hpc_fl.config.privacy import Budget
@@ -275,6 +276,28 @@ class Config(Section):
     device: Device = "auto"
     trace: bool = False
     runs: Path = Path("runs")
+
+    @property
+    def mode(self) -> Mode:
+        """The mode in which the rounds are executed."""
+        if self.partition.name == "vertical":
+            return Mode.VERTICAL
+        if self.exchange.topology is not None:
+            return Mode.GOSSIP
+        if self.streams:
+            return Mode.STREAMING
+        virtual = self.timing is not None
+        if self.keeps_pace == "asynchronous":
+            return Mode.VIRTUAL_ASYNCHRONOUS if virtual else Mode.ASYNCHRONOUS
+        if self.keeps_pace == "ssp":
+            return Mode.VIRTUAL_SSP if virtual else Mode.SSP
+        if self.exchange.overlap:
+            return Mode.OVERLAP
+        if self.cohort.late == "next":
+            return Mode.VIRTUAL_LATE_NEXT if virtual else Mode.LATE_NEXT
+        if self.cohort.first or self.cohort.within:
+            return Mode.VIRTUAL_DEADLINE if virtual else Mode.DEADLINE
+        return Mode.VIRTUAL_SYNCHRONOUS if virtual else Mode.SYNCHRONOUS
 
     @property
     def timing(self) -> Simulate | None:
