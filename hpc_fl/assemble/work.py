@@ -23,8 +23,8 @@ from hpc_fl.errors import ConfigError, DataError, ModelError, few
 from hpc_fl.flat import FlatModel
 from hpc_fl.models.checks import Trial, linear_layer
 from hpc_fl.parallel import Split
+from hpc_fl.privacy.dp_sgd import PrivateBackward
 from hpc_fl.privacy.packages import require_packages
-from hpc_fl.privacy.steps import PrivateBackward
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training import auto
 from hpc_fl.training.batches import LocalSteps

@@ -59,17 +59,20 @@ class NoiseSection(Named):
 
 
 class PrivateSteps(Section):
-    """DP-SGD: in every local step each sample's gradient is held to ``norm``, and their sum gets noise of
-    ``multiplier`` times that. It hides samples of a party, not parties.
+    """DP-SGD, which protects single samples: every local step clips each sample's gradient to ``norm`` and
+    adds Gaussian noise of ``multiplier`` times ``norm`` to the sum. Without ``multiplier``, the noise is
+    calibrated from ``privacy.epsilon``. ``sampling`` is shuffle (the batches of ordinary training) or poisson
+    (secret random batches, which need much less noise for the same epsilon).
     """
 
     norm: Positive = 1.0
-    multiplier: Positive
+    multiplier: Positive | None = None
+    sampling: Literal["shuffle", "poisson"] = "shuffle"
 
 
 class Budget(Section):
-    """With noise: a run ends before it says more of a party than ``epsilon``, but for a chance of ``delta``.
-    Null: it is only counted.
+    """The (epsilon, delta) budget of a run with noise. The run stops before it would exceed ``epsilon``.
+    Without ``epsilon``, the privacy loss is only reported.
     """
 
     epsilon: Positive | None = None

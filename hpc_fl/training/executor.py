@@ -47,10 +47,11 @@ class LocalWork:
 
 
 class StepHook:
-    """What an algorithm does during local work (FedProx, SCAFFOLD, DP-SGD, ...); here nothing.
+    """What an algorithm does during local work (FedProx, SCAFFOLD, pruning, ...); here nothing.
 
     An executor calls it for one party or for many at once: every tensor has a row for each of ``party_ids``,
-    (B, trainable), and only ``grads`` may be written. ``received``: what the parties started from. What it
+    (B, trainable), and a method may write only what it names.
+    ``received``: what the parties started from. What it
     changes of the states that the strategy was given of ``party_ids`` is put back for those that the round
     does not count in the end.
     """
@@ -60,6 +61,9 @@ class StepHook:
 
     def gradient(self, party_ids: Sequence[int], params: Tensor, grads: Tensor, received: Tensor) -> None:
         """Before each local step: may change ``grads`` in place, ahead of clipping and the optimiser."""
+
+    def project(self, party_ids: Sequence[int], params: Tensor, received: Tensor) -> None:
+        """Run before the first step and after each step. May change ``params`` to enforce a constraint."""
 
     def end(self, party_ids: Sequence[int], params: Tensor, received: Tensor) -> None:
         """After the last local step of a round."""
@@ -116,6 +120,8 @@ class LocalBuffers:
         self._model = model
         self._initial = model.local_state()
         self._kept: PartyStates = {}
+        self.secure_sum: Callable[[Tensor], None] | None = None
+        """Sums a float32 host tensor over the ranks in place, if the run uses secure aggregation."""
 
     def enter(self, party_id: int) -> None:
         """Puts the party's buffers into the module."""
@@ -147,7 +153,13 @@ class LocalBuffers:
         for state in self._kept.values():
             total[:-1] += self._flatten_on_host(state)
         total[-1] = len(self._kept)
-        transport.allreduce(total)
+        if self.secure_sum is None:
+            transport.allreduce(total)
+        else:
+            transport.allreduce(total[-1:])
+            values = total[:-1].float()
+            self.secure_sum(values)
+            total[:-1] = values
         mean = total[:-1] / total[-1] if total[-1] > 0 else template
         sizes = [t.numel() for t in self._initial.values()]
         merged = {}

@@ -157,6 +157,7 @@ class RowGroup:
         self._bind(None)
         if self.hook is not None:
             self.hook.start(self.ids, self.received)
+            self.hook.project(self.ids, self.values[: len(self.ids)], self.received)
 
     def _bind(self, old: torch.optim.Optimizer | None) -> None:
         """Takes up the first ``width`` rows, with the state that the optimiser ``old`` had for them."""
@@ -203,6 +204,8 @@ class RowGroup:
                 self._optimizer.step()
             for values, before, has_gradient in unused:
                 values.copy_(torch.where(has_gradient, values, before))
+            if self.hook is not None:
+                self.hook.project(self.ids[:active], self.values[:active], self.received[:active])
         return kept
 
     def update(self, parties: int) -> Tensor:

@@ -41,6 +41,11 @@ class HogwildExecutor(LoopExecutor):
         steps = iter(range(int(plan.steps[0])))
         rates = [work.optimizer.learning_rate(round_, step) for step in range(int(plan.steps[0]))]
         batch_rows = plan.rows_on(x.device)
+        ids, shared = (party_id,), slice(model.shared)
+        params, start = model.params[shared].unsqueeze(0), received[shared].unsqueeze(0)
+        if hook is not None:
+            hook.start(ids, start)
+            hook.project(ids, params, start)
         stream = torch.cuda.current_stream(x.device) if x.is_cuda else None
 
         def take_steps(_: int) -> Tensor:
@@ -52,7 +57,13 @@ class HogwildExecutor(LoopExecutor):
                 outputs = model(x.index_select(0, rows))
                 loss = batch_loss(work.loss, outputs, y.index_select(0, rows))
                 found = torch.autograd.grad(loss, model.parameters, allow_unused=True)
+                if hook is not None:
+                    grads = self._flattened(found)
+                    hook.gradient(ids, params, grads[shared].unsqueeze(0), start)
+                    found = tuple(segment.of(grads) for segment in model.segments)
                 self._add(found, rates[step])
+                if hook is not None:
+                    hook.project(ids, params, start)
                 total += loss.detach()
             return total
 
@@ -63,14 +74,24 @@ class HogwildExecutor(LoopExecutor):
                 total = torch.stack(list(pool.map(take_steps, range(threads)))).sum(0)
         finally:
             torch.set_num_threads(threads)
-        sound = not plan.steps[0] or self._buffers.leave(party_id)
+        if hook is not None:
+            hook.end(ids, params, start)
+        valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         update = model.values.sub_(received)
         loss = (total / max(1, int(plan.steps[0]))).float()
-        if not sound:
+        if not valid:
             loss.fill_(torch.nan)
         samples = samples_of(store, work.loss, [party_id])
         return Trained((party_id,), update.unsqueeze(0), loss, samples, plan.steps)
+
+    def _flattened(self, gradients: tuple[Tensor | None, ...]) -> Tensor:
+        """Return a thread's gradients as one new tensor, with zeros for unused parameters."""
+        flat = torch.zeros_like(self._model.params)
+        for segment, part in zip(self._model.segments, gradients, strict=True):
+            if part is not None:
+                segment.of(flat).copy_(part)
+        return flat
 
     @torch.no_grad()
     def _add(self, gradients: tuple[Tensor | None, ...], rate: float) -> None:

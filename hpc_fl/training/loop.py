@@ -1,4 +1,4 @@
-"""The executor that trains one party after another: any model, any optimiser."""
+"""The executor that trains one party after another, with any model and any optimiser."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -7,6 +7,7 @@ from math import nan
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.counter import key
@@ -15,7 +16,7 @@ from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice import parts_of
 from hpc_fl.slots import Share
 from hpc_fl.state import PartyStates, State
-from hpc_fl.training.batches import plan_batches
+from hpc_fl.training.batches import BatchPlan, plan_batches
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import (
     LocalBuffers,
@@ -32,7 +33,10 @@ from hpc_fl.training.seeding import Stream
 from hpc_fl.training.svrg import VarianceReduced
 
 Backward = Callable[[Tensor, Tensor], Tensor]
-"""The loss of a batch (x, y), a scalar; adds its gradients to those of the model's parameters."""
+"""Adds the gradients of a batch (x, y) to the parameters' ``.grad``, and returns the scalar loss."""
+
+Step = Callable[["Stepper", int], Tensor]
+"""Takes a party's local step with the given number, and returns the scalar loss of its batch."""
 
 
 class LoopExecutor:
@@ -60,7 +64,7 @@ class LoopExecutor:
         self._buffers = buffers
         self.optimizers: PartyStates = {}
         self.leg = 0
-        """Which of the rounds that a party trains before it sends: each has an order of its own."""
+        """The index of the local round, if a party trains several per exchange. Each has its own order."""
         self.part = slice(None)
         """The steps of the round that the next calls take, where a round is trained in parts."""
         self.before_step: Callable[[], object] = lambda: None
@@ -86,35 +90,47 @@ class LoopExecutor:
         model.load(received)
         self._buffers.enter(party_id)
         x, y = store[party_id]
-        backward = self._backward
-        if work.variance_reduced and plan.steps[0]:
-            backward = VarianceReduced(model, backward, x, y, work.steps.batch_size or len(x))
+        take_step = self._steps_of(party_id, x, y, plan)
         steps = range(int(plan.steps[0]))[self.part]
-        stepper = _Stepper(
+        stepper = Stepper(
             model, work, party_id, received, round_, hook, self.optimizers.get(party_id, {}), steps.start
         )
         total = torch.zeros((), device=model.device)
-        batch_rows = plan.rows_on(x.device)
         for step in steps:
             self.before_step()
-            rows = batch_rows(step)
-            batch = x.index_select(0, rows), y.index_select(0, rows)
-            loss = backward(*batch)
-            total += loss
-            stepper.step(loss, partial(backward, *batch))
+            total += take_step(stepper, step)
         # A party without samples has not trained, and is not in the mean of those that have.
-        sound = not plan.steps[0] or self._buffers.leave(party_id)
+        valid = not plan.steps[0] or self._buffers.leave(party_id)
         model.collect_buffers()
         if work.keep_optimizer and plan.steps[0]:
             self.optimizers[party_id] = stepper.remembered()
         update = stepper.update()
-        if model.share.ranks > 1:  # a party counts whole or not at all, whatever ranks its layers are on
-            spoilt = ~_is_finite(update) | (not sound)
-            sound = model.share.together(spoilt.float()).item() == 0
-        if not sound:
+        if model.share.ranks > 1:  # All ranks that hold a party's layers must agree on its exclusion.
+            invalid = ~_is_finite(update) | (not valid)
+            valid = model.share.together(invalid.float()).item() == 0
+        if not valid:
             total.fill_(nan)
-        loss, samples = (total / max(1, len(steps))).reshape(1), samples_of(store, work.loss, [party_id])
+        loss, samples = (total / max(1, len(steps))).reshape(1), self._weight(store, party_id)
         return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
+
+    def _steps_of(self, party_id: int, x: Tensor, y: Tensor, plan: BatchPlan) -> Step:
+        """Return the local step of a party with the samples ``x`` and ``y``. The model holds its values."""
+        backward, batch_rows = self._backward, plan.rows_on(x.device)
+        if self._work.variance_reduced and plan.steps[0]:
+            backward = VarianceReduced(self._model, backward, x, y, self._work.steps.batch_size or len(x))
+
+        def take(stepper: Stepper, step: int) -> Tensor:
+            rows = batch_rows(step)
+            batch = x.index_select(0, rows), y.index_select(0, rows)
+            loss = backward(*batch)
+            stepper.step(loss, partial(backward, *batch))
+            return loss
+
+        return take
+
+    def _weight(self, store: PartyStore, party_id: int) -> NDArray[np.int64] | NDArray[np.float64]:
+        """Return the number of samples by which the party's update is weighted, with shape (1,)."""
+        return samples_of(store, self._work.loss, [party_id])
 
 
 def _is_finite(values: Tensor) -> Tensor:
@@ -138,8 +154,8 @@ def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor
 
 
 @dataclass(eq=False)
-class _Stepper:
-    """What follows each backward pass of a party: the algorithm's hook, clipping, the optimiser."""
+class Stepper:
+    """Applies the strategy's hook, gradient clipping and the optimiser after each backward pass."""
 
     model: FlatModel
     work: LocalWork
@@ -153,7 +169,7 @@ class _Stepper:
     @torch.no_grad()
     def __post_init__(self) -> None:
         model, work = self.model, self.work
-        # The flat gradient costs one more pass over memory: only where something reads or changes it whole.
+        # The flat gradient costs one more pass over memory, so it is gathered only if something needs it.
         plain = self.hook is None and work.clip_norm is None and not work.gradient_only and model.plain
         self._gathers = not plain
         self._leaves = self._master_leaves() if self._gathers else list(model.parameters)
@@ -162,14 +178,22 @@ class _Stepper:
         remind(self._optimizer, self._leaves, self.optimizer_state)
         if self.hook is not None:
             self.hook.start((self.party,), self._row(self.received))
+            self._publish()
+
+    def _publish(self) -> None:
+        """Let the hook constrain the float32 values, then copy them to parameters of other types."""
+        if self.hook is not None:
+            self.hook.project((self.party,), self._row(self.model.params), self._row(self.received))
+        self.model.publish()
 
     def _row(self, values: Tensor) -> Tensor:
-        """The part of ``values`` that a hook takes, (1, shared)."""
+        """Return the shared part of ``values`` in the shape that a hook takes, (1, shared)."""
         return values[: self.model.shared].unsqueeze(0)
 
     def _master_leaves(self) -> list[Tensor]:
-        """The float32 values as leaves that take the flat gradient: one for each parameter, as some may have
-        none. To plain SGD none is the same as zeros, and one leaf does.
+        """Return the float32 values as leaves, one per parameter, because some may have no gradient.
+
+        Plain SGD treats a missing gradient like zeros, so it gets a single leaf.
         """
         model = self.model
         self._whole = self.work.optimizer.plain_sgd
@@ -177,9 +201,12 @@ class _Stepper:
         return [leaf.detach().requires_grad_() for leaf in leaves]
 
     @torch.no_grad()
-    def step(self, loss: Tensor, again: Callable[[], Tensor]) -> None:
-        """After a backward pass that has found ``loss``. ``again``: the same with the parameters as they are
-        then.
+    def step(self, loss: Tensor, again: Callable[[], Tensor] | None = None) -> None:
+        """Take an optimiser step after a backward pass.
+
+        Args:
+            loss: The loss of that backward pass.
+            again: Repeats the backward pass at the current parameters. Only L-BFGS needs it.
         """
         self._take_gradients()
         if not self.work.gradient_only:
@@ -187,7 +214,7 @@ class _Stepper:
             self.taken += 1
             self._optimizer.step(self._closure(loss, again))
             if self._gathers:
-                self.model.publish()
+                self._publish()
         if not self._gathers:
             self.model.clear_grads()
 
@@ -215,16 +242,17 @@ class _Stepper:
         pairs = zip(model.segments, model.has_grad, strict=True)
         return [segment.of(grads) if has_grad else None for segment, has_grad in pairs]
 
-    def _closure(self, loss: Tensor, again: Callable[[], Tensor]) -> Callable[[], Tensor] | None:
-        """For an optimiser that looks at several points in a step."""
-        if not self.work.optimizer.searches:
+    def _closure(self, loss: Tensor, again: Callable[[], Tensor] | None) -> Callable[[], Tensor] | None:
+        """Return the closure for an optimiser that evaluates several points in a step."""
+        if again is None or not self.work.optimizer.searches:
             return None
         known = [loss]
 
         def evaluate() -> Tensor:
             if known:
                 return known.pop()
-            self.model.publish()
+            with torch.no_grad():
+                self._publish()
             self.model.clear_grads()
             found = again()
             with torch.no_grad():
@@ -234,12 +262,12 @@ class _Stepper:
         return evaluate
 
     def remembered(self) -> dict[str, Tensor]:
-        """What the optimiser is to go on with in the party's next round."""
+        """Return the optimiser's state for the party's next round."""
         return remembered(self._optimizer, self._leaves)
 
     @torch.no_grad()
     def update(self) -> Tensor:
-        """Ends the local work: local values minus received ones, made in the model's own buffer; (n,)."""
+        """End the local work and return the update (n,), which overwrites the model's own buffer."""
         if self.hook is not None:
             self.hook.end((self.party,), self._row(self.model.params), self._row(self.received))
         values = self.model.values.sub_(self.received)
@@ -250,8 +278,12 @@ class _Stepper:
 
 @torch.no_grad()
 def clip_rows_(grads: Tensor, norm: float, share: Share | None = None) -> None:
-    """Scales rows of ``grads`` (B, n) in place to an L2 norm of at most ``norm``; smaller ones stay.
-    ``share``: where other ranks hold the rest of the rows.
+    """Clip each row in place.
+
+    Args:
+        grads: The gradients, of shape (B, n).
+        norm: The largest L2 norm of a row.
+        share: Sums the squared norms over ranks, if other ranks hold the rest of each row.
     """
     norms = torch.linalg.vector_norm(grads, dim=1, keepdim=True)
     if share is not None and share.ranks > 1:

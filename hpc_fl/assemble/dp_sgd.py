@@ -1,0 +1,152 @@
+"""Builds the settings of DP-SGD from the configuration, forecasts its cost, and calibrates its noise."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.data.source import Int64Array
+from hpc_fl.errors import ConfigError
+from hpc_fl.privacy.account import decode_calls, encode_calls
+from hpc_fl.privacy.accounting import calibrate, epsilon_of
+from hpc_fl.privacy.dp_sgd import DpSgd
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.privacy.record import Event, Group, PrivacyRecord
+from hpc_fl.training.cohort import Cohort
+from hpc_fl.training.executor import LocalWork
+
+
+def dp_sgd_of(config: Config, sizes: Int64Array) -> DpSgd:
+    """Return the settings of ``training.dp``, whose multiplier must be given or calibrated."""
+    section = config.training.dp
+    assert section is not None
+    assert section.multiplier is not None, "with_calibrated_noise sets the multiplier"
+    return DpSgd(section.norm, section.multiplier, section.sampling, sizes if config.data.online else None)
+
+
+def arrivals_per_round(config: Config, sizes: Int64Array) -> int:
+    """Return how often one party can arrive in a round: repeatedly if a buffer exceeds the parties."""
+    buffer = int(config.strategy.options().get("buffer", 1))
+    return buffer if buffer > np.count_nonzero(sizes) else 1
+
+
+def forecast_local_work(
+    config: Config, work: LocalWork, sizes: Int64Array, hosted: Iterable[int], record: PrivacyRecord
+) -> None:
+    """Declare the most that a round of local work costs each hosted party, or why that has no bound.
+
+    Args:
+        config: The configuration, with its noise calibrated.
+        work: The local work of a round.
+        sizes: The number of samples of every party.
+        hosted: The parties of this rank.
+        record: This rank's record.
+    """
+    training = config.training
+    if training.balance_classes and (training.dp is not None or config.exchange.noise is not None):
+        record.no_bound("training.balance_classes weights every loss by exact class counts")
+    if training.dp is None:
+        return
+    arrivals = arrivals_per_round(config, sizes)
+    for party, event, count in dp_sgd_of(config, sizes).round_costs(work, sizes, hosted):
+        record.forecast("dp_sgd", {event: arrivals * count}, party)
+
+
+def with_calibrated_noise(
+    config: Config,
+    work: LocalWork,
+    sizes: Int64Array,
+    cohort: Cohort,
+    record: PrivacyRecord,
+    transport: Transport,
+) -> Config:
+    """Fill in a missing ``training.dp.multiplier``. Every rank must call this.
+
+    The multiplier is the smallest with which the most exposed party's budget lasts for all rounds.
+
+    Args:
+        config: The configuration. A resumed run already has its multiplier.
+        work: The local work of a round.
+        sizes: The number of samples of every party.
+        cohort: Names the parties of each round.
+        record: This rank's record, which holds what the preparation of the data has cost.
+        transport: The ranks that train.
+
+    Returns:
+        The configuration with a multiplier, or ``config`` itself if there is nothing to calibrate.
+
+    Raises:
+        ConfigError: If there is no ``privacy.epsilon``, or no noise can meet it.
+    """
+    section, budget = config.training.dp, config.privacy
+    if section is None or section.multiplier is not None:
+        return config
+    if budget.epsilon is None:
+        raise ConfigError(
+            "training.dp.multiplier: not set, and there is no privacy.epsilon to calibrate it from. "
+            "Set one of the two."
+        )
+    require_packages()
+    spent, planned = _spent(record, transport), _planned_rounds(config, sizes, cohort)
+    unit = dp_sgd_of(_with_multiplier(config, 1.0), sizes)
+    # Among parties with the same event and the same earlier costs, only the largest count matters.
+    counts: dict[tuple[Event, frozenset[tuple[Event, int]]], int] = defaultdict(int)
+    for party, event, count in unit.round_costs(work, sizes, range(len(sizes))):
+        earlier = spent.get(None, Counter()) + spent.get(party, Counter())
+        profile = event, frozenset(earlier.items())
+        counts[profile] = max(counts[profile], count * int(planned[party]))
+    multiplier = 0.0
+    # The cost grows roughly as rate^2 * count, so the first party usually decides.
+    for (event, before), count in sorted(counts.items(), key=lambda i: -((i[0][0].rate or 1) ** 2) * i[1]):
+        calls = partial(_calls, dict(before), event, count)
+        if not multiplier or epsilon_of(calls(multiplier), budget.delta) > budget.epsilon:
+            try:
+                multiplier = calibrate(calls, budget.epsilon, budget.delta)
+            except ConfigError as error:
+                raise ConfigError(f"privacy.epsilon: {error}") from error
+    # Machines may round differently, and all ranks must record the same event.
+    return _with_multiplier(config, float(broadcast_bytes(transport, repr(multiplier).encode())))
+
+
+def _calls(earlier: Mapping[Event, int], event: Event, count: int, multiplier: float) -> Counter[Event]:
+    return Counter(earlier) + Counter({replace(event, multiplier=multiplier): count})
+
+
+def _with_multiplier(config: Config, multiplier: float) -> Config:
+    assert config.training.dp is not None
+    section = config.training.dp.model_copy(update={"multiplier": multiplier})
+    return config.model_copy(update={"training": config.training.model_copy(update={"dp": section})})
+
+
+def _spent(record: PrivacyRecord, transport: Transport) -> dict[Group, Counter[Event]]:
+    """Return the calls that all ranks have recorded so far, by group."""
+    found: dict[Group, Counter[Event]] = {}
+    for encoded in allgather_bytes(transport, json.dumps(encode_calls(record.calls())).encode()):
+        for (group, event), count in decode_calls(json.loads(encoded)).items():
+            found.setdefault(group, Counter())[event] += count
+    return found
+
+
+def _planned_rounds(config: Config, sizes: Int64Array, cohort: Cohort) -> Int64Array:
+    """Return for how many rounds of local work each party's budget has to last.
+
+    A round begins only if every party could afford it, so the last round counts for all parties.
+    """
+    if config.in_real_time:  # Any party may arrive in every round, and have one more update in flight.
+        rounds = np.full(len(sizes), config.rounds + 1)
+    elif config.data.online:  # Samples can move to whichever party trains.
+        rounds = np.full(len(sizes), config.rounds)
+    else:
+        rounds = np.ones(len(sizes), np.int64)
+        for round_ in range(config.rounds - 1):
+            rounds[list(cohort(round_))] += 1
+    planned: Int64Array = rounds * config.sends_apart["push"] * arrivals_per_round(config, sizes)
+    return planned

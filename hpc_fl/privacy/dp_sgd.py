@@ -1,0 +1,288 @@
+"""DP-SGD: local steps on clipped per-sample gradients with Gaussian noise.
+
+Abadi et al.: Deep Learning with Differential Privacy, CCS 2016. The optimiser, the strategy's hook and the
+update see a party's samples only through :class:`PrivateBackward`, so all of them are post-processing.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Iterable, Iterator
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import partial
+from math import isfinite
+from typing import Literal, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.data.parties import PartyStore
+from hpc_fl.flat import FlatModel
+from hpc_fl.privacy.batches import Batch, PoissonSampler, Sampler, ShuffleSampler
+from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.per_sample import Chunk, PerSampleGradients
+from hpc_fl.privacy.record import Event, Group, PrivacyRecord, SampleUses
+from hpc_fl.training.batches import BatchPlan
+from hpc_fl.training.determinism import seed_generators
+from hpc_fl.training.executor import LocalBuffers, LocalWork, step_count
+from hpc_fl.training.loop import LoopExecutor, Step, Stepper
+from hpc_fl.training.losses import Loss
+from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.upload import upload
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class DpSgd:
+    """The settings of DP-SGD, and the privacy cost that follows from them.
+
+    Attributes:
+        norm: The L2 norm to which each sample's gradient is clipped.
+        multiplier: The standard deviation of the noise divided by ``norm``.
+        sampling: How batches are drawn: see :mod:`hpc_fl.privacy.batches`.
+        shared_sizes: If samples can move between parties, the current sizes of all parties. Every party is
+            then charged the largest sampling rate among them.
+    """
+
+    norm: float
+    multiplier: float
+    sampling: Literal["shuffle", "poisson"] = "shuffle"
+    shared_sizes: NDArray[np.int64] | None = None
+
+    def event(self, work: LocalWork, samples: int) -> Event:
+        """Return the description of one noisy gradient of a party with this many samples."""
+        if self.sampling == "shuffle":
+            return Event("sample", self.multiplier, "replace_one")
+        if self.shared_sizes is not None:
+            samples = int(self.shared_sizes.min(where=self.shared_sizes > 0, initial=samples))
+        expected = _expected_batch(work, samples)
+        return Event("sample", self.multiplier, rate=expected / samples if expected < samples else None)
+
+    def round_costs(
+        self, work: LocalWork, sizes: NDArray[np.int64], parties: Iterable[int]
+    ) -> Iterator[tuple[int, Event, int]]:
+        """Yield (party, event, count): the most that one round of local work costs each party with samples.
+
+        Args:
+            work: The local work of a round.
+            sizes: The number of samples of every party, by id.
+            parties: The parties to report.
+        """
+        ids = [party for party in parties if sizes[party]]
+        counts, schedule = sizes[ids], replace(step_count(work), stream=None)  # Nobody straggles.
+        steps = schedule.total(counts, ids)
+        if self.sampling == "shuffle":
+            steps = -(-steps // schedule.per_epoch(counts))
+        events = {size: self.event(work, size) for size in set(counts.tolist())}
+        costs = steps * gradients_per_step(work)
+        yield from zip(ids, map(events.__getitem__, counts.tolist()), costs.tolist(), strict=True)
+
+
+def gradients_per_step(work: LocalWork) -> int:
+    """Return the number of noisy gradients that a local step is charged: 1, or the limit of L-BFGS."""
+    return _lbfgs_evaluations(work.optimizer) if work.optimizer.searches and not work.gradient_only else 1
+
+
+def _lbfgs_evaluations(optimizer: OptimizerSpec) -> int:
+    """Torch tests ``max_eval`` after an iteration, so a step can exceed it by one evaluation."""
+    iterations = int(optimizer.options.get("max_iter", 20))
+    evaluations = max(1, int(optimizer.options.get("max_eval") or iterations * 5 // 4))
+    if optimizer.options.get("line_search_fn") is not None:
+        return evaluations + 1
+    return max(1, min(iterations, max(2, evaluations)))
+
+
+def _expected_batch(work: LocalWork, samples: int) -> int:
+    return min(work.steps.batch_size or samples, samples)
+
+
+class PrivateBackward:
+    """A backward pass that adds the noisy mean of the clipped per-sample gradients to ``.grad``.
+
+    A sample whose gradient is not finite counts as zero, since a failed step would reveal that sample.
+
+    Args:
+        model: The model.
+        loss: The loss of a sample.
+        norm: The L2 norm to which each sample's gradient is clipped.
+        multiplier: The standard deviation of the noise divided by ``norm``.
+        record: The record in which calls are counted. By default a new one.
+        micro_batch: The most samples that pass through the model at once. None sets no limit.
+
+    Raises:
+        ModelError: If training changes a buffer of the model, as BatchNorm does.
+    """
+
+    def __init__(
+        self,
+        model: FlatModel,
+        loss: Loss,
+        norm: float,
+        multiplier: float,
+        record: PrivacyRecord | None = None,
+        micro_batch: int | None = None,
+    ) -> None:
+        self._model, self._micro_batch = model, micro_batch
+        self._gradients = PerSampleGradients(model, loss)
+        event = Event("sample", multiplier, "replace_one")
+        self._mechanism = GaussianMechanism(norm, event, record or PrivacyRecord())
+        self._group: Group = None
+        self._batch: Batch | None = None
+        self._warned: set[Group] = set()
+
+    def of_party(self, party: int, event: Event) -> Self:
+        """Return a backward pass whose calls are recorded as ``event`` for the samples of ``party``."""
+        bound = copy(self)
+        bound._group, bound._mechanism = party, replace(self._mechanism, event=event)
+        return bound
+
+    def on_batch(self, x: Tensor, y: Tensor, batch: Batch) -> Tensor:
+        """Run the backward pass on a batch of the samples ``x`` and ``y``, with its divisor and its cost."""
+        rows = upload(batch.rows, x.device)
+        self._batch = batch
+        try:
+            return self(x.index_select(0, rows), y.index_select(0, rows))
+        finally:
+            self._batch = None
+
+    def __call__(self, x: Tensor, y: Tensor) -> Tensor:
+        """Add the noisy gradient of a batch to ``.grad``, and return the mean loss, which has no noise."""
+        divisor, cost = (len(x), 1) if self._batch is None else (self._batch.divisor, self._batch.cost)
+        parameters = self._model.parameters
+        total, loss = self._mechanism.sum_like(parameters), 0.0
+        for grads, losses in self._chunks(x, y):
+            norms, chunk_loss = total.add(grads), losses.sum().item()
+            if not isfinite(chunk_loss + norms.sum().item()):
+                self._warn_of_non_finite_sample()
+                chunk_loss = losses.double().nan_to_num(0.0, 0.0, 0.0).sum().item()
+            loss += chunk_loss
+        for parameter, noisy in zip(parameters, total.release(self._group, cost), strict=True):
+            grad = noisy.div_(divisor).to(parameter.dtype)
+            parameter.grad = grad if parameter.grad is None else parameter.grad.add_(grad)
+        # A party with an infinite loss is excluded from its round, which one sample must not bring about.
+        return torch.full((), max(-1e30, min(loss / divisor, 1e30)), device=x.device)
+
+    def _chunks(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
+        if self._micro_batch is None:
+            return self._gradients(x, y)
+        parts = zip(x.split(self._micro_batch), y.split(self._micro_batch), strict=True)
+        return (chunk for part in parts for chunk in self._gradients(*part))
+
+    def _warn_of_non_finite_sample(self) -> None:
+        if self._group not in self._warned:
+            self._warned.add(self._group)
+            logger.warning(
+                "training.dp: a sample of party %s has a loss or gradient that is not finite, and counts as "
+                "zero. Check the party's data and the learning rate.",
+                self._group,
+            )
+
+
+class PrivateExecutor(LoopExecutor):
+    """Trains one party at a time with DP-SGD, and records every noisy gradient for that party.
+
+    Args:
+        model: The rank's model.
+        store: The samples of the hosted parties.
+        work: The local work of a round.
+        buffers: The parties' personal parameters.
+        settings: The clipping norm, the noise and the sampling.
+        record: This rank's record.
+
+    Raises:
+        ModelError: If training changes a buffer of the model, as BatchNorm does.
+    """
+
+    def __init__(
+        self,
+        model: FlatModel,
+        store: PartyStore,
+        work: LocalWork,
+        buffers: LocalBuffers,
+        settings: DpSgd,
+        record: PrivacyRecord,
+    ) -> None:
+        super().__init__(model, store, work, buffers)
+        size = work.steps.batch_size
+        micro_batch = size // work.accumulate if size and work.accumulate > 1 else None
+        self._private = PrivateBackward(
+            model, work.loss, settings.norm, settings.multiplier, record, micro_batch
+        )
+        self._settings, self._record = settings, record
+        self._unfinished: dict[int, SampleUses] = {}
+        """The counts of parties whose round is trained in parts."""
+
+    def _steps_of(self, party_id: int, x: Tensor, y: Tensor, plan: BatchPlan) -> Step:
+        # With known dropout masks, one more sample would shift the masks of all that follow it in the batch.
+        seed_generators(secrets.randbits(64), self._model.devices)
+        event, sampler = self._settings.event(self._work, len(x)), self._sampler(party_id, len(x), plan)
+        backward, limit = self._private.of_party(party_id, event), gradients_per_step(self._work)
+
+        def evaluate(step: int) -> Tensor:
+            return backward.on_batch(x, y, sampler.draw(step))
+
+        def take(stepper: Stepper, step: int) -> Tensor:
+            loss = evaluate(step)
+            if not self._work.optimizer.searches:
+                stepper.step(loss)
+                return loss
+            objective = _IntegratedLoss(self._model, partial(evaluate, step), limit)
+            stepper.step(objective.value, objective)
+            # L-BFGS stops when the noisy gradients tell it to. Composition needs a count that is fixed.
+            unused = sum(sampler.draw(step).cost for _ in range(limit - objective.evaluations))
+            self._record.add(event, party_id, unused)
+            return loss
+
+        return take
+
+    def _sampler(self, party_id: int, samples: int, plan: BatchPlan) -> Sampler:
+        if self._settings.sampling == "poisson":
+            return PoissonSampler(samples, _expected_batch(self._work, samples))
+        earlier = self._unfinished.pop(party_id, None)
+        uses = earlier if earlier is not None and self.part.start else SampleUses(samples)
+        if self.part.stop is not None:
+            self._unfinished[party_id] = uses
+        return ShuffleSampler(plan, uses)
+
+    def _weight(self, store: PartyStore, party_id: int) -> NDArray[np.int64]:
+        """Return the party's public size. The number of its labels that are not padding is not public."""
+        return store.extents([party_id])[1]
+
+
+class _IntegratedLoss:
+    """The closure of L-BFGS, whose line search and stopping rule must not see the true loss.
+
+    Its value is the change of the loss since the step began, integrated from the noisy gradients by the
+    trapezoidal rule. Create it after the step's first backward pass.
+
+    Args:
+        model: The model, whose ``.grad`` attributes hold the first gradient.
+        backward: Computes a new noisy gradient at the current parameters.
+        limit: The most gradients of the step. Further calls repeat the last gradient.
+    """
+
+    def __init__(self, model: FlatModel, backward: Callable[[], Tensor], limit: int) -> None:
+        self._model, self._backward, self._limit = model, backward, limit
+        self._point, self._gradient = model.params.clone(), model.collect_grads().clone()
+        self._restore_grads()
+        self.value, self.evaluations = torch.zeros((), dtype=torch.float64, device=model.device), 1
+
+    def __call__(self) -> Tensor:
+        previous, point = self._gradient, self._model.params.clone()
+        if self.evaluations < self._limit:
+            self.evaluations += 1
+            self._backward()
+            self._gradient = self._model.collect_grads().clone()
+        self.value = self.value + (previous + self._gradient).dot(point - self._point) / 2
+        self._point = point
+        self._restore_grads()
+        return self.value
+
+    def _restore_grads(self) -> None:
+        for segment, parameter in zip(self._model.segments, self._model.parameters, strict=True):
+            parameter.grad = segment.of(self._gradient).to(parameter.dtype, copy=True)
