@@ -6,7 +6,7 @@ import torch
 
 from hpc_fl.assemble.parts import pick_device
 from hpc_fl.config import Config
-from hpc_fl.config.pairing import problems_of
+from hpc_fl.config.compatibility import check_config
 from hpc_fl.parallel.workers import Workers
 
 
@@ -38,7 +38,7 @@ def why_unsharded(config: Config, local_rank: int) -> str | None:
         return f"this rank does not have {section.shards} different devices"
     # A single sharded stage runs in the pipeline, so it has the restrictions of several stages.
     pipelined = config.model_copy(update={"parallel": section.model_copy(update={"stages": 2})})
-    problem = next(problems_of(pipelined), None)
+    problem = next(check_config(pipelined), None)
     return problem and f"it has the restrictions of parallel.stages ({problem})"
 
 

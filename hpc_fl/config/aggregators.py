@@ -1,4 +1,4 @@
-"""How the parties' updates become one: a section for each rule, with where it stands."""
+"""The ``exchange.aggregator`` section: how the updates of a round are combined into one."""
 
 from __future__ import annotations
 
@@ -11,54 +11,75 @@ from hpc_fl.limits import Count, Positive, Whole
 
 
 class Robust(Named):
-    """A rule for parties of which some may be wrong. ``bucket``: it gets means of so many parties each."""
+    """A rule that tolerates Byzantine parties. It is applied to the means of ``bucket`` updates each."""
 
     bucket: Count = 1
 
     def options(self) -> dict[str, Any]:
-        """The rule's arguments: every key but the name and ``bucket``."""
+        """Return the rule's arguments: every key but the name and ``bucket``."""
         return {key: value for key, value in super().options().items() if key != "bucket"}
 
+    @property
+    def compares_updates(self) -> bool:
+        """Whether the rule finds outliers by comparing a round's updates, rather than by a fixed bound."""
+        return True
+
+    def buckets(self, updates: int) -> int:
+        """Return the number of rows that the rule sees in a round of ``updates`` updates."""
+        return -(-updates // self.bucket)
+
     def is_mean(self, parties: int) -> bool:
-        """Whether of so many updates it is the plain mean, which one wrong party can spoil."""
-        return -(-parties // self.bucket) == 1
+        """Return whether the rule is no better than the mean in a round of ``parties`` updates."""
+        return self.compares_updates and self.buckets(parties) <= 2
 
 
 class TrimmedMeanSection(Robust):
-    """The mean of every element over the parties, without the share ``trim`` of them at either end."""
+    """The coordinate-wise mean without the largest and the smallest share ``trim`` of the values."""
 
     name: Literal["trimmed_mean"] = "trimmed_mean"
     made_by = "robust:TrimmedMean"
     trim: Annotated[float, Field(ge=0, lt=0.5)] = 0.1
 
     def is_mean(self, parties: int) -> bool:
-        return int(self.trim * -(-parties // self.bucket)) == 0
+        return int(self.trim * self.buckets(parties)) == 0
 
 
 class Counting(Robust):
-    """``attackers``: so many parties may be wrong."""
+    """A rule that assumes at most ``attackers`` Byzantine parties."""
 
     attackers: Whole = 1
 
+    def most_attackers(self, updates: int) -> int:
+        """Return the largest f for which a round of ``updates`` updates has 2f + 3 buckets, or else 0."""
+        return max(0, (self.buckets(updates) - 3) // 2)
+
 
 class NormBoundSection(Robust):
-    """The mean of updates that are at most ``norm`` long; null: the median of all parties' norms."""
+    """The mean of the updates after clipping each to ``norm``; None uses the median of their norms."""
 
     name: Literal["norm_bound"] = "norm_bound"
     made_by = "robust:NormBound"
     norm: Positive | None = None
 
+    @property
+    def compares_updates(self) -> bool:
+        return self.norm is None
+
 
 class CentredClippingSection(Robust):
-    """``steps`` towards the updates, in each of which a party pulls by at most ``radius``."""
+    """``steps`` iterations towards the updates, in each of which a party pulls by at most ``radius``."""
 
     name: Literal["centred_clipping"] = "centred_clipping"
     made_by = "robust:CentredClipping"
     radius: Positive = 1.0
     steps: Count = 3
 
+    @property
+    def compares_updates(self) -> bool:
+        return False
 
-Mean = Named.plain("mean", "The weighted mean, which alone may travel as sums.")
+
+Mean = Named.plain("mean", "The weighted mean, the only rule that can be computed from partial sums.")
 
 if TYPE_CHECKING:
     Aggregator = Named
@@ -66,7 +87,7 @@ else:
     Aggregator = one_of(
         "mean",
         Mean,
-        Robust.plain("median", "The median of every element over the parties.", "robust:Median"),
+        Robust.plain("median", "The coordinate-wise median.", "robust:Median"),
         TrimmedMeanSection,
         Robust.plain("geometric_median", "The point nearest to all updates.", "robust:GeometricMedian"),
         Counting.plain("krum", "The update whose neighbours are nearest.", "robust:Krum"),

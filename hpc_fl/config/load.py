@@ -10,12 +10,13 @@ from typing import Any, Final, TypeVar, get_args
 import yaml
 from pydantic import BaseModel, ValidationError
 
+from hpc_fl.config.data import with_private_partition
 from hpc_fl.config.numbers import read_value
 from hpc_fl.config.run import Config
 from hpc_fl.config.section import expand, name_of
+from hpc_fl.config.stored import upgrade_config
 from hpc_fl.config.torch_names import nearest
 from hpc_fl.errors import ConfigError
-from hpc_fl.formats import config_of_today
 
 Made = TypeVar("Made", bound=BaseModel)
 
@@ -31,7 +32,7 @@ def load_config(path: Path | None = None, overrides: Sequence[str] = ()) -> Conf
     Setting ``section.name`` to another component drops the keys that belonged to the one before. Raises
     :class:`ConfigError` naming the key, what was given, what is allowed.
     """
-    return change({} if path is None else config_of_today(read_yaml(path), path), overrides)
+    return change({} if path is None else upgrade_config(read_yaml(path), path), overrides)
 
 
 def change(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
@@ -57,7 +58,7 @@ def _value(text: str) -> Any:
 
 def make_config(tree: Mapping[str, Any]) -> Config:
     """The configuration that a nested mapping describes. Raises :class:`ConfigError`."""
-    return make_section(Config, config_of_today(tree))
+    return with_private_partition(make_section(Config, upgrade_config(tree)))
 
 
 def make_section(kind: type[Made], tree: Mapping[str, Any]) -> Made:
@@ -133,7 +134,7 @@ def _line(item: Any, root: type[BaseModel]) -> str:
         return f"{path}: missing; this key is needed"
     message = str(item["msg"]).removeprefix("Value error, ")
     if not path:
-        return message  # a pairing: the message names the keys itself
+        return message  # a compatibility check: the message names the keys itself
     if kind == "value_error":
         return f"{path}: {message}"
     expected = re.sub(

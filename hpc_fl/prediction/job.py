@@ -15,7 +15,7 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.codecs import CustomCodec
-from hpc_fl.config.pairing.parties import VERTICAL
+from hpc_fl.config.modes import Mode
 from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.prediction.gossip import Gossip, compared
@@ -61,8 +61,8 @@ def job_of(config: Config, parameters: int | None = None) -> Job:
         )
     if config.keeps_pace != "synchronous" or config.timing is not None:
         raise ConfigError("pace, simulate: predict knows rounds in which all wait; leave them out")
-    if config.partition.name == VERTICAL:
-        raise ConfigError(f"partition: {VERTICAL}: predict knows updates, and there activations travel")
+    if config.mode is Mode.VERTICAL:
+        raise ConfigError("partition: vertical: predict knows updates, and there activations travel")
     if config.training.personal or config.strategy.spec.whole_models:
         raise ConfigError(
             "training.personal, strategy: predict does not know what personal parameters save, nor what "

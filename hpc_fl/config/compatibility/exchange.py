@@ -1,0 +1,156 @@
+"""Checks that codec, collective, error feedback, aggregator and server ranks fit together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpc_fl.compression.specs import IdentitySpec
+from hpc_fl.config.aggregators import Counting, Robust
+from hpc_fl.config.exchange import ErrorFeedbackSection
+from hpc_fl.config.modes import Mode
+from hpc_fl.config.options import UPDATE_ATTACKS, UPDATE_BASED_COHORTS
+from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.section import Custom
+
+
+def check_collective(config: RunSchema) -> Iterator[str]:
+    """Yield an error if the collective cannot carry the codec, or sums updates that are needed singly."""
+    if config.mode is Mode.GOSSIP:
+        return
+    exchange, attack = config.exchange, config.attack
+    codec, collective = exchange.codec, exchange.carrier
+    needs_single_updates = {
+        f"exchange.aggregator: got {exchange.aggregator.name!r}": exchange.aggregator.name != "mean",
+        f"exchange.error_feedback.momentum: got {exchange.error_feedback.momentum}": (
+            exchange.error_feedback.momentum
+        ),
+        f"{exchange.own_elements}: got true": exchange.own_elements,
+    }
+    if attack is not None and f"simulate.attack={attack.name}" in UPDATE_ATTACKS:
+        needs_single_updates[f"simulate.attack: got {attack.name!r}"] = True
+    for got in (got for got, given in needs_single_updates.items() if given and collective != "allgather"):
+        yield (
+            f"{got} with exchange.collective: {collective}, which sums the updates on each rank before "
+            "they are sent. Set exchange.collective: allgather."
+        )
+    if collective not in codec.spec.carried_by:
+        yield (
+            f"exchange.collective: got {exchange.collective!r} with exchange.codec: {codec.name}, "
+            f"expected {' or '.join(('auto', *codec.spec.carried_by))}"
+        )
+    if exchange.warmup and collective in ("dense", "allgather"):
+        yield (
+            f"exchange.warmup: got {exchange.warmup} with exchange.collective: {collective}, which has no "
+            "uncompressed warm-up. Remove exchange.warmup."
+        )
+    if ignores_global_k(config):
+        instead = "comm.servers" if config.comm.servers else f"exchange.collective: {collective}"
+        yield (
+            f"exchange.sparse.global_k: got true with {instead}, but only the sparse collective selects "
+            "elements of the sum. Remove exchange.sparse.global_k."
+        )
+
+
+def ignores_global_k(config: RunSchema) -> bool:
+    """Return whether ``global_k`` is set for a sparsifier whose sum another collective forms."""
+    exchange = config.exchange
+    other_collective = exchange.carrier != "sparse" or config.comm.servers > 0
+    return exchange.sparse.global_k and exchange.codec.spec.selects and other_collective
+
+
+def check_error_feedback(config: RunSchema) -> Iterator[str]:
+    """Yield an error if error feedback, or its masking, has no meaning for the codec."""
+    exchange = config.exchange
+    feedback, codec = exchange.error_feedback, exchange.codec
+    got = f"exchange.error_feedback: got true with exchange.codec: {codec.name}"
+    if feedback.enabled and isinstance(codec.spec, IdentitySpec):
+        yield f"{got}, which is lossless and leaves no residual. Remove exchange.error_feedback."
+    if feedback.enabled and codec.spec.lossy and codec.spec.unbiased:
+        yield f"{got} and exchange.codec.unbiased: true, which would correct the loss twice. Use one of them."
+    if feedback.enabled and exchange.carrier == "halves":
+        yield (
+            f"{got} and exchange.collective: halves, which rounds partial sums in flight. Remove "
+            "exchange.error_feedback, or set exchange.collective: allgather."
+        )
+    if feedback.masking and not (feedback.momentum and exchange.keeps is not False):
+        yield (
+            "exchange.error_feedback.masking: got true, but there is no momentum to mask. Set "
+            "exchange.error_feedback.momentum, or remove masking."
+        )
+    if feedback.masking and not codec.spec.selects:
+        yield (
+            f"exchange.error_feedback.masking: got true with exchange.codec: {codec.name}, which selects no "
+            "elements. Use a sparsifier such as topk, or remove masking."
+        )
+
+
+def check_own_elements(config: RunSchema) -> Iterator[str]:
+    """Yield an error if parties cannot keep their unsent elements in models of their own."""
+    exchange, strategy, cohort = config.exchange, config.strategy, config.cohort.name
+    if not exchange.own_elements:
+        return
+    got, spec = f"{exchange.own_elements}: got true with", strategy.spec
+    if spec.by_share or spec.whole_models or isinstance(strategy, Custom) or strategy.name == "fedsgd":
+        yield f"{got} strategy: {strategy.name}, which manages the parties' models itself. Use fedavg."
+    if f"cohort={cohort}" in UPDATE_BASED_COHORTS:
+        yield f"{got} cohort: {cohort}, which compares whole updates. Use another cohort."
+    if not exchange.codec.spec.selects:
+        yield f"{got} exchange.codec: {exchange.codec.name}, which selects no elements. Use topk instead."
+    local = exchange.error_feedback.local
+    plain = ErrorFeedbackSection(enabled=local or None, local=local)
+    if exchange.aggregator.name != "mean" or exchange.error_feedback != plain:
+        yield f"{got} exchange.aggregator or exchange.error_feedback, both of which it replaces. Remove them."
+
+
+def check_robust_rule(config: RunSchema) -> Iterator[str]:
+    """Yield an error if a robust aggregator gets too few updates to resist an attacker."""
+    rule, updates = config.exchange.aggregator, config.expected_updates
+    if not isinstance(rule, Robust):
+        return
+    if compares_too_few_updates(config):
+        yield (
+            f"exchange.aggregator: got {rule.name!r}, which compares the updates of a round, but this run "
+            f"aggregates {updates} at a time, so the rule cannot resist a Byzantine party. Use norm_bound "
+            "with a fixed norm, centred_clipping, or at least 3 updates per round (in asynchronous mode, "
+            "fedbuff with a buffer of 3 or more)."
+        )
+    if isinstance(rule, Counting) and rule.attackers > rule.most_attackers(updates):
+        yield (
+            f"exchange.aggregator.attackers: got {rule.attackers} with {updates} updates in a round and "
+            f"bucket: {rule.bucket}, but {rule.name} needs {2 * rule.attackers + 3} buckets. Aggregate more "
+            "updates per round, or lower attackers or bucket."
+        )
+
+
+def compares_too_few_updates(config: RunSchema) -> bool:
+    """Return whether the aggregator compares updates, and a round has too few to tell an outlier."""
+    rule, asynchronous = config.exchange.aggregator, config.keeps_pace != "synchronous"
+    too_few = config.expected_updates < 3 if asynchronous else config.single_update
+    return isinstance(rule, Robust) and rule.compares_updates and too_few
+
+
+def check_servers(config: RunSchema) -> Iterator[str]:
+    """Yield an error if server ranks or load balancing cannot work with these settings."""
+    exchange, comm = config.exchange, config.comm
+    if comm.balance and config.data.local:
+        yield "comm.balance: got true with data.local, whose parties cannot leave their rank. Remove it."
+    if comm.balance and config.checkpoint.every is None:
+        yield (
+            "comm.balance: got true with checkpoint.every: null, but parties move only at checkpoints. Set "
+            "checkpoint.every."
+        )
+    if not comm.servers:
+        return
+    got = f"comm.servers: got {comm.servers} with"
+    if exchange.collective != "auto" or exchange.carrier == "allgather":
+        yield (
+            f"{got} exchange.collective: {exchange.carrier}, but the servers replace the collective and only "
+            "form sums. Use collective auto with the mean, or remove comm.servers."
+        )
+    if not exchange.codec.spec.divisible or exchange.carrier == "lowrank":
+        yield (
+            f"{got} exchange.codec: {exchange.codec.name}, which cannot encode one server's shard by itself. "
+            "Use another codec, or remove comm.servers."
+        )
+    if config.data.local:
+        yield f"{got} data.local, where every rank brings its own parties. Remove comm.servers."

@@ -1,0 +1,90 @@
+"""Checks that topology, mixing method, codec and strategy fit together in gossip mode."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpc_fl.config.exchange import CHANGING, DIRECTED
+from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.strategies import FedAvg
+
+
+def check_mixing(config: RunSchema) -> Iterator[str]:
+    """Yield an error if the mixing method cannot use the codec, the topology or the cohort."""
+    exchange, topology = config.exchange, config.exchange.topology
+    if topology is None:
+        return
+    codec, gossip, methods = exchange.codec, exchange.gossip, exchange.codec.spec.mixed_by
+    if not methods:
+        yield (
+            f"exchange.codec: got {codec.name!r} with exchange.topology: {topology.name}, but no mixing "
+            "method supports this codec. Use topk, onebit, bf16 or another contractive codec."
+        )
+        return
+    method = exchange.method
+    if method not in methods:
+        yield (
+            f"exchange.gossip.method: got {method!r} with exchange.codec: {codec.name}, "
+            f"expected {' or '.join(('auto', *methods))}"
+        )
+    if gossip.radius is not None and method not in ("dense", "direct"):
+        yield (
+            f"exchange.gossip.radius: got {gossip.radius} with exchange.gossip.method: {method}, whose "
+            "compressed differences cannot be clipped. Use a codec without error feedback, such as bf16."
+        )
+    if isinstance(gossip.step, float) and method in ("dense", "direct"):
+        yield (
+            f"exchange.gossip.step: got {gossip.step} with exchange.gossip.method: {method}, which always "
+            "takes a full step. Remove exchange.gossip.step."
+        )
+    if method == "choco" and topology.name in CHANGING:
+        yield (
+            f"exchange.topology: got {topology.name!r} with exchange.codec: {codec.name}, whose compressed "
+            "differences (exchange.gossip.method: choco) need the same neighbours in every round. Use "
+            "exponential or ring, or exchange.gossip.method: squeeze."
+        )
+    if method == "choco" and (config.cohort.name != "all" or config.strategy.name == "sgp"):
+        yield (
+            f"exchange.codec: got {codec.name!r} (exchange.gossip.method: choco) with cohort: "
+            f"{config.cohort.name} and strategy: {config.strategy.name}, but compressed differences need all "
+            "parties and doubly stochastic weights. Use cohort: all and a strategy other than sgp, or "
+            "exchange.gossip.method: squeeze, or a codec such as bf16."
+        )
+
+
+def check_gossip_strategy(config: RunSchema) -> Iterator[str]:
+    """Yield an error if the strategy needs other mixing weights than the topology gives."""
+    exchange, strategy, weights = config.exchange, config.strategy.name, config.exchange.gossip.weights
+    if exchange.topology is None:
+        return
+    topology = exchange.topology.name
+    if strategy == "fedavg" and config.strategy != FedAvg():
+        yield (
+            f"strategy: got fedavg with lr or weighting and exchange.topology: {topology}, where there is no "
+            "server step. Remove these keys; plain fedavg runs as dpsgd."
+        )
+    if weights != "auto" and (strategy in ("sgp", "adpsgd") or topology == "base"):
+        owner = "exchange.topology: base" if topology == "base" else f"strategy: {strategy}"
+        yield f"exchange.gossip.weights: got {weights!r} with {owner}, which has its own weights. Use auto."
+    if strategy == "sgp" and topology == "hierarchical":
+        yield (
+            "strategy.name: got 'sgp' with exchange.topology: hierarchical, whose weights preserve the mean "
+            "without push-sum. Use dpsgd."
+        )
+    if strategy == "d2" and topology in DIRECTED:
+        yield (
+            f"exchange.topology: got {topology!r} with strategy: d2, which needs symmetric weights. Use an "
+            "undirected topology, such as ring, torus or hypercube."
+        )
+    if strategy == "adpsgd" and exchange.gossip.radius is not None:
+        yield (
+            f"exchange.gossip.radius: got {exchange.gossip.radius} with strategy: adpsgd, whose pairwise "
+            "averaging does not clip. Use dpsgd, or remove exchange.gossip.radius."
+        )
+    pairwise = topology not in (*DIRECTED, *CHANGING, "hierarchical") and config.cohort.name == "all"
+    if strategy == "adpsgd" and not (pairwise and exchange.method == "dense"):
+        yield (
+            f"strategy.name: got 'adpsgd' with exchange.topology: {topology}, exchange.codec: "
+            f"{exchange.codec.name} and cohort: {config.cohort.name}. Use a static undirected topology such "
+            "as ring, codec identity and cohort all."
+        )

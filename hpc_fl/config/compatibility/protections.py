@@ -1,0 +1,130 @@
+"""The options that secure aggregation, noise on updates and DP-SGD can be combined with.
+
+Each guarantee holds only if nothing else reveals what the feature hides, so these are allow-lists: a new
+option is rejected together with a privacy feature until somebody has shown that the guarantee still holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from hpc_fl.config import options as o
+from hpc_fl.config.options import Options, choices, keys
+
+
+@dataclass(frozen=True)
+class Protection:
+    """A privacy feature.
+
+    Attributes:
+        option: The option that switches the feature on.
+        title: The feature's name in messages and in the documentation.
+        requirement: A clause that says what the feature needs from other options.
+        options: The options that the feature can be combined with.
+        reasons: Why some options are missing from ``options``, where ``requirement`` does not explain it.
+    """
+
+    option: str
+    title: str
+    requirement: str
+    options: Options
+    reasons: Mapping[str, str]
+
+
+_LOCAL_ONLY: Final = (
+    o.LOCAL_STEPS
+    | o.WHOLE_MODEL_STEPS
+    | o.UNEVEN_STEPS
+    | o.LOCAL_ATTACKS
+    | keys("training", "keep_optimizer balance_classes accumulate")
+)
+_OTHER_GRADIENTS: Final = (
+    o.HALF_PRECISION
+    | o.CONCURRENT_EXECUTORS
+    | o.REPEATED_SAMPLES
+    | {"training.autocast", "training.solver=svrg", "parallel.stages"}
+)
+"""Options that change how a party computes its update, and are hidden by anything that hides the update."""
+
+_ANY_PROTECTION: Final = (
+    _LOCAL_ONLY
+    | o.PRUNING
+    | o.CLIPPING
+    | o.SUMMED_COMPRESSION
+    | o.AVERAGING
+    | choices("strategy", "diloco fedsgd")
+    | choices("cohort", "all uniform poisson fixed")
+    | keys("comm", "servers balance")
+    | {"cohort.within", "simulate", "stop", "privacy.epsilon", "data.online", "evaluate.holdout"}
+)
+_SAMPLE_BASED_COHORTS: Final = choices("cohort", "weighted clustered")
+
+SECURE_AGGREGATION: Final = Protection(
+    o.SECURE,
+    "secure aggregation",
+    "ranks may learn only the sum of all updates",
+    _ANY_PROTECTION
+    | _OTHER_GRADIENTS
+    | _SAMPLE_BASED_COHORTS
+    | o.DRIFT_CORRECTING
+    | choices("strategy", "ditto custom")
+    | {"training.personal", "training.solver=cocoa", "parallel.party_ranks", "cohort.first", "student"}
+    | {o.NOISE, o.DP_SGD},
+    {
+        **dict.fromkeys(o.BOUNDING_RULES | o.MAJORITY_RULES, "the rule has to see every party's update"),
+        **dict.fromkeys(o.UPDATE_BASED_COHORTS, "the cohort is chosen from each party's update"),
+        **dict.fromkeys(o.MODEL_SHARING, "every rank receives the parties' models"),
+        **dict.fromkeys(o.OWN_ELEMENTS, "every rank learns which party sent which elements"),
+        "cohort=power_of_choice": "the cohort is chosen from each party's loss",
+        "exchange.dense.algorithm": "masked sums use their own collective",
+    },
+)
+
+UPDATE_NOISE: Final = Protection(
+    o.NOISE,
+    "noise on updates",
+    "a party may influence the result only through its clipped update in a sum",
+    _ANY_PROTECTION | _OTHER_GRADIENTS | o.REDUCTIONS | o.UPDATE_ATTACKS | {"partition=vertical", o.SECURE},
+    {
+        **dict.fromkeys(
+            _SAMPLE_BASED_COHORTS | o.UPDATE_BASED_COHORTS | {"cohort=power_of_choice"},
+            "the cohort depends on the parties' data",
+        ),
+        "cohort.first": "removing one party lets another take its place",
+        "student": "the student learns from the parties' samples without noise",
+        "training.personal": "the final model holds the mean of the personal parameters without noise",
+        o.DP_SGD: "a run accounts either for whole parties or for single samples",
+    },
+)
+
+DP_SGD: Final = Protection(
+    o.DP_SGD,
+    "DP-SGD",
+    "a sample may influence the result only through its own clipped float32 gradient",
+    _ANY_PROTECTION
+    | _SAMPLE_BASED_COHORTS
+    | o.UPDATE_BASED_COHORTS
+    | o.DECENTRALISED
+    | o.ASYNCHRONOUS_STRATEGIES
+    | choices("strategy", "fednova scaffold")
+    | choices("pace", "asynchronous ssp")
+    | keys("cohort", "first late")
+    | o.PUSH_PULL
+    | o.REDUCTIONS
+    | o.OWN_ELEMENTS
+    | o.MIXING
+    | o.BOUNDING_RULES
+    | o.MAJORITY_RULES
+    | o.UPDATE_ATTACKS
+    | {"training.personal", "exchange.overlap", o.SECURE},
+    {
+        **dict.fromkeys(o.REPEATED_SAMPLES, "one sample may then be present several times"),
+        "cohort=power_of_choice": "the cohort is chosen from losses without noise",
+        "student": "the student learns from the parties' samples without noise",
+        o.NOISE: "a run accounts either for whole parties or for single samples",
+    },
+)
+
+PROTECTIONS: Final = (SECURE_AGGREGATION, UPDATE_NOISE, DP_SGD)

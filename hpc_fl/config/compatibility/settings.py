@@ -1,0 +1,72 @@
+"""Find the options that a configuration sets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from hpc_fl.config.modes import Mode
+from hpc_fl.config.options import CHOICES, PARAMETERS, UNRESTRICTED
+from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.section import Custom, Named, Section
+
+_OWNERS: Final = {key: option for option, keys in PARAMETERS.items() for key in keys}
+_CLASSIFIED: Final = UNRESTRICTED.union(_OWNERS, *(mode.options for mode in Mode))
+
+
+@dataclass(frozen=True)
+class Setting:
+    """An ``option`` that is set, with the ``key`` and the ``value`` that set it."""
+
+    option: str
+    key: str
+    value: object
+
+    def __str__(self) -> str:
+        """Return the beginning of an error message, such as ``strategy.name: got 'fedavg'``."""
+        return f"{self.key}: got {show(self.value)}"
+
+
+def show(value: object) -> str:
+    """Format a value for an error message, close to how it is written in a configuration file."""
+    if isinstance(value, Named):
+        return repr(value.name)
+    if isinstance(value, Section):
+        return str(value.model_dump(mode="json", exclude_defaults=True))
+    if value is None or isinstance(value, bool):
+        return "null" if value is None else str(value).lower()
+    return repr(list(value) if isinstance(value, tuple) else value)
+
+
+def restricted_settings(config: RunSchema) -> list[Setting]:
+    """Return the settings of ``config`` that its mode and its privacy features have to support."""
+    # `simulate` with only an attack leaves the clock alone, and several keys can imply pipeline stages.
+    inactive = UNRESTRICTED | {"parallel.stages"} | ({"simulate"} if config.timing is None else set())
+    found = [setting for setting in _walk(config, "") if setting.option not in inactive]
+    if config.parallel.total > 1:
+        found.append(Setting("parallel.stages", "parallel.stages", config.parallel.total))
+    return found
+
+
+def _walk(section: Section, prefix: str) -> Iterator[Setting]:
+    for name, field in type(section).model_fields.items():
+        key, value = prefix + name, getattr(section, name)
+        if isinstance(section, Named) and key not in _CLASSIFIED:
+            continue  # An argument of a component belongs to the component.
+        default = (
+            field.default if field.default_factory is None else field.get_default(call_default_factory=True)
+        )
+        only_groups_keys = isinstance(default, Section) and not isinstance(default, Named)
+        if key in CHOICES:
+            chosen = value if isinstance(value, tuple) else (value,)
+            yield from (_choice(key, one) for one in chosen if one is not None)
+        elif value != default and not only_groups_keys:
+            yield Setting(_OWNERS.get(key, key), key, value)
+        if isinstance(value, Section):
+            yield from _walk(value, f"{key}.")
+
+
+def _choice(key: str, value: Named | str) -> Setting:
+    name = value if isinstance(value, str) else "custom" if isinstance(value, Custom) else value.name
+    return Setting(f"{key}={name}", f"{key}.name" if key in ("strategy", "cohort") else key, value)

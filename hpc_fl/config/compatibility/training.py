@@ -1,0 +1,190 @@
+"""Checks of local training: steps, schedule, executor, optimiser, solver, pruning and model parallelism."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.section import Custom
+from hpc_fl.config.strategies import FedAvg
+from hpc_fl.config.torch_names import MATRIX_WISE, WARMUP_COSINE
+from hpc_fl.config.training import Cnn, ResNet18, Training
+
+_TOLERATED_BY_COCOA: Final = {"epochs", "batch_size", "optimizer", "loss", "executor"}
+"""Keys of ``training`` that the digits example sets, and that therefore cannot be errors."""
+
+
+def check_steps(config: RunSchema) -> Iterator[str]:
+    """Yield an error if gradient accumulation or steps by speed lack a value that they build on."""
+    training, speeds = config.training, config.training.speeds
+    if training.accumulate > 1 and training.batch_size is None:
+        yield (
+            f"training.batch_size: got null with training.accumulate: {training.accumulate}, but a full "
+            "batch leaves nothing to accumulate. Set a batch size."
+        )
+    if training.steps_by and training.steps is None:
+        yield "training.steps: got null with training.steps_by: speed. Set it to the fastest party's steps."
+    if speeds is not None and not (training.steps_by and len(speeds) == config.parties):
+        yield (
+            f"training.speeds: got {len(speeds)} values; expected one for each of the {config.parties} "
+            "parties, together with training.steps_by: speed"
+        )
+
+
+def check_schedule(config: RunSchema) -> Iterator[str]:
+    """Yield an error if a per-step schedule lacks the number of steps, or the warm-up outlasts the run."""
+    training, schedule = config.training, config.training.schedule
+    if schedule is None:
+        return
+    if schedule.per == "step" and training.steps is None:
+        yield "training.schedule.per: got 'step' with training.steps: null. Set the steps of a round."
+    warmup, length = schedule.options().get("warmup", 0), config.rounds * training.rates
+    if schedule.name == WARMUP_COSINE and not (isinstance(warmup, int) and 0 <= warmup < length):
+        yield (
+            f"training.schedule.warmup: got {warmup!r}, expected 0 to {length - 1}, as the run has {length} "
+            f"{schedule.per}s"
+        )
+
+
+def check_executor(config: RunSchema) -> Iterator[str]:
+    """Yield an error if ``vmap`` or ``hogwild`` cannot train this model with these settings."""
+    executor = config.training.executor
+    obstacles = {"vmap": _vmap_obstacles, "hogwild": _hogwild_obstacles}.get(executor)
+    for obstacle in obstacles(config) if obstacles else ():
+        yield f"training.executor: got {executor!r}, which cannot be used: {obstacle}. Use loop or auto."
+
+
+def _vmap_obstacles(config: RunSchema) -> Iterator[str]:
+    training, model = config.training, config.model
+    own_state = {
+        "personal": training.personal,
+        "keep_optimizer": config.keeps_optimizer,
+        "solver": training.solver,
+    }
+    yield from (f"training.{key} gives each party its own state" for key, on in own_state.items() if on)
+    if isinstance(model, ResNet18) and model.norm == "batch":
+        yield "model.norm: batch updates its statistics during training (model.norm: group does not)"
+    if isinstance(model, Cnn) and model.dropout > 0:
+        yield "model.dropout is above 0, and dropout masks are drawn per party"
+    if training.optimizer.name in MATRIX_WISE:
+        yield f"training.optimizer.name: {training.optimizer.name} needs each party's matrices separately"
+    if training.autocast:
+        yield "training.autocast is set, and it computes only in float32"
+    yield from _whole_float32_step_obstacles(config)
+
+
+def _hogwild_obstacles(config: RunSchema) -> Iterator[str]:
+    """Yield the reasons why a step is more than one addition of its own gradient."""
+    optimizer, strategy = config.training.optimizer, config.strategy
+    options = {key: value for key, value in optimizer.options().items() if key != "lr" and value}
+    if optimizer.name != "SGD" or options or config.keeps_optimizer:
+        yield f"it needs plain SGD, and training.optimizer is {optimizer.name} with {options or 'its state'}"
+    if strategy.spec.corrects or strategy.name == "fedsgd" or isinstance(strategy, Custom):
+        yield f"strategy {strategy.name} changes the local steps"
+    if config.training.solver is not None:
+        yield "training.solver replaces the local steps"
+    yield from _whole_float32_step_obstacles(config)
+
+
+def _whole_float32_step_obstacles(config: RunSchema) -> Iterator[str]:
+    training = config.training
+    if training.dtype not in (None, "float32"):
+        yield f"training.dtype is {training.dtype}, and it computes only in float32"
+    if training.accumulate > 1:
+        yield f"training.accumulate is {training.accumulate}, and it steps after every batch"
+    if config.parallel.total > 1:
+        yield f"parallel.stages is {config.parallel.total}, and it needs the model on one device"
+
+
+def check_optimizer(config: RunSchema) -> Iterator[str]:
+    """Yield an error if ``training.optimizer_rest`` has nothing to update, or cannot run beside Muon."""
+    training = config.training
+    if training.optimizer_rest and training.rest is None:
+        yield (
+            f"training.optimizer_rest: got {training.optimizer_rest.name!r}, but training.optimizer: "
+            f"{training.optimizer.name} updates all parameters. Remove it, or use training.optimizer: Muon."
+        )
+    if training.rest and training.rest.name in ("Muon", "LBFGS"):
+        yield (
+            f"training.optimizer_rest.name: got {training.rest.name!r}, which cannot update the parameters "
+            "that Muon leaves. Use another, such as AdamW."
+        )
+
+
+def check_solver(config: RunSchema) -> Iterator[str]:
+    """Yield an error if a local solver for linear models cannot run with these settings."""
+    training, strategy, exchange = config.training, config.strategy, config.exchange
+    if training.solver is None:
+        return
+    got = f"training.solver: got {training.solver.name!r} with"
+    if config.model.name != "logistic" and not isinstance(config.model, Custom):
+        yield f"{got} model: {config.model.name}, which is not linear. Remove it, or use model: logistic."
+    conflicts = {
+        f"parallel.stages: {config.parallel.total}": config.parallel.total > 1,
+        "training.optimizer: LBFGS": training.optimizer.name == "LBFGS",
+        "strategy: fedsgd": strategy.name == "fedsgd",
+    }
+    for setting in (setting for setting, given in conflicts.items() if given):
+        yield f"{got} {setting}, but both decide how local steps are taken. Remove one of them."
+    if training.solver.name == "cocoa" and config.data.online:
+        yield f"{got} data.online, but its dual variables belong to fixed samples. Remove one of them."
+    plain = Training(solver=training.solver, **training.model_dump(include=_TOLERATED_BY_COCOA))
+    changed = strategy != FedAvg() or exchange.carrier != "dense" or exchange.transforms or training != plain
+    if training.solver.name == "cocoa" and changed:
+        yield (
+            f"{got} settings that change its exact solutions, which must be added up as they are. Use "
+            "strategy: fedavg with its defaults, no codec, no transforms and no other keys of training."
+        )
+
+
+def check_pruning(config: RunSchema) -> Iterator[str]:
+    """Yield an error if a lottery ticket would be rewound without a round left to retrain it."""
+    prune, rounds = config.training.prune, config.rounds
+    if prune is not None and prune.name == "lottery" and prune.rounds >= rounds:
+        yield (
+            f"training.prune.rounds: got {prune.rounds} of {rounds} rounds, so the lottery ticket would end "
+            f"at its initial values. Use at most {rounds - 1}, and leave some rounds for retraining."
+        )
+
+
+def check_pipeline(config: RunSchema) -> Iterator[str]:
+    """Yield an error for local steps that a pipeline of several stages cannot take."""
+    training = config.training
+    if config.parallel.total == 1:
+        return
+    if training.steps_by and training.speeds is None:
+        yield (
+            "training.speeds: got null with parallel.stages above 1, where speeds are not measured. Give one "
+            "speed per party."
+        )
+    if training.accumulate > 1:
+        yield (
+            f"training.accumulate: got {training.accumulate} with parallel.stages above 1. Use a larger "
+            "training.batch_size and more parallel.microbatches instead."
+        )
+
+
+def check_party_ranks(config: RunSchema) -> Iterator[str]:
+    """Yield an error for each setting that needs a party's whole model or update on one rank."""
+    ranks, training, strategy = config.parallel.party_ranks, config.training, config.strategy
+    if ranks == 1:
+        return
+    conflicts = {
+        "training.optimizer: LBFGS": training.optimizer.name == "LBFGS",
+        f"strategy: {strategy.name}": strategy.spec.whole_models or strategy.name == "adpsgd",
+        "exchange.transforms": config.exchange.transforms,
+        config.exchange.own_elements: config.exchange.own_elements,
+        "training.personal": training.personal,
+        "training.prune": training.prune,
+        "student": config.student,
+        "data.online": config.data.online,
+        "data.augment": config.data.augment,
+        "comm.servers": config.comm.servers,
+        "comm.balance": config.comm.balance,
+    }
+    for setting in (setting for setting, given in conflicts.items() if given):
+        yield (
+            f"{setting} cannot be used with parallel.party_ranks: {ranks}, because it needs each party on a "
+            "single rank. Remove it, or set parallel.party_ranks to 1."
+        )

@@ -1,0 +1,255 @@
+"""The top-level sections of a run's configuration, without the checks across sections."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from hpc_fl.config.cohort import All, Cohort
+from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
+from hpc_fl.config.exchange import ExchangeSection
+from hpc_fl.config.modes import Mode
+from hpc_fl.config.numbers import Text
+from hpc_fl.config.privacy import Budget
+from hpc_fl.config.section import Section
+from hpc_fl.config.strategies import FedAvg, Strategy
+from hpc_fl.config.timing import Attack, Pace, Simulate
+from hpc_fl.config.training import Cnn, Model, Training
+from hpc_fl.limits import Count, Positive, Share
+from hpc_fl.strategies.specs import DiLoCoSpec
+
+
+class Evaluate(Section):
+    """When and how the model is evaluated.
+
+    Attributes:
+        every: Evaluate after this many rounds, and after the last round.
+        parties: Also report the spread of accuracy over the parties.
+        holdout: The share of its samples that each party holds out as its own test set.
+    """
+
+    every: Count = 1
+    parties: bool = True
+    holdout: Annotated[float, Field(gt=0, lt=1)] | None = None
+
+
+class Checkpoint(Section):
+    """When checkpoints are written, and which are kept.
+
+    Attributes:
+        every: Write one after this many rounds, and at the end. None writes only the last.
+        keep: How many of the newest checkpoints are kept.
+        best: Also keep the checkpoint with the best accuracy, or the lowest loss for regression.
+    """
+
+    every: Count | None = 10
+    keep: Count = 3
+    best: bool = True
+
+
+class Stop(Section):
+    """Early stopping.
+
+    Attributes:
+        accuracy: Stop at an evaluation with at least this accuracy.
+        loss: Stop at an evaluation with at most this loss.
+        patience: Stop after this many evaluations in a row without improvement.
+    """
+
+    accuracy: Share | None = None
+    loss: float | None = None
+    patience: Count | None = None
+
+
+class StudentSection(Section):
+    """A smaller ``model`` that is distilled from the trained one in ``steps`` steps, after the last round."""
+
+    model: Model
+    steps: Count = 1000
+    temperature: Positive = 2.0
+
+
+class Telemetry(Section):
+    """What a run reports.
+
+    Attributes:
+        progress: Print a line for each round.
+        tensorboard: Write TensorBoard events. None does so if TensorBoard is installed.
+        report: Write a page of plots. None does so if matplotlib is installed.
+        mlflow: Log to MLflow.
+        wandb: Log to Weights & Biases.
+        audit: Each rank logs what it sends. None does so under ``data.local``.
+    """
+
+    progress: bool = True
+    tensorboard: bool | None = None
+    report: bool | None = None
+    mlflow: bool = False
+    wandb: bool = False
+    audit: bool | None = None
+
+
+class Comm(Section):
+    """Communication between ranks.
+
+    Attributes:
+        transport: The library that runs the collectives. Horovod needs ``scripts/install_horovod.sh``.
+        threads: Threads per rank. None uses the cores available to the rank.
+        timeout: The longest wait in seconds. None waits for ever; a dead rank still ends the job.
+        servers: How many ranks, the last ones, host no party and each sum one shard of all updates.
+        balance: Move parties to faster ranks after a checkpoint.
+        key: A file with a pre-shared key that every rank must prove to have.
+    """
+
+    transport: Literal["mpi", "horovod"] = "mpi"
+    threads: Count | None = None
+    timeout: Positive | None = None
+    servers: Annotated[int, Field(ge=0)] = 0
+    balance: bool = False
+    key: Path | None = None
+
+
+Device = Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d+)?)$")]
+
+
+class Parallel(Section):
+    """Pipeline and tensor parallelism within a party. :mod:`hpc_fl.parallel.plan` explains the other keys.
+
+    Attributes:
+        stages: The number of pipeline stages. None makes one for each device of the party.
+        party_ranks: How many consecutive ranks share one party's stages.
+        devices: The devices of each rank. None uses ``device``.
+        shards: How many consecutive devices share each layer of a stage.
+    """
+
+    stages: Count | None = None
+    party_ranks: Count = 1
+    devices: Annotated[tuple[Device, ...], Field(min_length=1)] | None = None
+    shards: Count = 1
+    microbatches: Count = 4
+    schedule: Literal["fill_drain", "1f1b", "zero_bubble"] = "1f1b"
+    checkpointing: Literal["never", "except_last", "always"] = "never"
+    balance: Literal["time", "parameters", "memory", "layers"] = "time"
+    cuts: tuple[str, ...] = ()
+    deferred_batchnorm: bool = True
+
+    @property
+    def total(self) -> int:
+        """The number of pipeline stages."""
+        devices = self.party_ranks * max(1, len(self.devices or "1") // self.shards)
+        return self.stages or (len(self.cuts) + 1 if self.cuts else devices)
+
+
+class RunSchema(Section):
+    """The keys of a run with their defaults, and the values derived from them.
+
+    :class:`hpc_fl.config.Config` adds the checks across sections.
+    """
+
+    name: Annotated[Text, Field(pattern=r"^[\w.+-]+$")] = "digits"
+    seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    rounds: Count = 30
+    max_failed_rounds: Count | None = 3
+    stop: Stop | None = None
+    parties: Count = 10
+    data: Data = Digits()
+    partition: Partition = Dirichlet()
+    model: Model = Cnn()
+    training: Training = Training()
+    parallel: Parallel = Parallel()
+    cohort: Cohort = All()
+    strategy: Strategy = FedAvg()
+    exchange: ExchangeSection = ExchangeSection()
+    privacy: Budget = Budget()
+    pace: Pace | None = None
+    simulate: Simulate | None = None
+    student: StudentSection | None = None
+    evaluate: Evaluate = Evaluate()
+    checkpoint: Checkpoint = Checkpoint()
+    telemetry: Telemetry = Telemetry()
+    comm: Comm = Comm()
+    device: Device = "auto"
+    trace: bool = False
+    runs: Path = Path("runs")
+
+    @property
+    def mode(self) -> Mode:
+        """The mode in which the rounds are executed."""
+        virtual, pace, cohort = self.timing is not None, self.keeps_pace, self.cohort
+        # The first match wins. A setting that would select a later mode is then an unsupported option.
+        selected = {
+            Mode.VERTICAL: self.partition.name == "vertical",
+            Mode.GOSSIP: self.exchange.topology is not None,
+            Mode.STREAMING: self.streams,
+            Mode.VIRTUAL_ASYNCHRONOUS if virtual else Mode.ASYNCHRONOUS: pace == "asynchronous",
+            Mode.VIRTUAL_SSP if virtual else Mode.SSP: pace == "ssp",
+            Mode.OVERLAP: self.exchange.overlap,
+            Mode.VIRTUAL_LATE_NEXT if virtual else Mode.LATE_NEXT: cohort.late == "next",
+            Mode.VIRTUAL_DEADLINE if virtual else Mode.DEADLINE: bool(cohort.first or cohort.within),
+            Mode.VIRTUAL_SYNCHRONOUS if virtual else Mode.SYNCHRONOUS: True,
+        }
+        return next(mode for mode, matches in selected.items() if matches)
+
+    @property
+    def timing(self) -> Simulate | None:
+        """The virtual-time settings, or None if the run is in real time."""
+        alone = self.attack is not None and self.simulate == Simulate(attack=self.attack)
+        return None if alone else self.simulate
+
+    @property
+    def attack(self) -> Attack | None:
+        """The simulated attack, if any."""
+        return None if self.simulate is None else self.simulate.attack
+
+    @property
+    def keeps_pace(self) -> str:
+        """The name of the synchronisation mode: ``pace``, or else the strategy's default."""
+        return self.strategy.spec.paces[0] if self.pace is None else str(self.pace.name)
+
+    @property
+    def keeps_optimizer(self) -> bool:
+        """Whether each party's optimiser state persists across rounds."""
+        return self.training.keep_optimizer or self.strategy.spec.keeps_optimizer
+
+    @property
+    def sends_apart(self) -> dict[str, int]:
+        """The rounds between two sends (``push``) and between two fetches (``pull``) of a party."""
+        options = {} if self.pace is None else self.pace.options()
+        return {key: options.get(key, 1) for key in ("push", "pull")}
+
+    @property
+    def streams(self) -> bool:
+        """Whether the model is sent in fragments, or with a delay, while the parties train."""
+        options = self.strategy.options() if issubclass(self.strategy.spec, DiLoCoSpec) else {}
+        return bool(options.get("fragments", 1) > 1 or options.get("delay", 0))
+
+    @property
+    def in_real_time(self) -> bool:
+        """Whether a background thread of each rank trains while the ranks exchange updates."""
+        return self.mode.trains_in_background
+
+    @property
+    def dense_algorithm(self) -> str:
+        """The dense allreduce algorithm. Under Horovod, ``auto`` means Horovod's own."""
+        named = self.exchange.dense.algorithm
+        return "mpi" if named == "auto" and self.comm.transport == "horovod" else named
+
+    @property
+    def expected_updates(self) -> int:
+        """The expected number of updates that one round aggregates."""
+        if self.keeps_pace != "synchronous":
+            return int(self.strategy.options().get("buffer", 1))
+        drawn: int = getattr(self.cohort, "size", int(getattr(self.cohort, "rate", 1.0) * self.parties))
+        return min(drawn, self.cohort.first or self.parties)
+
+    @property
+    def single_update(self) -> bool:
+        """Whether no round aggregates more than one update, although there are several parties."""
+        cohort = self.cohort
+        if self.keeps_pace != "synchronous":
+            return self.expected_updates == 1
+        # Cohorts that are sampled by norm send `size` updates only on average.
+        fixed_size = None if cohort.name == "norm" else getattr(cohort, "size", None)
+        return self.parties > 1 and 1 in (cohort.first, fixed_size)
