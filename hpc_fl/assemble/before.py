@@ -19,16 +19,21 @@ class Before:
     """``recipe``: how features were made of all sites' tables, and ``own`` the same of the columns that only
     the party of that name has; None where nothing is known. ``parties``: the names of those who took part,
     of whom some may be away now; they keep their numbers. ``classes``: that they had, 0 for none.
+    ``legacy_split``: the run began in a release that split its data in the same way with and without
+    differential privacy, and keeps that split.
     """
 
     recipe: Recipe | None = None
     own: Callable[[str], Recipe | None] = lambda _: None
     parties: tuple[str, ...] = ()
     classes: int = 0
+    legacy_split: bool = False
 
 
 NOTHING: Final = Before()
 """What a run has that begins."""
+_PRIVATE_SPLITS_SINCE: Final = 4
+"""The first run format in which differential privacy changes the train/test split."""
 
 
 def known_before(first: RunDir, own: RunDir, transport: Transport, config: Config) -> Before:
@@ -38,14 +43,15 @@ def known_before(first: RunDir, own: RunDir, transport: Transport, config: Confi
 
     def kept() -> list[Any]:
         parties = parties_in(first.checkpoints) if may_be_away(config) else ([], 0)
-        return [first.recipe.read_text() if first.recipe.exists() else "", *parties]
+        legacy = first.config.exists() and first.facts().get("format", 3) < _PRIVATE_SPLITS_SINCE
+        return [first.recipe.read_text() if first.recipe.exists() else "", *parties, legacy]
 
     def own_recipe(party: str) -> Recipe | None:
         there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
         return Recipe.loads(there[0].read_text()) if there else None
 
-    recipe, names, classes = on_root(transport, kept)
-    return Before(Recipe.loads(recipe) if recipe else None, own_recipe, tuple(names), classes)
+    recipe, names, classes, legacy = on_root(transport, kept)
+    return Before(Recipe.loads(recipe) if recipe else None, own_recipe, tuple(names), classes, legacy)
 
 
 def may_be_away(config: Config) -> bool:

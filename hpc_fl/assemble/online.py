@@ -1,27 +1,39 @@
-"""Data that arrive while a run goes on: sources that grow, streams that are drawn anew."""
+"""Data that arrive during a run: files that grow, and streams that are drawn again."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 
 from hpc_fl import data
+from hpc_fl.assemble.before import Before
 from hpc_fl.assemble.parties import Parties, make_parties
 from hpc_fl.assemble.parts import make_cohort
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import layout
+from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import DataError
+from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort
 
 
 @dataclass(frozen=True)
 class Online:
-    """Reads the data anew before every ``data.online`` rounds. ``read``: makes them as they are in a round;
-    ``parties``: those of the run, who get what is there then. The samples held out for all stay those of the
-    start, so that scores can be compared.
+    """Reads the data again every ``data.online`` rounds.
+
+    The shared test set stays that of the first reading, so that scores can be compared.
+
+    Attributes:
+        config: The run's configuration.
+        read: Returns the data as they are before a round.
+        parties: The run's parties, whose samples are replaced.
+        transport: The ranks that host parties.
+        device: The device of the samples.
+        cohort_for: Returns the cohort rule for new numbers of samples. Under noise its draws must be secret.
+        record: Is told if a later reading voids the run's epsilon.
     """
 
     config: Config
@@ -29,25 +41,32 @@ class Online:
     parties: Parties
     transport: Transport
     device: torch.device
+    cohort_for: Callable[[Int64Array], Cohort] | None = None
+    record: PrivacyRecord = field(default_factory=PrivacyRecord)
 
     def __call__(self, round_: int) -> Cohort | None:
-        """Before round ``round_`` (from 0): where it is time, takes up what is there now, and gives the rule
-        for those who take part by it. Every rank must call it. Raises :class:`DataError` for data that are
-        not of the same parties and kind.
+        """Read the data if that is due before round ``round_``, counted from 0. Every rank must call this.
+
+        Returns:
+            The cohort rule for the new data, or None if nothing was read.
+
+        Raises:
+            DataError: If the data have other parties, columns or classes than at the start.
         """
         every = self.config.data.online
-        return None if every is None or not round_ or round_ % every else self._take(round_)
+        return None if every is None or not round_ or round_ % every else self._reload(round_)
 
     def resumed(self, round_: int) -> Cohort | None:
-        """The same where a run goes on before that round: it has what was read last before it."""
+        """Repeat the last reading of a run that resumes before round ``round_``; see :meth:`__call__`."""
         every = self.config.data.online
         if every is None or round_ < every or not round_ % every:
             return None
-        return self._take(round_ - round_ % every)
+        return self._reload(round_ - round_ % every)
 
-    def _take(self, round_: int) -> Cohort:
-        parties = self.parties
-        found = make_parties(self.config, self.read(round_), self.transport, self.device, parties.placement)
+    def _reload(self, round_: int) -> Cohort:
+        parties, made = self.parties, self.read(round_)
+        before = Before(parties.recipe, legacy_split=parties.legacy_split)
+        found = make_parties(self.config, made, self.transport, self.device, parties.placement, before)
         facts = [
             (
                 one.store.names or len(one.sizes),
@@ -61,5 +80,9 @@ class Online:
                 f"{found.dataset.name}: the data read before round {round_ + 1} (data.online) have other "
                 "parties, columns or classes than at the start; the model cannot take them: begin a new run"
             )
+        for reason in found.unbounded:
+            self.record.no_bound(reason)
         parties.become(found)
-        return make_cohort(self.config, parties.sizes)
+        if self.cohort_for is None:
+            return make_cohort(self.config, parties.sizes)
+        return self.cohort_for(parties.sizes)

@@ -6,8 +6,9 @@ parties, and only small facts about them travel.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -17,14 +18,17 @@ from numpy.typing import NDArray
 
 from hpc_fl import data
 from hpc_fl.assemble.before import NOTHING, Before
+from hpc_fl.assemble.data_privacy import claim, is_private, unbounded_steps
 from hpc_fl.assemble.linked import Linked, linked
 from hpc_fl.assemble.parts import component, make_cohort
 from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.pairing.parties import VERTICAL
+from hpc_fl.config.modes import Mode
 from hpc_fl.counter import key
 from hpc_fl.data.fingerprint import Facts, content, digest, disagreement, fingerprint, layout
+from hpc_fl.data.party_test import follow_groups, hold_out
+from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import require_packages
@@ -38,6 +42,9 @@ _SMALL: Final = 256 << 20
 """Bytes of all parties' samples that ranks keep in memory whatever the cohort is."""
 _SELDOM: Final = 20
 """Where a round needs less than one party in so many, larger data are read when parties train."""
+_AS_READ, _TO_FIT, _DECLARED = range(3)
+"""The preprocessing that a rank's data need: none, one that all ranks fit, or a declared one."""
+_log = logging.getLogger(__name__)
 
 
 def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
@@ -50,15 +57,24 @@ def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
 
 @dataclass(frozen=True)
 class Parties:
-    """Who has which data. ``sizes``: samples of every party, by id; ``placement``: each rank's party ids;
-    ``store``: the rows of this rank's parties.
+    """The parties of a run, and the samples of those on this rank.
 
-    ``test``: the held-out samples that all ranks know, or None; ``judged``: what each party's accuracy is
-    measured on, samples that it holds out or, where there are none, those that it trains on. Under
-    ``data.local`` nobody has all data, and ``dataset`` is one sample of zeros, from which a model takes its
-    shapes. ``notes``: what was assumed to read the data, and what looks wrong in them. ``tokens_per_byte``:
-    in held-out text, None where its bytes are not known. ``recipe``: how features were made of tables.
-    ``linked``: where each site has other columns of the same samples, and ``store`` holds these alone.
+    Attributes:
+        dataset: All samples. Under ``data.local`` no rank has them, and this is one sample of zeros from
+            which a model takes its shapes.
+        sizes: The number of training samples of every party, by id.
+        placement: Each rank's party ids.
+        store: The training samples of this rank's parties.
+        judged: The samples on which each party is scored: its test samples if ``judged.held_out``, and
+            otherwise its training samples.
+        test: The test samples that all ranks share, if any.
+        notes: What was assumed to read the data, and what looks wrong in them.
+        tokens_per_byte: In the held-out text; None if its bytes are unknown.
+        recipe: The preprocessing that made features of tables.
+        linked: Set if each site has other columns of the same samples. ``store`` then holds only those.
+        unbounded: The data-dependent steps because of which no epsilon holds, the same on every rank.
+        legacy_split: See :class:`Before`.
+        private: Nothing that is computed from the training samples may be stored without noise.
     """
 
     dataset: data.Dataset
@@ -71,6 +87,13 @@ class Parties:
     tokens_per_byte: float | None = None
     recipe: data.Recipe | None = None
     linked: Linked | None = None
+    unbounded: tuple[str, ...] = ()
+    legacy_split: bool = False
+    private: bool = False
+
+    def fingerprint(self) -> Facts:
+        """Return the metadata by which a resumed run recognises its data; see :func:`fingerprint`."""
+        return fingerprint(self.dataset, private=self.private)
 
     def become(self, found: Parties) -> None:
         """Takes the samples of the same parties as they are now, in place of those of before."""
@@ -100,7 +123,7 @@ def make_parties(
     what is known where the run has begun. Every rank must call it. Raises :class:`DataError` on all where
     the data do not fit together.
     """
-    parties = _as_made(config, made, transport, device, placement, before)
+    parties = _with_privacy(config, _as_made(config, made, transport, device, placement, before), before)
     if config.attack is not None and config.attack.name == "label_flip":
         classes = parties.dataset.classes
         if classes is None or not parties.store.whole:
@@ -119,6 +142,21 @@ def make_parties(
     )
 
 
+def _with_privacy(config: Config, parties: Parties, before: Before) -> Parties:
+    """Add what the data's preparation means for the run's epsilon."""
+    if not is_private(config):
+        return parties
+    dataset = parties.dataset
+    unbounded = unbounded_steps(config, dataset.provenance, None if config.data.local else dataset.train)
+    notes = parties.notes
+    if not unbounded and dataset.columns is None:
+        notes = (*notes, claim(config, dataset.provenance, text=config.data.name == "text"))
+    private = not (before.legacy_split or dataset.provenance.public)
+    return replace(
+        parties, notes=notes, unbounded=unbounded, legacy_split=before.legacy_split, private=private
+    )
+
+
 def _as_made(
     config: Config,
     made: data.Dataset | data.LocalData,
@@ -127,29 +165,33 @@ def _as_made(
     placement: tuple[Sequence[int], ...] | None,
     before: Before,
 ) -> Parties:
-    if config.data.local and config.partition.name == VERTICAL:
+    if config.data.local and config.mode is Mode.VERTICAL:
         return _linked(linked(made, transport, before), made.name, transport, device)
     made, recipe = _prepared(config, made, transport, before.recipe)
     if config.data.local:
-        return replace(_gathered(data.as_local(made), transport, device, before), recipe=recipe)
+        found = _gathered(data.as_local(made), transport, device, before, private=is_private(config))
+        return replace(found, recipe=recipe)
     dataset = data.as_dataset(made)
     _check_same(dataset, transport)
     partition = make_partition(config, dataset)
-    if config.partition.name == VERTICAL:
+    if config.mode is Mode.VERTICAL:
         dataset = replace(dataset, columns=partition.columns)
+    partition, tested = _with_party_tests(config, dataset, partition)
     servers = config.comm.servers
     if 2 * servers > transport.size:
         raise ConfigError(f"comm.servers: got {servers}, expected at most half of {transport.size} ranks")
     placement = placement or data.place(partition.sizes, transport.size - servers) + ((),) * servers
-    store = _store(config, dataset.train, partition)(
-        dataset.train, partition, placement[transport.rank], device
-    )
+    load, hosted = _store(config, dataset.train, partition), placement[transport.rank]
+    store = judged = load(dataset.train, partition, hosted, device)
+    if tested is not None:
+        judged = load(*tested, hosted, device)
+        judged.held_out = True
     return Parties(
         dataset,
         partition.sizes,
         placement,
         store,
-        store,
+        judged,
         dataset.test,
         data.notes_of(made),
         _tokens_per_byte([_text_size(dataset.test)]),
@@ -157,15 +199,65 @@ def _as_made(
     )
 
 
+def _with_party_tests(
+    config: Config, dataset: data.Dataset, partition: data.Partition
+) -> tuple[data.Partition, tuple[data.Source, data.Partition] | None]:
+    """Return the parties' training samples, and their own test samples if they have any."""
+    if share := getattr(config.evaluate, "holdout", None):
+        train, test = hold_out(dataset.train, partition, share, grows=bool(config.data.online))
+        if not test.sizes.any():
+            raise DataError(f"evaluate.holdout: no party has enough samples to hold out {share:g} of them")
+        return train, (dataset.train, test)
+    source = dataset.party_test or dataset.test
+    own = follow_groups(dataset.train, partition, source) if config.partition.name == "natural" else None
+    return partition, None if own is None else (source, own)
+
+
+def _declared(made: data.Dataset | data.LocalData, transport: Transport) -> data.Recipe:
+    """Return the declared preprocessing, which every site with data must share (collective)."""
+    recipe = made.recipe if isinstance(made, data.LocalData) else None
+    brings = isinstance(made, data.Dataset) or bool(made.parties) or made.waits
+    found = allgather_json(transport, recipe.dumps() if recipe else "" if brings else None)
+    first = next(text for text in found if text)
+    if others := [rank for rank, text in enumerate(found) if text not in (first, None)]:
+        raise DataError(
+            f"data.ranges, data.categories: rank {others[0]} declares other columns than rank "
+            f"{found.index(first)}; give all sites the same declaration"
+        )
+    return data.Recipe.loads(first)
+
+
 def _prepared(
     config: Config, made: data.Dataset | data.LocalData, transport: Transport, recipe: data.Recipe | None
 ) -> tuple[data.Dataset | data.LocalData, data.Recipe | None]:
-    """Tables of which any holds more than numbers, as all sites make features of them together; None where
-    none does. Every rank must call it.
+    """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this.
+
+    ``recipe`` is the preprocessing with which a resumed run began.
     """
     waits = recipe is not None or (isinstance(made, data.LocalData) and made.waits)
-    if config.data.local and not allgather_integers(transport, int(waits)).any():
-        return made, None
+    declared = made.recipe if isinstance(made, data.LocalData) else None
+    need = _DECLARED if declared is not None else _TO_FIT if waits else _AS_READ
+    if config.data.local:
+        need = int(allgather_integers(transport, need).max())
+        if need == _AS_READ:
+            return made, None
+    if need == _DECLARED:
+        declared = _declared(made, transport) if config.data.local else declared
+        if recipe not in (None, declared):
+            raise DataError("data.ranges, data.categories: the run began with others; restore them to resume")
+        return made, declared
+    return _fitted(config, made, transport, recipe, waits=waits)
+
+
+def _fitted(
+    config: Config,
+    made: data.Dataset | data.LocalData,
+    transport: Transport,
+    recipe: data.Recipe | None,
+    *,
+    waits: bool,
+) -> tuple[data.Dataset | data.LocalData, data.Recipe | None]:
+    """Preprocess the tables by ``recipe``, or by one that all sites fit together (collective)."""
     if not isinstance(made, data.LocalData) or made.unprepared is None:
         if not config.data.local:
             return made, None
@@ -236,13 +328,24 @@ def _check_same(dataset: data.Dataset, transport: Transport) -> None:
         )
 
 
-def _gathered(mine: data.LocalData, transport: Transport, device: torch.device, before: Before) -> Parties:
+def _gathered(
+    mine: data.LocalData, transport: Transport, device: torch.device, before: Before, *, private: bool
+) -> Parties:
     """The parties of all ranks, each placed where its data are.
 
     Ids ascend by name; where two parties share a name, by rank and the order there: the same sites have the
-    same ids in every run. Who is away has no samples, and who is new comes last.
+    same ids in every run. Who is away has no samples, and who is new comes last. If ``private``, a site
+    sends nothing that was computed from its training samples but their number and the number of classes.
     """
-    facts = {"parties": _facts(mine, transport.rank), "test": _shared(mine.test), "notes": mine.notes}
+    silent = private and transport.rank > 0  # Rank 0's notes go to its own run folder.
+    for note in mine.notes if silent else ():
+        _log.warning(note)
+    facts = {
+        "parties": _facts(mine, transport.rank, private=private),
+        "test": _shared(mine.test),
+        "notes": () if private else mine.notes,
+        "provenance": asdict(mine.provenance) if mine.parties else None,
+    }
     found = allgather_json(transport, facts)
     parties = _numbered([party for facts in found for party in facts["parties"]])
     _check(mine.name, parties, {f"rank {rank}": facts["test"] for rank, facts in enumerate(found)})
@@ -266,25 +369,28 @@ def _gathered(mine: data.LocalData, transport: Transport, device: torch.device, 
     brought = list(mine.parties.values())
     own = [brought[there[names[number]]["place"]] for number in hosted]
 
-    def store(sources: Sequence[data.Source | None]) -> data.PartyStore:
+    def store(sources: Sequence[data.Source | None], *, held_out: bool = False) -> data.PartyStore:
         counts = [0 if source is None else len(source) for source in sources]
         joined = data.ConcatSource([*filter(None, sources), sample])
         x, y = (torch.from_numpy(rows).to(device) for rows in joined.rows(np.arange(sum(counts))))
-        return data.PartyStore(x, y, hosted, counts, names)
+        return data.PartyStore(x, y, hosted, counts, names, held_out=held_out)
 
     train = store([party.train for party in own])
     away = [f"{few([name for name in names if name not in there])} away: the others go on"]
+    provenance = Provenance.combined(Provenance(**one["provenance"]) for one in found if one["provenance"])
     return Parties(
-        dataset=data.Dataset(mine.name, sample, sample, classes or None),
+        dataset=data.Dataset(mine.name, sample, sample, classes or None, provenance=provenance),
         sizes=np.array([there[name]["samples"] if name in there else 0 for name in names], np.int64),
         placement=placement,
         store=train,
-        judged=store([party.held_out for party in own])
+        judged=store([party.held_out for party in own], held_out=True)
         if any(party["held_out"] for party in parties)
         else train,
         test=mine.test,
         notes=(
             *(away if len(there) < len(names) else []),
+            *(mine.notes if private and not silent else ()),
+            *(_lookalikes(parties) if private else ()),
             *dict.fromkeys(note for theirs in found for note in theirs["notes"]),
             *data.coded_apart({party["name"]: party["labels"] for party in parties}),
         ),
@@ -325,7 +431,7 @@ def _linked(found: Linked, name: str, transport: Transport, device: torch.device
     )
 
 
-def _facts(mine: data.LocalData, rank: int) -> list[dict[str, Any]]:
+def _facts(mine: data.LocalData, rank: int, *, private: bool) -> list[dict[str, Any]]:
     """All that the other ranks learn of this one's data."""
     return [
         {
@@ -335,13 +441,28 @@ def _facts(mine: data.LocalData, rank: int) -> list[dict[str, Any]]:
             "samples": len(party.train),
             "held_out": 0 if party.held_out is None else len(party.held_out),
             "classes": mine.classes or 0,
-            "labels": data.labels_of(party),
+            "labels": [] if private else data.labels_of(party),
             "columns": party.columns,
             "layout": layout(party.train),
-            "digest": digest(party.train),
+            "digest": None if private else digest(party.train),
+            "test digest": digest(party.held_out) if private and party.held_out else None,
             "text": _text_size(party.held_out),
         }
         for place, (name, party) in enumerate(mine.parties.items())
+    ]
+
+
+def _lookalikes(parties: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Warn of parties that may have the same data, where their training samples must not be compared."""
+    names: dict[tuple[int, str], list[str]] = {}
+    for party in parties:
+        if party["test digest"] is not None:
+            names.setdefault((party["samples"], party["test digest"]), []).append(party["name"])
+    return [
+        f"warning: {few(alike)} have the same test samples and equally many training samples. If they read "
+        "the same data, epsilon is too small: it counts each sample at one party only"
+        for alike in names.values()
+        if len(alike) > 1
     ]
 
 
@@ -374,7 +495,7 @@ def _check(name: str, parties: Sequence[Mapping[str, Any]], tests: Mapping[str, 
     owners: dict[str, str] = {}
     for party in parties:
         other = owners.setdefault(party["digest"], party["name"])
-        if other != party["name"]:
+        if other != party["name"] and party["digest"] is not None:
             raise DataError(
                 f"{name}: {other} and {party['name']} are the same data. Under data.local each rank brings "
                 "its own: give it a path of its own, or leave data.local out"

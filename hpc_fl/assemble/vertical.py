@@ -1,27 +1,37 @@
-"""Parties with different features of the same samples: configuration -> rounds."""
+"""Builds the rounds of a vertical run, whose parties have different features of the same samples."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from hpc_fl.assemble.apply import scores_of, write_scores
+from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.linked import Linked
 from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.assemble.work import targets_of
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.data.linked import ASKED
+from hpc_fl.exchange import Transforms
+from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.privacy.record import Event
 from hpc_fl.rounds import VerticalRounds
 from hpc_fl.rounds.vertical import Apart
 
 SCORES = "scores.csv"
-"""In the run's folder, where the targets are: what the model says of those who have none."""
+"""The file in the label owner's run folder with the model's scores for the rows without a target."""
+_NO_BOUND: Final = (
+    "a vertical run trains every party's layers on its raw features, so one person also changes the "
+    "activations of all others, and the labels and the label owner's own features get no noise (the noise "
+    "still masks single activations; for a guarantee, partition by samples and use training.dp)"
+)
 
 
 def make_vertical(site: Site, shared: dict[str, Any]) -> VerticalRounds:
@@ -33,6 +43,7 @@ def make_vertical(site: Site, shared: dict[str, Any]) -> VerticalRounds:
     first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
     recipe = None if linked is None or linked.own is None else linked.own.recipe
     dense = section.codec.name == "identity"
+    transforms, mechanism = _protection(site.exchange_context())
     return VerticalRounds(
         parties=site.config.parties,
         columns=[columns[party] for party in parties.store.party_ids],
@@ -43,11 +54,28 @@ def make_vertical(site: Site, shared: dict[str, Any]) -> VerticalRounds:
         test=parties.test,
         judge=first if linked is None else linked.judge,
         codec=None if dense else section.codec.make(CODECS, (1,), seed=site.config.seed),
-        transforms=make_transforms(site.exchange_context(), site.model.shared_segments),
+        transforms=transforms,
+        mechanism=mechanism,
         targets=targets_of(recipe, site.work.loss),
         measured_by=getattr(site.work.loss, "plain", None),
         apart=None if linked is None else _apart(site, linked),
         **shared,
+    )
+
+
+def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMechanism | None]:
+    """Return the transforms of activations, and the mechanism that replaces a final clip and its noise."""
+    config, segments = context.config, context.model.shared_segments
+    if (noise := config.exchange.noise) is None:
+        return make_transforms(context, segments) if config.exchange.transforms else None, None
+    require_packages()
+    context.record.no_bound(_NO_BOUND)
+    *earlier, clip, _ = config.exchange.transforms
+    exchange = config.exchange.model_copy(update={"transforms": tuple(earlier)})
+    without_noise = replace(context, config=config.model_copy(update={"exchange": exchange}))
+    event = Event("sample", noise.multiplier, "replace_one")
+    return make_transforms(without_noise, segments), GaussianMechanism(
+        clip.options()["norm"], event, context.record
     )
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import date
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, Section, one_of
@@ -87,12 +88,23 @@ class Npz(DataSection):
     classes: Annotated[int, Field(ge=2)] | None = None
 
 
+def _category(value: Any) -> Any:
+    """Return a category as a table spells it: YAML reads yes, no and numbers as other types."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return f"{value:.15g}" if isinstance(value, int | float) else value
+
+
+_Category = Annotated[str, BeforeValidator(_category)]
+
+
 class Files(DataSection):
     """The user's own tables (CSV, Excel, Parquet) or .npz files, a party for each; without ``train`` a rank
     leads and brings none. ``prepare`` auto: all sites together make numbers of text, dates and gaps, and
     scale them; null: where a table holds more than numbers. ``least``: so many rows of a site must have a
     word for the others to hear of it. ``id``: the column by which sites find the rows that all have, of
-    which each has other columns.
+    which each has other columns. ``ranges`` and ``categories`` declare the columns publicly, in place of
+    ``prepare``; ``classes`` declares the number of classes of a table of numbers.
     """
 
     name: Literal["files"] = "files"
@@ -107,11 +119,16 @@ class Files(DataSection):
     prepare: Literal["auto", "none"] | None = None
     least: Count = 5
     id: Text | None = None
+    classes: Annotated[int, Field(ge=2)] | None = None
+    ranges: dict[Text, tuple[float | date, float | date]] = Field(default={})
+    categories: dict[Text, tuple[_Category, ...]] = Field(default={})
 
     @model_validator(mode="after")
     def _there(self) -> Files:
         if self.train is None and not self.local:
             raise ValueError("train: name the files; only under local can a rank be without any")
+        if (self.ranges or self.categories) and self.prepare == "none":
+            raise ValueError("prepare: got none with ranges or categories, which preprocess; remove it")
         return self
 
 
@@ -196,6 +213,8 @@ class Quantity(Named):
         return self
 
 
+_Shuffle: Final = Named.plain("shuffle", "A global shuffle cut into equal parts: every sample once (iid).")
+
 if TYPE_CHECKING:
     Partition = Named
 else:
@@ -205,8 +224,39 @@ else:
         Dirichlet,
         ShardsSection,
         Quantity,
-        Named.plain("shuffle", "A global shuffle cut into equal parts: every sample once (iid)."),
+        _Shuffle,
         Named.plain("natural", "Parties are the groups of the data set's group column."),
         Named.plain("features", "Every party sees every sample, but only its own columns."),
         Named.plain("vertical", "The same, and a linear model's weights are each party's own, too."),
+    )
+
+_Run = TypeVar("_Run", bound=Section)
+
+
+def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
+    """Make ``shuffle`` the default partition of a user's data under DP-SGD.
+
+    The usual default, ``dirichlet``, deals samples by their labels, which no per-sample epsilon covers.
+
+    Args:
+        config: A run's configuration. A partition that it names is kept.
+        own_data: A data set from Python replaces the one that ``config`` names.
+    """
+    run: Any = config
+    if "partition" in config.model_fields_set or run.training.dp is None or run.data.local:
+        return config
+    return (
+        config
+        if _is_public(run.data) and not own_data
+        else config.model_copy(update={"partition": _Shuffle()})
+    )
+
+
+def _is_public(data: DataSection) -> bool:
+    if isinstance(data, _Published):
+        return data.verify
+    return (
+        data.train is None
+        if isinstance(data, TextData)
+        else isinstance(data, Digits | BreastCancer | Synthetic)
     )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from hpc_fl.data.local import LocalData, LocalParty
+from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.source import Array, ArraySource, Dataset
 from hpc_fl.errors import DataError
 
@@ -26,9 +27,11 @@ def from_arrays(
     *,
     groups: Array | Tensor | None = None,
     classes: int | None = None,
+    groups_test: Array | Tensor | None = None,
 ) -> Dataset:
     """A data set over arrays or tensors (see ArraySource for the dtypes); `groups` belongs to the training
-    part. Tensors on a GPU are copied to host memory, from which each rank uploads only its own rows.
+    part, and `groups_test` to the test part: with the natural partition, a party is tested on its own groups.
+    Tensors on a GPU are copied to host memory, from which each rank uploads only its own rows.
 
     classes: None reads it off: the largest label + 1; for tokens (integer y of the shape of x) the largest
     token + 1; floating y is a regression and has none, and neither has integer or bool y (n, k) of 0 and 1: k
@@ -38,7 +41,8 @@ def from_arrays(
         _array(name, part, value) for part, value in zip(_PARTS, (x, y, x_test, y_test), strict=True)
     )
     groups = None if groups is None else _array(name, "groups", groups)
-    train, test = ArraySource(x, y, groups), ArraySource(x_test, y_test)
+    groups_test = None if groups_test is None else _array(name, "groups_test", groups_test)
+    train, test = ArraySource(x, y, groups), ArraySource(x_test, y_test, groups_test)
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
         raise DataError(f"{name}: y is {y.dtype} and y_test is {y_test.dtype}: give both the same dtype")
     if y.dtype.kind == "f":
@@ -54,10 +58,18 @@ def from_arrays(
                 f"and 1 (without classes), token targets have x's shape {x.shape}"
             )
         return Dataset(name, train, test, None)
+    provenance = AS_GIVEN
     if classes is None:
-        tokens = [x, x_test] if y.ndim > 1 else []
-        classes = 1 + max(int(part.max(initial=0)) for part in (y, y_test, *tokens))
-    return Dataset(name, train, test, classes)
+        in_test_set = _classes_in(x_test, y_test)
+        classes = max(_classes_in(x, y), in_test_set)
+        provenance = of_inferred_classes(
+            classes, in_test_set, "pass classes to from_arrays, or set data.classes"
+        )
+    return Dataset(name, train, test, classes, provenance=provenance)
+
+
+def _classes_in(x: Array, y: Array) -> int:
+    return 1 + max(int(part.max(initial=0)) for part in ((y, x) if y.ndim > 1 else (y,)))
 
 
 def _binary(y: Array) -> bool:
@@ -78,7 +90,9 @@ def function(fn: Callable[..., Any], args: Mapping[str, Any]) -> Dataset | Local
         return _dataset(name, made)
     sets = {str(party): _dataset(str(party), one) for party, one in made.items()}
     parties = {party: LocalParty(one.train, one.test) for party, one in sets.items()}
-    return LocalData(name, parties, max((one.classes for one in sets.values() if one.classes), default=None))
+    classes = max((one.classes for one in sets.values() if one.classes), default=None)
+    provenance = Provenance.combined(one.provenance for one in sets.values())
+    return LocalData(name, parties, classes, provenance=provenance)
 
 
 def _dataset(name: str, made: Any) -> Dataset:

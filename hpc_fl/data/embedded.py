@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.data.partition import stratified_split
+from hpc_fl.data.provenance import PUBLIC
 from hpc_fl.data.source import Array, ArraySource, Dataset, Int64Array
 from hpc_fl.errors import DataError
 
@@ -40,7 +41,7 @@ def breast_cancer(*, holdout: int = 114) -> Dataset:
 
 def _dataset(name: str, x: Array, y: Int64Array, train: Int64Array, test: Int64Array) -> Dataset:
     own, held_out = (ArraySource(x[rows], y[rows]) for rows in (train, test))
-    return Dataset(name, own, held_out, classes=int(y.max()) + 1)
+    return Dataset(name, own, held_out, classes=int(y.max()) + 1, provenance=PUBLIC)
 
 
 def _table(filename: str, loader: str, *, header_lines: int = 0) -> npt.NDArray[np.float64]:

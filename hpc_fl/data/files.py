@@ -8,9 +8,8 @@ number.
 import glob
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from hashlib import blake2b
 from pathlib import Path
 from socket import gethostname
 from typing import Final, Literal
@@ -20,11 +19,13 @@ from zlib import error as ZlibError  # noqa: N812 - it is an exception
 import numpy as np
 
 from hpc_fl.data.arrays import from_arrays
+from hpc_fl.data.declared import Categories, Ranges, declared_recipe, read_declared
 from hpc_fl.data.linked import LinkedTable
 from hpc_fl.data.local import LocalData, LocalParty, check_columns
-from hpc_fl.data.partition import stratified_split
 from hpc_fl.data.prepare import Unprepared
-from hpc_fl.data.source import Array, ArraySource, ConcatSource, Dataset, Int64Array, Source
+from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
+from hpc_fl.data.source import Array, ArraySource, ConcatSource, Dataset, Source
+from hpc_fl.data.split import PROVENANCE, SplitRule, split_rows
 from hpc_fl.data.tables import RawTable, Table, read_parquet, read_separated
 from hpc_fl.data.tables.names import ALL
 from hpc_fl.data.tables.opening import TEXT, open_targets
@@ -55,84 +56,151 @@ def files(
     prepare: Literal["auto", "none"] | None = "none",
     least: int = 5,
     id: str | None = None,
+    classes: int | None = None,
+    ranges: Ranges | None = None,
+    categories: Categories | None = None,
+    split: SplitRule = "stratified",
 ) -> LocalData:
-    """A party for each file that matches `train`, named after the file; none where that is None.
+    """Make a party of each file that matches ``train``, named after the file.
 
-    Each holds out the share `holdout` of its samples (None: a fifth, or none where `test` is given),
-    stratified by class and always the same. test: files with held-out samples for all. Features are all
-    columns but `target`, or those named. site: the name of the party, with several files put before theirs.
-    decimal: what stands before decimals in text, where the cells do not tell. grows: rows may be added later;
-    which ones are held out then depends on what is in a row alone, so that none changes sides. Notes say what
-    was assumed. Raises DataError, naming the file, where one cannot be used.
+    Args:
+        train: A glob pattern. None brings no party.
+        test: A pattern of files with test samples that all parties share.
+        target: The target column, or several.
+        features: The feature columns. By default all but the targets.
+        task: Whether the targets are classes or numbers.
+        holdout: The share of each file that its party holds out. By default a fifth, or none with ``test``.
+        site: The party's name. With several files, a prefix of their names.
+        decimal: The decimal mark. By default the cells decide.
+        grows: Rows may be added later, and no row may then move between training and test samples.
+        prepare: "auto" has all sites fit a preprocessing for text, dates and missing values together (see
+            :mod:`hpc_fl.data.prepare`). None does so only where a table holds more than numbers, or there
+            are several targets. "none" uses the numbers as they are.
+        least: The number of a site's rows that must have a category before other sites learn of it.
+        id: The column by which sites with different columns match their rows (see
+            :class:`hpc_fl.data.linked.LinkedTable`).
+        classes: The number of classes of a table of numbers. By default the largest label plus one.
+        ranges: Public ranges of numbers and dates. With ``ranges`` or ``categories``, the declaration
+            replaces the fitted preprocessing (see :mod:`hpc_fl.data.declared`).
+        categories: Public categories of categorical columns, and the target's classes.
+        split: What decides whether a row is held out (see :data:`hpc_fl.data.split.SplitRule`).
 
-    prepare: "auto" takes tables with text, dates and gaps, of which all sites together make numbers; see
-    :mod:`hpc_fl.data.prepare`, also for `least`. None: only where a table holds more than numbers, or where
-    there are several targets.
+    Returns:
+        The parties' samples, with notes on what was assumed to read them.
 
-    id: the column that tells rows apart, of which other sites have other columns; see
-    :class:`hpc_fl.data.linked.LinkedTable`.
+    Raises:
+        DataError: If a file cannot be used, or the arguments contradict each other.
     """
-    if train is None:
-        return LocalData(site or "files")
-    own, shared = matching(train, test)
     targets = [target] if isinstance(target, str) else [*target]
+    recipe = None
+    if ranges or categories:
+        if id is not None or classes is not None:
+            raise DataError(
+                "data.ranges, data.categories: they cannot be combined with data.id or data.classes"
+            )
+        recipe = declared_recipe(ranges or {}, categories or {}, targets, features, task)
+    if train is None:
+        return LocalData(site or "files", recipe=recipe)
+    own, shared = matching(train, test)
+    share = (0.0 if shared else _HOLDOUT) if holdout is None else holdout
+    chosen = _Files(own, shared, site, share, split, grows)
+    if recipe is not None:
+        sources = {path: read_declared(path, recipe, decimal) for path in chosen.paths}
+        return replace(chosen.parties(sources, recipe.columns), classes=recipe.classes, recipe=recipe)
     if len(targets) > 1 and (id is not None or grows or prepare == "none"):
         raise DataError(
             "data.target: several need data.prepare=auto, and go neither with data.id nor with data.online"
         )
     target = targets[0]
+    if classes is not None and (id is not None or prepare == "auto" or len(targets) > 1):
+        raise DataError("data.classes is for tables of numbers: list the target's classes in data.categories")
     if id is not None:
         if len(own) > 1 or shared:
             raise DataError("data.id: expected one file as data.train, and none as data.test")
         name = _name(own[0], own, site)
         read = partial(LinkedTable.read, name, own[0], id, target, features, decimal, task=task, least=least)
-        share = _HOLDOUT if holdout is None else holdout
         return LocalData(name, unprepared=lambda: read(share=share), waits=True)
 
     def unprepared() -> Unprepared:
-        tables = {path: open_targets(path, targets, features, decimal) for path in [*own, *shared]}
+        if classes is not None:
+            raise DataError("data.classes is for tables of numbers, and another site's table holds more")
+        tables = {path: open_targets(path, targets, features, decimal) for path in chosen.paths}
         notes = _said({path: [*table.remarks, *_unlabelled(table)] for path, table in tables.items()}, site)
-        share = (0.0 if shared else _HOLDOUT) if holdout is None else holdout
         parties = {_name(path, own, site): tables[path] for path in own}
-        return Unprepared(
-            site or "files", parties, [tables[path] for path in shared], task, share, least, tuple(notes)
-        )
+        for_all = [tables[path] for path in shared]
+        return Unprepared(site or "files", parties, for_all, task, share, least, tuple(notes), split=split)
 
     waiting = LocalData(site or "files", unprepared=unprepared, waits=True)
     if (prepare == "auto" and not grows) or len(targets) > 1:
         return waiting
     try:
-        found = _as_numbers(own, shared, target, features, task, decimal, holdout, site, grows)
+        found = _as_numbers(chosen, target, features, task, decimal, classes)
     except DataError:
-        if prepare == "none" or grows or any(path.suffix == ".npz" for path in own):
+        if prepare == "none" or grows or classes is not None or any(path.suffix == ".npz" for path in own):
             raise
         return waiting
     return found if prepare == "none" else replace(found, unprepared=unprepared)
 
 
+@dataclass(frozen=True)
+class _Files:
+    """A site's files, one for each party and those of the shared test set, and how parties split theirs."""
+
+    own: Sequence[Path]
+    shared: Sequence[Path]
+    site: str | None
+    share: float
+    split: SplitRule
+    grows: bool
+
+    @property
+    def paths(self) -> list[Path]:
+        return [*self.own, *self.shared]
+
+    def parties(self, sources: Mapping[Path, Source], columns: tuple[str, ...]) -> LocalData:
+        """Split each party's samples, and join the shared test samples."""
+        parties = {
+            _name(path, self.own, self.site): LocalParty(*self._split(sources[path]), columns)
+            for path in self.own
+        }
+        test = ConcatSource([sources[path] for path in self.shared]) if self.shared else None
+        has_labels = sources[self.own[0]].labels is not None
+        by_position = self.split == "stratified" and not has_labels and not self.grows
+        provenance = PROVENANCE[self.split] if self.share and not by_position else AS_GIVEN
+        return LocalData(self.site or "files", parties, test=test, provenance=provenance)
+
+    def _split(self, source: Source) -> tuple[Source, Source | None]:
+        train, held_out = split_rows(source, self.share, self.split, grows=self.grows)
+        if not len(held_out):
+            return source, None
+        return ArraySource(*source.rows(train)), ArraySource(*source.rows(held_out))
+
+
 def _as_numbers(
-    own: Sequence[Path],
-    shared: Sequence[Path],
-    target: str,
-    features: Sequence[str],
-    task: str,
-    decimal: str | None,
-    holdout: float | None,
-    site: str | None,
-    grows: bool,
+    chosen: _Files, target: str, features: Sequence[str], task: str, decimal: str | None, classes: int | None
 ) -> LocalData:
-    """Tables that hold numbers alone, as they are."""
-    read = {path: _read(path, target, features, task, decimal) for path in [*own, *shared]}
-    check_columns({str(path): table.columns for path, (_, table) in read.items()})
-    share = (0.0 if shared else _HOLDOUT) if holdout is None else holdout
-    parties = {
-        _name(path, own, site): LocalParty(*_split(read[path][0].train, share, grows), read[path][1].columns)
-        for path in own
-    }
-    held_out = ConcatSource([read[path][0].train for path in shared]) if shared else None
-    classes = max(dataset.classes or 0 for dataset, _ in read.values())
-    notes = _notes({path: table for path, (_, table) in read.items()}, site)
-    return LocalData(site or "files", parties, classes or None, held_out, notes)
+    """Read tables that hold only numbers, without preprocessing."""
+    read = {path: _read(path, target, features, task, decimal, classes) for path in chosen.paths}
+    tables = {path: table for path, (_, table) in read.items()}
+    check_columns({str(path): table.columns for path, table in tables.items()})
+    sources = {path: dataset.train for path, (dataset, _) in read.items()}
+    made = chosen.parties(sources, tables[chosen.own[0]].columns)
+    steps = [made.provenance, *(_guesses(tables[path], decimal) for path in chosen.own)]
+    if classes is None and (classes := max(dataset.classes or 0 for dataset, _ in read.values())):
+        in_test_set = max((read[path][0].classes or 0 for path in chosen.shared), default=0)
+        steps.append(of_inferred_classes(classes, in_test_set, "set data.classes"))
+    notes = _notes(tables, chosen.site)
+    return replace(made, classes=classes or None, notes=notes, provenance=Provenance.combined(steps))
+
+
+def _guesses(table: Table, decimal: str | None) -> Provenance:
+    """Return the ways in which some of a table's cells decided how its other cells were read."""
+    steps = []
+    if table.guessed_features:
+        steps.append("the cells decide whether a column is a feature or an id (name the data.features)")
+    if table.decimals - {decimal or "."}:
+        steps.append("the decimal mark is inferred from the cells (set data.decimal, and use no other mark)")
+    return Provenance(within_party=tuple(steps))
 
 
 def _notes(read: Mapping[Path, Table], site: str | None) -> tuple[str, ...]:
@@ -199,7 +267,7 @@ def _name(path: Path, paths: Sequence[Path], site: str | None) -> str:
 
 
 def _read(
-    path: Path, target: str, features: Sequence[str], task: str, decimal: str | None
+    path: Path, target: str, features: Sequence[str], task: str, decimal: str | None, classes: int | None
 ) -> tuple[Dataset, Table]:
     """The file's samples, as both parts of a data set, and the table that they come from."""
     if (reader := _READERS.get(path.suffix.lower())) is None:
@@ -214,29 +282,9 @@ def _read(
         )
     y = y.astype(np.int64 if task == "classification" else np.float32)
     try:
-        return from_arrays(path.stem, x, y, x, y), table
+        return from_arrays(path.stem, x, y, x, y, classes=classes), table
     except DataError as error:
         raise DataError(f"{path}: {error}") from error
-
-
-def _split(source: Source, share: float, grows: bool) -> tuple[Source, Source | None]:
-    """The samples to train on, and those held out; a single one is for training."""
-    labels = np.zeros(len(source), np.int64) if source.labels is None else source.labels
-    count = min(max(1, round(share * len(labels))), len(labels) - 1) if share else 0
-    if not count:
-        return source, None
-    chosen = _by_content(source, share) if grows else stratified_split(labels, count)
-    train, held_out = (ArraySource(*source.rows(rows)) for rows in chosen)
-    return train, held_out
-
-
-def _by_content(source: Source, share: float) -> tuple[Int64Array, Int64Array]:
-    """Indices (train, held out), ascending: a row's hash says on which side it is."""
-    x, y = source.rows(np.arange(len(source)))
-    rows = (row.tobytes() + label.tobytes() for row, label in zip(x, y, strict=True))
-    hashes = [blake2b(row, digest_size=4).digest() for row in rows]
-    held = np.frombuffer(b"".join(hashes), np.uint32) < share * 2**32
-    return np.flatnonzero(~held), np.flatnonzero(held)
 
 
 def _read_npz(path: Path, target: str, features: Sequence[str], _: str | None) -> Table:
@@ -255,15 +303,16 @@ _READERS: Final[dict[str, Callable[[Path, str, Sequence[str], str | None], Table
 
 
 def npz(path: str | Path, *, classes: int | None = None) -> Dataset:
-    """The arrays x, y, x_test, y_test and, optionally, groups (see from_arrays) of the file.
+    """The arrays x, y, x_test, y_test and, optionally, groups and groups_test (see from_arrays) of the file.
 
     Arrays written by `np.savez` are memory-mapped: ranks of a host share them, and only the rows asked for
     are read; those of `np.savez_compressed` are held in memory. Never unpickles.
     """
     path = Path(path)
-    found = _read_arrays(path, _NEEDED, _NPZ, optional=("groups",))
+    found = _read_arrays(path, _NEEDED, _NPZ, optional=("groups", "groups_test"))
     x, y, x_test, y_test = (found[name] for name in _NEEDED)
-    return from_arrays(path.stem, x, y, x_test, y_test, groups=found.get("groups"), classes=classes)
+    groups, of_test = found.get("groups"), found.get("groups_test")
+    return from_arrays(path.stem, x, y, x_test, y_test, groups=groups, classes=classes, groups_test=of_test)
 
 
 def _read_arrays(

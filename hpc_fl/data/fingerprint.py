@@ -17,19 +17,25 @@ _ROUNDING: Final = 1e-4
 Facts = Mapping[str, Any]
 
 
-def fingerprint(dataset: Dataset) -> Facts:
-    """What two ranks with the same data set agree on, as JSON.
+def fingerprint(dataset: Dataset, *, private: bool = False) -> Facts:
+    """Return JSON metadata on which two copies of a data set agree.
 
-    Reads the labels, which a partition needs anyway, and a few rows: cheap for data of any size.
+    This reads the labels, which a partition needs anyway, and a few rows, so it is cheap at any size.
+
+    Args:
+        dataset: The data set.
+        private: Omit all that is computed from training samples or from single test samples. A checksum
+            would let someone who knows the other labels find one sample's label.
     """
-    return {
+    sizes = {
         "training samples": len(dataset.train),
         "held-out samples": len(dataset.test),
         "classes": dataset.classes,
         **layout(dataset.train),
-        **content(dataset.train, "training"),
-        **content(dataset.test, "held-out"),
     }
+    if private:
+        return sizes | {"checksum of the held-out labels": _checksum(dataset.test.labels)}
+    return {**sizes, **content(dataset.train, "training"), **content(dataset.test, "held-out")}
 
 
 def layout(source: Source) -> Facts:
@@ -56,7 +62,7 @@ def content(source: Source, which: str) -> Facts:
 
 
 def digest(source: Source) -> str:
-    """A hash of a few samples: tells whether two parties hold the same ones, and nothing else about them."""
+    """Return a hash of a few samples, which shows whether two parties hold the same ones."""
     return blake2b(b"".join(part.tobytes() for part in _some_rows(source)), digest_size=16).hexdigest()
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Array, ArraySource, ConcatSource, Dataset, Float32Array
 from hpc_fl.errors import DataError
 
@@ -52,7 +53,8 @@ def mnist(root: str | Path, *, verify: bool = True) -> Dataset:
     one is missing, damaged or truncated.
     """
     root = Path(root)
-    return Dataset("mnist", _part(root, "train", verify), _part(root, "t10k", verify), classes=10)
+    train, test = _part(root, "train", verify), _part(root, "t10k", verify)
+    return Dataset("mnist", train, test, classes=10, provenance=Provenance(public=verify))
 
 
 def _part(root: Path, prefix: str, verify: bool) -> ArraySource:
@@ -101,7 +103,8 @@ def cifar10(root: str | Path, *, verify: bool = True) -> Dataset:
     else:
         contents = _unpacked(root, verify)
     parts = {name: _records(name, content) for name, content in contents.items()}
-    return Dataset("cifar10", ConcatSource([parts[name] for name in _TRAIN]), parts[_TEST], classes=10)
+    train = ConcatSource([parts[name] for name in _TRAIN])
+    return Dataset("cifar10", train, parts[_TEST], classes=10, provenance=Provenance(public=verify))
 
 
 def _unpacked(root: Path, verify: bool) -> dict[str, Bytes]:

@@ -6,6 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from hpc_fl.data.provenance import AS_GIVEN, Provenance
+from hpc_fl.data.recipe import Recipe
 from hpc_fl.data.source import ConcatSource, Dataset, Source
 from hpc_fl.data.tables.names import plain
 from hpc_fl.errors import DataError, few
@@ -30,7 +32,8 @@ class LocalData:
     classes: as in Dataset, as far as this rank knows. test: held-out samples that all ranks have alike.
     notes: what was assumed to read them, a line each, which the run shows at its start. unprepared: makes of
     the same files what all sites prepare together (:class:`hpc_fl.data.prepare.Unprepared`); waits: whether
-    they have to, and the parties are there only afterwards.
+    they have to, and the parties are there only afterwards. recipe: the declared preprocessing that made the
+    samples, if any. provenance: the data-dependent steps that made them.
     """
 
     name: str
@@ -40,6 +43,8 @@ class LocalData:
     notes: tuple[str, ...] = ()
     unprepared: Callable[[], Any] | None = field(default=None, compare=False)
     waits: bool = False
+    recipe: Recipe | None = None
+    provenance: Provenance = AS_GIVEN
 
 
 def at_hand(made: LocalData) -> LocalData:
@@ -55,7 +60,9 @@ def as_local(made: Dataset | LocalData) -> LocalData:
     if isinstance(made, LocalData):
         return at_hand(made)
     party = LocalParty(made.train, made.test)
-    return LocalData(made.name, {made.name: party}, made.classes, notes=made.notes)
+    return LocalData(
+        made.name, {made.name: party}, made.classes, notes=made.notes, provenance=made.provenance
+    )
 
 
 def as_dataset(made: Dataset | LocalData) -> Dataset:
@@ -69,7 +76,10 @@ def as_dataset(made: Dataset | LocalData) -> Dataset:
     if made.test is None and not held_out:
         raise DataError(f"{made.name}: no held-out samples to measure the model on")
     train = ConcatSource([party.train for party in parties], apart=True)
-    return Dataset(made.name, train, made.test or ConcatSource(held_out), made.classes)
+    owners = [number for number, party in enumerate(parties) if party.held_out is not None]
+    own = ConcatSource(held_out, groups=owners) if held_out else None
+    test = made.test or ConcatSource(held_out)
+    return Dataset(made.name, train, test, made.classes, party_test=own, provenance=made.provenance)
 
 
 def check_columns(columns: Mapping[str, Sequence[str]]) -> None:

@@ -49,7 +49,7 @@ class PartyStore:
     by id, where they have names.
 
     read: makes a store of some of the parties. Where it is given, x and y have no rows, and parties that are
-    never asked for cost nothing.
+    never asked for cost nothing. held_out: the rows are test samples, on which their parties do not train.
     """
 
     def __init__(
@@ -61,7 +61,9 @@ class PartyStore:
         names: Sequence[str] = (),
         *,
         read: Callable[[Sequence[int]], PartyStore] | None = None,
+        held_out: bool = False,
     ) -> None:
+        self.held_out = held_out
         self.x, self.y, self.names, self._read = x, y, tuple(names), read
         self.party_ids = party_ids if isinstance(party_ids, range) else tuple(party_ids)
         self.counts: Int64Array = np.array(counts, np.int64)
@@ -111,6 +113,12 @@ class PartyStore:
         return cls(
             nobody.x, nobody.y, party_ids, counts, read=lambda ids: cls.load(source, partition, ids, device)
         )
+
+    def to(self, device: torch.device | str) -> PartyStore:
+        """Return the same parties with their rows on ``device``."""
+        read = None if self.whole else lambda ids: self.of(ids).to(device)
+        x, y = self.x.to(device), self.y.to(device)
+        return PartyStore(x, y, self.party_ids, self.counts, self.names, read=read, held_out=self.held_out)
 
     def become(self, other: PartyStore) -> None:
         """Has from now on what ``other`` has, for all who hold this store."""

@@ -16,8 +16,10 @@ from numpy.typing import NDArray
 
 from hpc_fl.data.local import LocalData, LocalParty
 from hpc_fl.data.partition import stratified_split
+from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.recipe import Feature, Recipe, Task, meaning, order_of
 from hpc_fl.data.source import ArraySource, ConcatSource, Source
+from hpc_fl.data.split import SplitRule, held_out_count
 from hpc_fl.data.tables.names import plain
 from hpc_fl.data.tables.raw import RawTable
 from hpc_fl.data.told import Told
@@ -36,17 +38,21 @@ _MANY: Final = 10
 """Rows of each class that one column divides by chance in no more than 1 of 90,000 tables."""
 _SURE: Final = 0.9999
 """Correlation with a target."""
+_FITTED: Final = Provenance(
+    across_parties=(
+        "column types, means, standard deviations and categories are fitted to the tables without noise "
+        "(declare every feature and the target in data.ranges and data.categories)",
+    )
+)
 
 
-def _sides_of(table: RawTable, task: Task, share: float) -> tuple[Any, Any]:
-    """The rows to train on, and the ``share`` to be held out, spread over the classes as they are; those
-    without a target are neither.
-    """
+def _split_table(table: RawTable, share: float, *, stratified: bool) -> tuple[Any, Any]:
+    """Return the training rows and the held-out rows. Rows without a target are in neither part."""
     rows = np.flatnonzero(~table.unlabelled)
     labels = np.zeros(len(rows), np.int64)
-    if task == "classification":
+    if stratified:
         labels = table.target.as_text().values[rows].astype(np.int64)
-    count = min(max(1, round(share * len(rows))), len(rows) - 1) if share else 0
+    count = held_out_count(len(rows), share)
     if count < 1:
         return rows, rows[:0]
     train, held = stratified_split(labels, count)
@@ -55,9 +61,18 @@ def _sides_of(table: RawTable, task: Task, share: float) -> tuple[Any, Any]:
 
 @dataclass(frozen=True)
 class Unprepared:
-    """A site's tables by party, and those whose samples all sites measure models on. ``share``: of the
-    rows held out; ``least``: so many rows must have a word for it to be told. ``sides``: by party, the rows
-    to train on and those held out; where a party has none yet, they are drawn.
+    """A site's tables before the sites have fitted their preprocessing together.
+
+    Attributes:
+        name: The site's name.
+        tables: Each party's table.
+        shared: The tables of the test set that all sites share.
+        task: Whether the targets are classes or numbers.
+        share: The fraction of each table that is held out.
+        least: The number of rows that must have a category before other sites learn of it.
+        notes: What was assumed to read the files.
+        sides: Each party's training rows and held-out rows. Missing ones are drawn.
+        split: They are drawn by position, unless this is "stratified".
     """
 
     name: str
@@ -68,11 +83,13 @@ class Unprepared:
     least: int = 5
     notes: tuple[str, ...] = ()
     sides: dict[str, tuple[Any, Any]] = field(default_factory=dict, compare=False)
+    split: SplitRule = "stratified"
 
     def __post_init__(self) -> None:
+        stratified = self.split == "stratified" and self.task == "classification"
         for party, table in self.tables.items():
             if party not in self.sides:
-                self.sides[party] = _sides_of(table, self.task, self.share)
+                self.sides[party] = _split_table(table, self.share, stratified=stratified)
 
     def describe(self) -> dict[str, list[Told]]:
         """What this site tells of each party's table before anything is summed."""
@@ -133,7 +150,8 @@ class Unprepared:
         test = ConcatSource([one for one in shared if one is not None]) if shared else None
         odd = [line for party in self.tables for line in self._odd(party, recipe)]
         odd += [line for party, one in parties.items() for line in _giveaways(party, one.train, recipe)]
-        return LocalData(self.name, parties, recipe.classes, test, (*self.notes, *recipe.remarks, *odd))
+        notes = (*self.notes, *recipe.remarks, *odd)
+        return LocalData(self.name, parties, recipe.classes, test, notes, provenance=_FITTED)
 
     def _odd(self, party: str, recipe: Recipe) -> Iterable[str]:
         """Columns whose mean in this table is far from that of all others: another unit, perhaps."""

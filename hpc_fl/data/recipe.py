@@ -50,7 +50,7 @@ class Feature:
     """A column: numbers and dates are scaled by ``mean`` and ``deviation``, gaps filled by the mean, and
     marked by a column of their own where there are ``gaps``; of text each of the ``words`` has a column.
     Other words and gaps are 0 in all of them. ``count``: values at all sites; ``order``: of its dates, where
-    all have written them alike.
+    all have written them alike. ``bounds``: the declared range, to which values are clipped.
     """
 
     name: str
@@ -61,6 +61,7 @@ class Feature:
     words: tuple[str, ...] = ()
     count: int = 0
     order: Order = ""
+    bounds: tuple[float, float] | None = None
 
     @property
     def known(self) -> Known:
@@ -83,7 +84,8 @@ class Feature:
                 f"column {self.name!r} holds a {raw.kind}, where the model learned from a {self.kind}"
             )
         gaps = raw.gaps
-        scaled = np.where(gaps, 0.0, (raw.values - self.mean) / self.deviation)
+        values = raw.values if self.bounds is None else raw.values.clip(*self.bounds)
+        scaled = np.where(gaps, 0.0, (values - self.mean) / self.deviation)
         return np.stack([scaled, gaps][: len(self.columns)], 1).astype(np.float32)
 
     def codes(self, raw: RawColumn) -> Array:
@@ -99,6 +101,7 @@ class Feature:
 class Recipe:
     """``target``: its words are the classes, in their order; of a regression it is scaled. ``more`` targets:
     a sample has or has not each of them, or a number. ``remarks``: what was left out, and why.
+    ``declared``: it comes from public ranges and categories, and holds nothing computed from the data.
     """
 
     features: tuple[Feature, ...]
@@ -106,6 +109,7 @@ class Recipe:
     task: Task = "classification"
     remarks: tuple[str, ...] = ()
     more: tuple[Feature, ...] = ()
+    declared: bool = False
 
     @property
     def targets(self) -> tuple[Feature, ...]:
@@ -185,11 +189,12 @@ class Recipe:
         tree: dict[str, Any] = json.loads(text)
         features, target = tuple(map(_feature, tree["features"])), _feature(tree["target"])
         more = tuple(map(_feature, tree.get("more", ())))
-        return cls(features, target, tree["task"], tuple(tree["remarks"]), more)
+        return cls(features, target, tree["task"], tuple(tree["remarks"]), more, tree.get("declared", False))
 
 
 def _feature(tree: dict[str, Any]) -> Feature:
-    return Feature(**tree | {"words": tuple(tree["words"])})
+    bounds = tree.get("bounds")
+    return Feature(**tree | {"words": tuple(tree["words"]), "bounds": bounds and tuple(bounds)})
 
 
 def order_of(words: Sequence[str]) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.errors import DataError
 
 Array = npt.NDArray[Any]
@@ -90,9 +91,17 @@ class ArraySource:
 
 
 class ConcatSource:
-    """Several sources of one sample shape as one, in order; `apart`: each of them is a group of its own."""
+    """Several sources of one sample shape as one, in order.
 
-    def __init__(self, parts: Sequence[Source], *, apart: bool = False) -> None:
+    Args:
+        parts: The sources.
+        apart: Make each source a group, numbered from 0, in place of its samples' own groups.
+        groups: The same, with these group numbers.
+    """
+
+    def __init__(
+        self, parts: Sequence[Source], *, apart: bool = False, groups: Sequence[int] | None = None
+    ) -> None:
         shapes = {part.shape for part in parts}
         if len(shapes) != 1:
             raise DataError(f"sources of one data set must have one sample shape, not {sorted(shapes)}")
@@ -100,8 +109,11 @@ class ConcatSource:
         self._ends = np.cumsum([len(part) for part in parts])
         self.shape = parts[0].shape
         self.labels = _joined([part.labels for part in parts])
-        own = [np.full(len(part), number) for number, part in enumerate(parts)]
-        self.groups = _joined(own if apart else [part.groups for part in parts])
+        numbers = range(len(parts)) if apart else groups
+        if numbers is None:
+            self.groups = _joined([part.groups for part in parts])
+        else:
+            self.groups = np.repeat(np.array(numbers, np.int64), [len(part) for part in parts])
 
     def __len__(self) -> int:
         return int(self._ends[-1])
@@ -125,6 +137,8 @@ class Dataset:
 
     Where y holds tokens, `classes` is the size of the vocabulary. notes: what was assumed to read the data, a
     line each. columns: by party, the places of its features in a flattened sample, where each has its own.
+    party_test: test samples whose groups say to which party they belong, if `test` does not say it.
+    provenance: the data-dependent steps that made the samples.
     Raises DataError where train and test do not have the same sample shape, where either is empty, or where
     a label is not below `classes`.
     """
@@ -135,6 +149,8 @@ class Dataset:
     classes: int | None
     notes: tuple[str, ...] = ()
     columns: Sequence[Int64Array] | None = field(default=None, compare=False)
+    party_test: Source | None = None
+    provenance: Provenance = AS_GIVEN
 
     def __post_init__(self) -> None:
         if self.train.shape != self.test.shape:

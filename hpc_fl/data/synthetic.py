@@ -18,6 +18,7 @@ from typing import ClassVar, Final, Literal
 import numpy as np
 
 from hpc_fl import counter
+from hpc_fl.data.provenance import PUBLIC
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices
 from hpc_fl.errors import DataError
 
@@ -170,4 +171,4 @@ def synthetic(
         raise DataError(f"noise={noise}: {task} takes 0..{kind.most_noise}")
     train = kind(samples, shape, classes, seed, _TRAIN, noise)
     test = kind(test_samples, shape, classes, seed, _TEST, noise)
-    return Dataset("synthetic", train, test, classes)
+    return Dataset("synthetic", train, test, classes, provenance=PUBLIC)

@@ -18,7 +18,9 @@ import numpy as np
 import numpy.typing as npt
 
 from hpc_fl.data.files import matching
+from hpc_fl.data.provenance import PUBLIC, Provenance
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices
+from hpc_fl.data.split import SplitRule, held_out_count
 from hpc_fl.data.tables.text import Text, read_text
 from hpc_fl.errors import DataError, few
 
@@ -92,6 +94,7 @@ def text(
     stride: int | None = None,
     site: str | None = None,
     grows: bool = False,
+    split: SplitRule = "stratified",
 ) -> Dataset:
     """The files that match ``train``, or else the topics of Python's documentation, as samples of ``length``
     tokens, a new one every ``stride`` tokens (None: ``length``; not more); each document is a group.
@@ -99,15 +102,18 @@ def text(
     Held out are the files that match ``test`` (given with ``train`` only), or whole documents, always the
     same, with about the share ``holdout`` of the text (None: a tenth). tokenizer: ``bytes``, or the name or
     folder of a Hugging Face tokenizer. site: the name of the data set. grows: documents may be added later,
-    and none changes sides. Notes say what was assumed. Raises DataError, naming the file or the key, for what
+    and none changes sides. split: any rule but "stratified" chooses the held-out files by their names alone,
+    not by their lengths. Notes say what was assumed. Raises DataError, naming the file or the key, for what
     cannot be used.
     """
     own, shared, notes = _documents(train, test)
     names, known = [*own, *shared], _tokenizer(tokenizer)
     corpus = _encoded({**own, **shared}, known)
     held_out = np.arange(len(names)) >= len(own)
+    by_length = not shared and not grows and (train is None or split == "stratified")
     if not shared:
-        held_out = _held_out(names, corpus.sizes, _HOLDOUT if holdout is None else holdout, grows)
+        share = _HOLDOUT if holdout is None else holdout
+        held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
     learned, judged = (
         TextSource(corpus, np.flatnonzero(which), length, step, known.vocabulary)
         for which, step in ((~held_out, stride or length), (held_out, length))
@@ -122,9 +128,20 @@ def text(
         notes.append(f"{few(empty, 4)}: too short to learn from")
     if short := np.count_nonzero((corpus.sizes > 1) & (corpus.sizes <= length)):
         notes.append(f"{short} of {len(names)} documents are shorter than data.length, {length} tokens")
-    return Dataset(
-        site or "text", learned, judged, known.classes, tuple(f"{site or 'text'}: {note}" for note in notes)
-    )
+    provenance = PUBLIC if train is None else _provenance(by_length, overlap=(stride or length) < length)
+    named = tuple(f"{site or 'text'}: {note}" for note in notes)
+    return Dataset(site or "text", learned, judged, known.classes, named, provenance=provenance)
+
+
+def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
+    steps = []
+    if by_length:
+        steps.append(
+            "the held-out documents are chosen by their lengths (give data.test, or start a new run)"
+        )
+    if overlap:
+        steps.append("samples of text overlap, so each passage is in several of them (remove data.stride)")
+    return Provenance(within_party=tuple(steps))
 
 
 def _documents(train: str | None, test: str | None) -> tuple[Documents, Documents, list[str]]:
@@ -147,13 +164,19 @@ def _read(text: Text) -> str:
         return file.read()
 
 
-def _held_out(names: Sequence[str], sizes: Int64Array, share: float, grows: bool) -> npt.NDArray[np.bool_]:
-    """Which documents are for testing, by a hash of their names: those that fit into the ``share`` of all
-    tokens, at least one; where there may be more later, by that of the document alone.
+def _held_out(
+    names: Sequence[str], sizes: Int64Array | None, share: float, grows: bool
+) -> npt.NDArray[np.bool_]:
+    """Choose the test documents by a hash of their names.
+
+    They make up ``share`` of all tokens, or of the documents if ``sizes`` is None, and are at least one. With
+    ``grows``, each document's own hash decides.
     """
     hashes = np.array([int.from_bytes(blake2b(name.encode(), digest_size=4).digest()) for name in names])
     if grows:
         return hashes < share * 2**32
+    if sizes is None:
+        return np.argsort(np.argsort(hashes)) < max(1, held_out_count(len(names), share))
     held, room = np.zeros(len(names), bool), share * sizes.sum()
     for document in np.argsort(hashes):
         held[document] = 1 < sizes[document] <= room

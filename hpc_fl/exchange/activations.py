@@ -1,8 +1,7 @@
-"""What parties make of a batch, where each has other features of its samples: to the one that has the
-targets, and back.
+"""The exchange of a vertical run: activations go to the label owner, and their gradients come back.
 
-    party 0   activations (b, width)  --->  judge: their sum -> outputs -> loss
-              <---  slopes of the loss in the sum (b, width)
+party   activations (b, width)  --->  label owner: their sum -> outputs -> loss
+        <---  gradient of the loss with respect to the sum (b, width)
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from hpc_fl.comm.transport import Transport, exchange
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.errors import NotFiniteError
 from hpc_fl.exchange.transform import Transforms
+from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.telemetry.ledger import Ledger
 
 _KIND = "activations"
@@ -26,11 +26,19 @@ _KIND = "activations"
 
 @dataclass(eq=False)
 class Activations:
-    """``judge``: the rank that has the targets; ``others``: the further ranks that have features. ``codec``:
-    None sends numbers as they are. ``transforms`` see each sample's activations as the update of a party.
+    """Sends activations and gradients between the ranks of a vertical run.
 
-    Every rank that has features must make the same calls, with the same ``number`` for one batch, by which a
-    codec draws. What is not finite arrives as NaN.
+    Every rank that has features must make the same calls, with the same ``number`` for a batch, which seeds
+    the codec. Values that are not finite arrive as NaN.
+
+    Attributes:
+        transport: The ranks.
+        ledger: Counts the bytes that are sent.
+        judge: The label owner's rank.
+        others: The other ranks that have features.
+        codec: Encodes both directions. None sends the values as they are.
+        transforms: Applied to each sample's activations, as if they were a party's update.
+        mechanism: Clips each sample's activations and adds noise, after the transforms.
     """
 
     transport: Transport
@@ -39,19 +47,29 @@ class Activations:
     others: Sequence[int]
     codec: Codec | None = None
     transforms: Transforms = field(default_factory=Transforms)
+    mechanism: GaussianMechanism | None = None
+
+    def protect(self, activations: Tensor, party: int, number: int) -> Tensor:
+        """Return the activations (b, width) of one party as the label owner may see them.
+
+        Gradients pass through the clipping and the noise unchanged.
+        """
+        rows = activations.detach().clone()
+        self.transforms.per_party({_KIND: rows}, range(len(rows)), number)
+        if self.mechanism is not None:
+            rows = self.mechanism.release_rows([rows], party)[0].to(rows.dtype)
+        return rows + (activations - activations.detach())
 
     def add_up(self, own: Tensor, number: int) -> Tensor | None:
-        """The sum of all ranks' activations (b, width), at the judge; None at the others."""
+        """Return the sum of all ranks' activations (b, width) at the label owner, and None elsewhere."""
         own = own.detach()
         if self.transport.rank == self.judge:
             return own + sum(self._received(own, self.others))
-        rows = own.clone()
-        self.transforms.per_party({_KIND: rows}, range(len(rows)), number)
-        self._send(rows, [self.judge], number)
+        self._send(own, [self.judge], number)
         return None
 
     def hand_back(self, slopes: Tensor, number: int) -> Tensor:
-        """The judge's ``slopes`` (b, width), at all; of those of the others the shape counts."""
+        """Return the label owner's gradients (b, width) on every rank. Other ranks pass only the shape."""
         if self.transport.rank == self.judge:
             self._send(slopes, self.others, number)
             return slopes

@@ -84,7 +84,7 @@ def party_spread(run: RunRecords) -> Figure | None:
         return None
     figure, [[axis]] = grid(1, 1, height=3.2)
     _draw_spread(axis, rows, "party", "min")
-    axis.set(xlabel="round", ylabel="accuracy on own samples")
+    axis.set(xlabel="round", ylabel=f"accuracy on own {run.party_samples}")
     whole_rounds(axis)
     canvas.legend_beside(axis)
     return figure

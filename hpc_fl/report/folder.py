@@ -34,7 +34,10 @@ class _Record(BaseModel):
     accuracy: float | None = None
     loss: float | None = None
     consensus_distance: float | None = None
+    party_scores_on: str = ""
     by_party: _Spread = None
+    party_test_accuracy: _Spread = None
+    party_train_accuracy: _Spread = None
     party_accuracy: _Spread = None
     model_accuracy: _Spread = None
     model_loss: _Spread = None
@@ -133,6 +136,13 @@ class RunRecords:
         """Which objects the run was given from Python, in place of its configuration's: "model", "data"."""
         given = self.facts.get("given")
         return list(map(str, given)) if isinstance(given, list) else []
+
+    @property
+    def party_samples(self) -> str:
+        """The samples on which parties were scored, as a label. Earlier releases did not record them."""
+        kinds = {"train": "training samples", "test": "test samples"}
+        said = (record.get("party_scores_on") for record in reversed(self.records))
+        return kinds.get(next(filter(None, said), ""), "samples (may be training samples)")
 
     @cached_property
     def totals(self) -> Totals:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +34,7 @@ from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import Mixed, Transforms
 from hpc_fl.exchange.activations import Activations
 from hpc_fl.models.towers import as_towers
+from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.resilience.lazy import copy_into
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.slots import fitting_input
@@ -64,14 +65,24 @@ class Apart:
 
 @dataclass(kw_only=True, eq=False)
 class VerticalRounds(Rounds):
-    """See :class:`Rounds`. ``parties``: their number; ``columns``: the features of each hosted party;
-    ``test``: the held-out samples, of which each rank reads its own features only. ``judge``: the rank whose
-    targets count; it has a party. ``codec``, ``transforms``: see :class:`Activations`. ``measured_by``: by
-    which the model is measured; None: the loss by which it learns. ``positive``: what the second of two
-    classes is called.
+    """Trains one tower for each party and the label owner's top; see :class:`Rounds`.
 
-    ``apart``: each party's samples are its own columns alone, and its layers stay with it: ``params`` are
-    zeros then. None: ranks have whole samples, and put the layers of all together for checkpoints.
+    Attributes:
+        parties: The number of parties on all ranks.
+        columns: The features of each hosted party.
+        store: The hosted parties' training samples.
+        work: The batches, optimiser and loss.
+        transport: The ranks.
+        ledger: Counts the bytes that are sent.
+        test: The test samples, of which each rank reads only its own features.
+        judge: The label owner's rank. The label owner is the first party there.
+        codec: Encodes activations and gradients.
+        transforms: Applied to the activations of every party but the label owner.
+        measured_by: The loss for evaluation, if it is not the training loss.
+        targets: The table's targets, for further scores.
+        apart: Set if each party's samples hold only its own columns. Its layers then stay with it, and
+            ``params`` are zeros. Otherwise ranks join all layers for checkpoints.
+        mechanism: Adds noise to those activations. No epsilon follows from it.
     """
 
     parties: int
@@ -83,10 +94,11 @@ class VerticalRounds(Rounds):
     test: Source
     judge: int = 0
     codec: Codec | None = None
-    transforms: Transforms = field(default_factory=Transforms)
+    transforms: Transforms | None = None
     measured_by: Loss | None = None
     targets: Sequence[Target] = ()
     apart: Apart | None = None
+    mechanism: GaussianMechanism | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -99,14 +111,18 @@ class VerticalRounds(Rounds):
         self._top = self._whole.own_top().to(device) if judges else None
         having = np.flatnonzero(allgather_integers(self.transport, len(self.hosted))).tolist()
         others = [rank for rank in having if rank != self.judge]
-        self._link = Activations(self.transport, self.ledger, self.judge, others, self.codec, self.transforms)
+        transforms = self.transforms or Transforms()
+        self._link = Activations(
+            self.transport, self.ledger, self.judge, others, self.codec, transforms, self.mechanism
+        )
+        self._label_owner = self.hosted[0] if judges else None
         self._x = [self._own(self.store[party][0], place) for place, party in enumerate(self.hosted)]
         x, self._test_y = read_samples(self.test, np.arange(len(self.test)), device)
         self._test_x = [self._own(x, place) for place in range(len(self.hosted))]
         self.registry.add_tensor("params", self._gather_params, partial(copy_into, self.params))
         self.registry.add_parties(_TOWER, self._tower_states, self._restore_towers)
         self.registry.add_parties(_TOP, self._top_state, self._restore_top)
-        self._register_transforms(self.transforms)
+        self._register_transforms(transforms)
 
     def _own(self, x: Tensor, place: int) -> Tensor:
         """The features of the ``place``-th party here, as its tower takes them."""
@@ -171,7 +187,7 @@ class VerticalRounds(Rounds):
 
     def _learn(self, rows: Tensor, stream: int, number: int) -> Tensor | float:
         """Backpropagate batch ``number`` with dropout seeded by ``stream``. Return the label owner's loss."""
-        own = self._made([x[rows] for x in self._x], stream)
+        own = self._made([x[rows] for x in self._x], stream, number)
         loss: Tensor | float = 0.0
         sums = self._link.add_up(own, number)
         slopes = torch.empty_like(own)
@@ -186,12 +202,18 @@ class VerticalRounds(Rounds):
             own.backward(slopes)  # type: ignore[no-untyped-call]
         return loss
 
-    def _made(self, x: Sequence[Tensor], stream: int = 0) -> Tensor:
-        """Return the summed tower outputs (b, width) of the hosted parties."""
+    def _made(self, x: Sequence[Tensor], stream: int = 0, number: int = 0) -> Tensor:
+        """Return the summed tower outputs (b, width) of the hosted parties.
+
+        Those of every party but the label owner are clipped and noised separately, whichever rank hosts it.
+        """
         found = []
         for (party, tower), own in zip(self._towers.items(), x, strict=True):
             seed_generators(key(stream, party), [self.model.device])
-            found.append(tower(own))
+            made = tower(own)
+            if party != self._label_owner and (self.transforms or self.mechanism) is not None:
+                made = self._link.protect(_widened(made), party, number)
+            found.append(made)
         return _widened(torch.stack(found).sum(0))
 
     def _top_outputs(self, sums: Tensor) -> Tensor:

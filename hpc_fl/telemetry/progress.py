@@ -170,6 +170,7 @@ class ProgressSink:
         return [
             self._quality("accuracy", "accuracy"),
             self._quality("own models", "model_accuracy"),
+            self._quality("parties' test", "party_test_accuracy"),
             self._quality("loss", "loss") or self._quality("train loss", "train_loss"),
             self._quality("distance", "consensus_distance", ".3g"),
             f"sent {format_bytes(totals.bytes_total)}",

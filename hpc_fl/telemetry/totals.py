@@ -18,12 +18,18 @@ SCORES: Final = {
     "loss": "loss",
     "bits_per_byte": "bits per byte",
     "train_loss": "train loss",
+    "party_test_accuracy": "parties' test accuracy",
+    "party_train_accuracy": "parties' training accuracy",
     "model_accuracy": "accuracy of own models",
     "consensus_distance": "consensus distance",
 }
 """Keys of the records that say how good a model is, and their names for people. `model_accuracy` is the mean
-over parties of their own models' accuracy on the held-out samples.
+over parties of their own models' accuracy on the held-out samples, and the parties' accuracies are means
+over parties too.
 """
+_SPREADS: Final = ("party_test_accuracy", "party_train_accuracy", "model_accuracy")
+_NOT_COVERED: Final = "all losses and scores, also those on training samples: they have no noise"
+"""What an epsilon does not cover among the numbers that stand beside it."""
 _BETTER: Final = {"accuracy": 1, "loss": -1, "bits_per_byte": -1}
 """Scores of which the best is kept: 1 where a higher one is better."""
 
@@ -53,6 +59,7 @@ class Totals:
     left_out: int = 0
     last: dict[str, Score] = field(default_factory=dict)
     best: dict[str, Score] = field(default_factory=dict)
+    has_epsilon: bool = False
 
     def add(self, record: Mapping[str, Any]) -> None:
         """Add one record; keys that it does not have count as nothing."""
@@ -63,8 +70,9 @@ class Totals:
             self.phase_seconds[phase] = self.phase_seconds.get(phase, 0.0) + seconds
         self.round_seconds += record.get("round_seconds", 0.0)
         self.left_out += len(record.get("left_out", ()))
+        self.has_epsilon = record.get("epsilon") is not None
         for key in SCORES:
-            holder, name = (record.get(key) or {}, "mean") if key == "model_accuracy" else (record, key)
+            holder, name = (record.get(key) or {}, "mean") if key in _SPREADS else (record, key)
             if name in holder:
                 value = holder[name]  # null stands for NaN, as in a file
                 self._add_score(key, Score(record["round"], math.nan if value is None else value))
@@ -108,6 +116,7 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
         "left out": f"{totals.left_out:,} updates" if totals.left_out else "none",
         "run folder": "" if started is None else str(started.run_dir or ""),
         **{key.replace("_", " "): _text(value) for key, value in finished.summary.items()},
+        "outside epsilon": _NOT_COVERED if totals.has_epsilon else "",
     }
     name = "" if started is None else f"{started.name}: "
     rounds = _rounds(first, finished.rounds_done)

@@ -1,8 +1,8 @@
 """Measuring what parties have trained: one model that all share, or each party's own and their mean."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import numpy as np
 import torch
@@ -29,7 +29,8 @@ class Scores:
     """``loss`` over the held-out samples; ``accuracy`` likewise, None for regression; ``f1`` for samples that
     have or have not each of several labels; ``party_accuracy``: the spread over parties of the accuracy on
     their own samples; ``by_party``: where parties have names, each one's accuracy on its own samples, for
-    regression its loss. ``told``: what :mod:`targets` adds.
+    regression its loss. ``told``: what :mod:`targets` adds. ``party_scores_on``: whether the parties' own
+    samples are their "test" samples or, where they have none, their "train" samples.
 
     Where every party has a model of its own, ``loss`` and ``accuracy`` are those of the consensus model (the
     mean of all), ``party_accuracy`` is each party's own model on its own samples, ``model_accuracy`` and
@@ -47,10 +48,14 @@ class Scores:
     f1: float | None = None
     by_party: Mapping[str, float] | None = None
     told: Mapping[str, Any] | None = None
+    party_scores_on: Literal["train", "test"] = "train"
 
     def record(self) -> dict[str, Any]:
         """The keys of a metrics record; absent where there is nothing to say."""
         found = {field: getattr(self, field) for field in self.__slots__ if field != "told"}
+        found[f"party_{self.party_scores_on}_accuracy"] = self.party_accuracy
+        if self.party_accuracy is None and self.by_party is None:
+            del found["party_scores_on"]
         return {k: v for k, v in found.items() if v is not None} | dict(self.told or {})
 
 
@@ -84,6 +89,11 @@ class Evaluator:
         self._measure = Measure(self.model, self.loss, self.transport, self.ledger, self.fits)
         self._share = self._held_out_share()
 
+    @property
+    def party_scores_on(self) -> Literal["train", "test"]:
+        """The kind of samples on which each party is scored."""
+        return "test" if self.store.held_out else "train"
+
     def _held_out_share(self) -> tuple[Tensor, ...]:
         """x and y of what this rank evaluates the shared model on."""
         if self.test is None:
@@ -97,28 +107,44 @@ class Evaluator:
         self.buffers.enter_mean(self.transport)
         sums = self._measure.samples(*self._share).sum(0)
         spread = self.spread and (self.loss.classifies or bool(self.store.names))
+        told = self._target_scores() if self.targets else {}
         own = self._own_sums() if spread else np.zeros((0, 2))
         total, (accuracies,) = self._measure.together(sums.ravel(), [ratios(own)])
         by_party = self._measure.by_party(self.store, own) if spread else None
         loss, accuracy, f1 = scores_of(total.reshape(sums.shape))
         spread_of = accuracies if self.loss.classifies else None
-        told = self._told() if self.targets else None
-        return Scores(loss, accuracy, spread_of, f1=f1, by_party=by_party, told=told)
+        if self.spread and "auroc" in told and (areas := self._auroc_by_party()):
+            told["auroc_by_party"] = areas
+        on = self.party_scores_on
+        return Scores(
+            loss, accuracy, spread_of, f1=f1, by_party=by_party, told=told or None, party_scores_on=on
+        )
 
-    def _told(self) -> dict[str, Any]:
-        """Over all samples that the model is measured on; of two classes also the area for each party."""
+    def _target_scores(self) -> dict[str, Any]:
+        """Return the shared model's further scores, such as AUROC, over all test samples (collective)."""
         sums = self._sums_of(*self._share)
         for one in sums:
             self._measure.reduce(one, "control")
-        found = record_of(self.targets, sums)
-        if not self.spread or "auroc" not in found:
-            return found
-        store, areas = self.store, list[tuple[float, float]]()
-        for party in np.asarray(store.party_ids, int)[store.counts > 0].tolist():
-            own = area(self._sums_of(*store[party])[0])
-            areas.append((own or 0.0, float(own is not None)))
-        by_party = self._measure.by_party(store, np.array(areas).reshape(-1, 2))
-        return found | ({"auroc_by_party": by_party} if by_party else {})
+        return record_of(self.targets, sums)
+
+    def _auroc_by_party(self) -> dict[str, float] | None:
+        """Return the AUROC of each party's model on that party's samples (collective)."""
+        found = [area(self._sums_of(*self.store[party])[0]) for party in self._each_own_model()]
+        areas = np.array([(one or 0.0, float(one is not None)) for one in found])
+        return self._measure.by_party(self.store, areas.reshape(-1, 2))
+
+    def _each_own_model(self) -> Iterator[int]:
+        """Yield each hosted party that has samples while its model is loaded, then restore the shared one."""
+        parties = np.asarray(self.store.party_ids, int)[self.store.counts > 0].tolist()
+        if not (self.model.has_local_state or self.own):
+            yield from parties
+            return
+        shared = self.model.values.clone()
+        for party in parties:
+            self.model.load(self.own.get(party, {}).get("model", shared))
+            self.buffers.enter(party)
+            yield party
+        self.model.load(shared)
 
     def _sums_of(self, x: Tensor, y: Tensor) -> list[Values]:
         width = 2 if len(self.targets) == 1 and self.targets[0].positive else len(self.targets)
@@ -138,12 +164,8 @@ class Evaluator:
         if not (self.model.has_local_state or self.own) and occupied.any():
             sums: Values = self._measure.samples(store.x, store.y)[:, which]
             return np.add.reduceat(sums, store.starts[occupied])
-        found, shared = np.zeros((0, 2)), self.model.values.clone()
-        for party in np.asarray(store.party_ids, int)[occupied].tolist():
-            self.model.load(self.own.get(party, {}).get("model", shared))
-            self.buffers.enter(party)
-            found = np.vstack([found, self._measure.samples(*store[party])[:, which].sum(0)])
-        return found
+        found = [self._measure.samples(*store[party])[:, which].sum(0) for party in self._each_own_model()]
+        return np.array(found).reshape(-1, 2)
 
 
 @dataclass(eq=False)
@@ -189,7 +211,8 @@ class ConsensusEvaluator(Evaluator):
         distance = float(np.sqrt(sums[-1] / self.parties))
         by_party = self._measure.by_party(self.store, sums_of_own) if self.spread else None
         own = own if self.loss.classifies else None
-        return Scores(loss, accuracy, own, distance, model_accuracy, model_loss, f1, by_party)
+        on = self.party_scores_on
+        return Scores(loss, accuracy, own, distance, model_accuracy, model_loss, f1, by_party, None, on)
 
     @torch.no_grad()
     def mean(self, rows: Tensor) -> Tensor:

@@ -31,12 +31,23 @@ REPEATS: Final = "is called a number, but is taken for a feature"
 
 @dataclass(frozen=True)
 class Table:
-    """The features' names (none: an array of any shape), x (n, ...), y (n, ...), and what was assumed."""
+    """A table of numbers.
+
+    Attributes:
+        columns: The features' names; empty for an array of any shape.
+        x: The features, (n, ...).
+        y: The targets, (n, ...).
+        remarks: What was assumed to read the file.
+        guessed_features: The cells decided whether some column is a feature or numbers the rows.
+        decimals: The decimal marks with which the columns were read.
+    """
 
     columns: tuple[str, ...]
     x: Array
     y: Array
     remarks: tuple[str, ...] = ()
+    guessed_features: bool = False
+    decimals: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -85,7 +96,8 @@ class Columns:
             raise DataError(f"{self.path} has no column but {self.name(target)}: nothing to learn from")
         x = x[:, : len(names)]
         self.refuse_totals(x, y)
-        return Table(tuple(names), x, y, tuple(said))
+        guessed = not self.asked and any(not name or is_number(name) for name in map(self._named, others))
+        return Table(tuple(names), x, y, tuple(said), guessed, frozenset(map(self.sign, (*others, target))))
 
     def _named(self, column: int) -> str:
         return self.names[self.chosen[column]]

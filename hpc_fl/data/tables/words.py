@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.data.tables.cells import numbers
-from hpc_fl.data.tables.raw import Known, Order, RawColumn
+from hpc_fl.data.tables.raw import Kind, Known, Order, RawColumn
 from hpc_fl.errors import DataError
 
 _UNKNOWN: Final = frozenset(("", "na", "n/a", "n.a.", "#n/a", "nan", "null", "?", "missing", "k.a.", "k. a."))
@@ -152,6 +152,36 @@ class Words:
         spelled = {word.casefold(): word for word in reversed(said)}
         values = np.array(codes, np.float64)[self.places]
         return RawColumn(self.name, "text", values, tuple(spelled[word] for word in first))
+
+
+def parse_cell(path: str, column: str, word: str, kind: Kind, decimal: str) -> float:
+    """Parse one cell as a number or a date, without looking at the column's other cells.
+
+    Args:
+        path: The file, for error messages.
+        column: The column's name, for error messages.
+        word: The cell's text.
+        kind: "number" or "date".
+        decimal: The decimal mark.
+
+    Returns:
+        The number, the days since 1970, or NaN for a missing value.
+
+    Raises:
+        DataError: If the cell is not of that kind, or is an ambiguous date.
+    """
+    if word.casefold() in _UNKNOWN | _NOTHING:
+        return float("nan")
+    if kind == "date":
+        cell = Words(path, column, [word], np.zeros(1, np.int32), decimal, is_target=False)
+        return float(cell.read(Known("date")).values[0])
+    [value], _ = numbers([_LIMIT.sub("", word, count=1)], decimal)
+    if np.isnan(value):
+        raise DataError(
+            f"{path}, column {column!r}: got {word!r}, expected a number with {decimal!r} as its decimal "
+            "mark (data.decimal), or an empty cell"
+        )
+    return value
 
 
 def _month(name: str) -> int:

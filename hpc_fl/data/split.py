@@ -1,0 +1,91 @@
+"""Train/test splits of one table, including those that differential privacy allows."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl import counter
+from hpc_fl.data.partition import stratified_split
+from hpc_fl.data.provenance import AS_GIVEN, Provenance
+from hpc_fl.data.source import Array, Int64Array, Source
+from hpc_fl.errors import DataError
+
+SplitRule = Literal["stratified", "position", "content"]
+"""What decides whether a row is held out.
+
+- ``stratified``: all labels of the table, so that both parts have the same class proportions.
+- ``position``: the row's number. Replacing a row moves no row.
+- ``content``: the row's own features. Adding or removing a row moves no other row.
+"""
+
+_POSITIONS: Final = counter.key(0x5B117)
+PROVENANCE: Final[dict[SplitRule, Provenance]] = {
+    "stratified": Provenance(
+        within_party=(
+            "the train/test split depends on the labels (new runs of data.name=files split independently "
+            'of them; in Python, pass split="position" to hpc_fl.data.files)',
+        )
+    ),
+    "position": AS_GIVEN,
+    "content": Provenance(split_by_content=True),
+}
+
+
+def held_out_count(rows: int, share: float) -> int:
+    """Return how many of ``rows`` to hold out: at least one if ``share`` is positive, and never all."""
+    return max(0, min(max(1, round(share * rows)), rows - 1)) if share else 0
+
+
+def split_rows(
+    source: Source, share: float, rule: SplitRule, *, grows: bool
+) -> tuple[Int64Array, Int64Array]:
+    """Split a table in the same way in every run.
+
+    Args:
+        source: The table's samples.
+        share: The fraction to hold out. It is met only on average with ``content`` or ``grows``.
+        rule: See :data:`SplitRule`.
+        grows: Rows may be appended later, and no row may then change sides.
+
+    Returns:
+        The ascending indices of the training rows and of the held-out rows.
+
+    Raises:
+        DataError: If the ``content`` rule holds out every row.
+    """
+    rows = np.arange(len(source))
+    count = held_out_count(len(rows), share)
+    if not count:
+        return rows, rows[:0]
+    if rule == "content":
+        held = content_draws(source.rows(rows)[0]) < share
+        if held.all():
+            raise DataError(
+                f"all {len(rows)} rows would be held out, because rows with equal features stay together: "
+                "give test samples as data.test"
+            )
+    elif not grows:
+        labels = source.labels if rule == "stratified" else None
+        return stratified_split(np.zeros_like(rows) if labels is None else labels, count)
+    elif rule == "position":
+        held = position_draws(rows) < share
+    else:
+        held = content_draws(*source.rows(rows)) < share
+    return rows[~held], rows[held]
+
+
+def position_draws(rows: Int64Array) -> NDArray[np.float64]:
+    """Return a uniform number in [0, 1) for each row, which depends only on the row's index."""
+    draws: NDArray[np.float64] = (counter.words(_POSITIONS, rows, 1)[:, 0] >> np.uint64(11)) * 2.0**-53
+    return draws
+
+
+def content_draws(*arrays: Array) -> NDArray[np.float64]:
+    """Return a uniform number in [0, 1) for each row, which depends only on its values in ``arrays``."""
+    rows = (b"".join(part.tobytes() for part in row) for row in zip(*arrays, strict=True))
+    hashes = b"".join(blake2b(row, digest_size=4).digest() for row in rows)
+    return np.frombuffer(hashes, np.uint32) * 2.0**-32
