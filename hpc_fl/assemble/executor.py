@@ -13,6 +13,7 @@ from hpc_fl.assemble.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local
 from hpc_fl.assemble.stages import backward_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
 from hpc_fl.config.training import Training
 from hpc_fl.errors import ConfigError
 from hpc_fl.flat import FlatModel
@@ -121,7 +122,7 @@ def _needs_loop(config: Config, sizes: data.source.Int64Array, split: bool) -> s
         "cocoa solves each party's dual problem exactly": _uses_cocoa(config.training),
         f"batches pass through {config.parallel.total} stages": split,
         "DP-SGD computes per-sample gradients": config.training.dp is not None,
-        "the parties of a vertical run take each step together": config.partition.name == "vertical",
+        "the parties of a vertical run take each step together": config.mode is Mode.VERTICAL,
         "a background thread trains one party at a time": config.in_real_time,
         "a round is trained in parts": config.streams,
         "a party trains several times for one exchange": repeats > 1,

@@ -21,6 +21,7 @@ BENCHMARKS: Final[Mapping[str, tuple[float, str]]] = {
     "prox": (12, "rounds=10 seeds=0"),
     "robust": (10, "alpha=100 rounds=10 lie=inner_product"),
     "secure": (2, "times=3"),
+    "dp_sgd": (4, "epochs=10 batches=6 lr=2,4 tuning=2 seeds=10 times=5"),
     "step": (9, "case=mlp,latency times=3"),
     "parallel": (8, "case=piece,chain times=3"),
     "startup": (2, "ranks=2 times=1"),

@@ -1,58 +1,120 @@
-"""Commands that say what leaves a site, and what noise is worth before anybody trains."""
+"""Commands that compute epsilon before training, and that show what each site has sent."""
 
+from decimal import ROUND_CEILING, Context
 from fractions import Fraction
-from math import inf
+from math import inf, nan
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from hpc_fl.cli.app import app
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
-NOISE = "Deviation of the noise by the norm to which updates are clipped."
-SAMPLING = "With which chance a party takes part in a round; 1: in all of them."
-FIXED = "Every round has the same number of parties, as with cohort: uniform; else each is drawn by itself."
+if TYPE_CHECKING:
+    from hpc_fl.privacy.accounting import Release
+
+NOISE = "The noise multiplier: the standard deviation of the noise divided by the clipping norm."
+SAMPLING = (
+    "The probability that a party takes part in a round (default 1). With --samples: shuffle (default) or "
+    "poisson, as training.dp.sampling."
+)
+FIXED = "Every round has the same number of parties, as with cohort: uniform. The default is cohort: poisson."
+DELTA = "The delta of (epsilon, delta)-differential privacy."
+SAMPLES = "Account for DP-SGD (training.dp) at a party with this many samples."
+_DP_SGD_SAMPLINGS: Final = ("shuffle", "poisson")
 
 
 @app.command()
 def epsilon(
-    rounds: Annotated[int, typer.Option(min=1, help="How many.")],
+    rounds: Annotated[int, typer.Option(min=1, help="The number of rounds.")],
     noise: Annotated[float | None, typer.Option(min=0, help=NOISE)] = None,
-    sampling: Annotated[float, typer.Option(min=0, max=1, help=SAMPLING)] = 1.0,
-    delta: Annotated[float, typer.Option(min=0, max=1, help="The chance that more is said.")] = 1e-5,
+    sampling: Annotated[str | None, typer.Option(help=SAMPLING)] = None,
+    delta: Annotated[float, typer.Option(min=0, max=1, help=DELTA)] = 1e-5,
     fixed: Annotated[bool, typer.Option("--fixed", help=FIXED)] = False,
     wanted: Annotated[
-        float | None, typer.Option("--epsilon", min=0, help="Say which noise that takes.")
+        float | None, typer.Option("--epsilon", min=0, help="Find the noise multiplier for this epsilon.")
     ] = None,
+    samples: Annotated[int | None, typer.Option(min=1, help=SAMPLES)] = None,
+    batch_size: Annotated[int | None, typer.Option(min=1, help="DP-SGD: the batch size.")] = None,
+    epochs: Annotated[int | None, typer.Option(min=1, help="DP-SGD: epochs per round (default 1).")] = None,
+    steps: Annotated[int | None, typer.Option(min=1, help="DP-SGD: steps per round, not epochs.")] = None,
 ) -> None:
-    """What a run with noise says of any one party, as epsilon; or which noise keeps to an epsilon.
+    """Compute the epsilon of a noise multiplier, or the noise multiplier for an epsilon.
 
-    Against those who get the model: parties who know who took part have --sampling 1.
+    The protected unit is a party, or with --samples a sample under DP-SGD. A party's epsilon holds against
+    those who get the model. Against parties who know the cohorts, use --sampling 1.
     """
-    from hpc_fl.privacy.accounting import Release, noise_for
+    from hpc_fl.privacy.accounting import RELATIONS, noise_for
 
     if (noise is None) == (wanted is None):
         raise ConfigError("hpc-fl epsilon: give --noise, to get epsilon, or --epsilon, to get the noise")
     if noise is not None and not 0 < noise < inf:
-        raise ConfigError(
-            f"hpc-fl epsilon: got --noise {noise:g}; expected more than 0, as none hides nothing"
-        )
-    if not (0 < sampling <= 1 and 0 < delta < 1):
-        raise ConfigError("hpc-fl epsilon: --sampling and --delta are chances, above 0; --delta below 1")
-    part = Fraction(sampling).limit_denominator(1_000_000)
-    release = Release(
-        noise or 1.0,
-        rate=None if fixed or sampling == 1 else sampling,
-        drawn=(part.numerator, part.denominator) if fixed and sampling < 1 else None,
-    )
+        raise ConfigError(f"hpc-fl epsilon: got --noise {noise:g}; expected more than 0")
+    if not 0 < delta < 1:
+        raise ConfigError(f"hpc-fl epsilon: got --delta {delta:g}; expected a probability between 0 and 1")
+    if sampling in _DP_SGD_SAMPLINGS or (samples, batch_size, epochs, steps) != (None,) * 4:
+        if samples is None or batch_size is None or fixed or (epochs and steps):
+            raise ConfigError(
+                "hpc-fl epsilon: DP-SGD needs --samples and --batch-size, takes either --epochs or --steps, "
+                "and does not take --fixed"
+            )
+        rate, per_round = _dp_sgd_round(sampling or "shuffle", samples, batch_size, epochs or 1, steps)
+        replaces = sampling != "poisson"
+        # Replacing a sample moves the sum by twice the norm, which is as if the noise were halved.
+        sensitivity, count = 2 if replaces else 1, rounds * per_round
+        release = _release((noise or 1.0) / sensitivity, rate, fixed=False)
+        relation = f"one sample {RELATIONS['replace_one' if replaces else 'add_or_remove']}"
+    else:
+        sensitivity, count, release = 1, rounds, _release(noise or 1.0, _probability(sampling), fixed)
+        relation = f"one party {RELATIONS[release.relation]}"
     if wanted is not None:
-        typer.echo(f"noise {noise_for(release, wanted, rounds, delta):.4g}")
-        return
-    typer.echo(f"epsilon {release.epsilon(rounds, delta):.4g}  by Rényi's divergences, as runs count it")
-    tight = release.tight_epsilon(rounds, delta)
-    text = "not known for these numbers, or rounds of a fixed size" if tight is None else f"{tight:.4g}"
-    typer.echo(f"epsilon {text}  by the distribution of the privacy loss")
+        found = sensitivity * noise_for(release, wanted, count, delta)
+        rounded_up = Context(prec=4, rounding=ROUND_CEILING).create_decimal(found)
+        typer.echo(f"noise {float(rounded_up):.4g}")
+    else:
+        typer.echo(f"epsilon {release.epsilon(count, delta):.4g}  by Rényi divergences, as runs report it")
+        tight = release.tight_epsilon(count, delta)
+        text = "not known for these numbers, or rounds of a fixed size" if tight is None else f"{tight:.4g}"
+        typer.echo(f"epsilon {text}  by the privacy loss distribution")
+    typer.echo(f"neighbouring relation: {relation}; delta {delta:g}")
+
+
+def _probability(sampling: str | None) -> float:
+    try:
+        rate = 1.0 if sampling is None else float(sampling)
+    except ValueError:
+        rate = nan
+    if not 0 < rate <= 1:
+        raise ConfigError(
+            f"hpc-fl epsilon: got --sampling {sampling}; expected a probability above 0, shuffle or poisson"
+        )
+    return rate
+
+
+def _release(noise: float, rate: float, fixed: bool) -> "Release":
+    from hpc_fl.privacy.accounting import Release
+
+    share = Fraction(rate).limit_denominator(1_000_000)
+    return Release(
+        noise,
+        rate=None if fixed or rate == 1 else rate,
+        drawn=(share.numerator, share.denominator) if fixed and rate < 1 else None,
+    )
+
+
+def _dp_sgd_round(
+    sampling: str, samples: int, batch_size: int, epochs: int, steps: int | None
+) -> tuple[float, int]:
+    """Return the sampling rate, and the number of noisy gradients for which a round charges a sample."""
+    batches = -(-samples // batch_size)
+    if sampling == "poisson":
+        return min(1.0, batch_size / samples), steps or epochs * batches
+    if sampling == "shuffle":
+        return 1.0, epochs if steps is None else -(-steps // batches)
+    raise ConfigError(
+        f"hpc-fl epsilon: got --sampling {sampling} with --samples; expected shuffle or poisson"
+    )
 
 
 @app.command()

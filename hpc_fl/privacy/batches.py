@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import log1p, sqrt
-from typing import Protocol
+from math import log1p
+from typing import Final, Protocol
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.privacy.record import SampleUses
 from hpc_fl.training.batches import BatchPlan
+
+_GAPS_AT_ONCE: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,19 +70,21 @@ class PoissonSampler:
         from hpc_fl.privacy.gaussian import Uniform  # needs the privacy extra
 
         self._samples, self._expected, self._uniform = samples, expected, Uniform()
+        self._included = np.empty(0, np.int64)
+        """Positions in an endless row of independent trials. Each batch consumes ``samples`` trials."""
 
     def draw(self, step: int) -> Batch:
-        rows = np.arange(self._samples) if self._expected == self._samples else self._included()
+        if self._expected == self._samples:
+            return Batch(torch.arange(self._samples), self._expected, 1)
+        while not len(self._included) or self._included[-1] < self._samples:
+            self._extend()
+        size = self._included.searchsorted(self._samples)
+        rows, self._included = self._included[:size], self._included[size:] - self._samples
         return Batch(torch.from_numpy(rows), self._expected, 1)
 
-    def _included(self) -> NDArray[np.int64]:
+    def _extend(self) -> None:
         """Draw the geometric gaps between included samples, so that the time grows with the batch only."""
-        log_excluded = log1p(-self._expected / self._samples)
-        count, last = self._expected + int(2 * sqrt(self._expected)) + 1, -1
-        found: list[NDArray[np.int64]] = []
-        while last < self._samples:
-            gaps = (np.log(self._uniform(count)) / log_excluded).astype(np.int64) + 1
-            found.append(last + gaps.cumsum())
-            last = int(found[-1][-1])
-        rows = np.concatenate(found)
-        return rows[: rows.searchsorted(self._samples)]
+        uniforms = self._uniform(max(_GAPS_AT_ONCE, 2 * self._expected))
+        gaps = (np.log(uniforms) / log1p(-self._expected / self._samples)).astype(np.int64) + 1
+        last = self._included[-1] if len(self._included) else -1
+        self._included = np.concatenate([self._included, last + gaps.cumsum()])

@@ -232,7 +232,7 @@ class PrivateExecutor(LoopExecutor):
                 stepper.step(loss)
                 return loss
             objective = _IntegratedLoss(self._model, partial(evaluate, step), limit)
-            stepper.step(objective.value, objective)
+            stepper.step(objective.first, objective)
             # L-BFGS stops when the noisy gradients tell it to. Composition needs a count that is fixed.
             unused = sum(sampler.draw(step).cost for _ in range(limit - objective.evaluations))
             self._record.add(event, party_id, unused)
@@ -257,8 +257,8 @@ class PrivateExecutor(LoopExecutor):
 class _IntegratedLoss:
     """The closure of L-BFGS, whose line search and stopping rule must not see the true loss.
 
-    Its value is the change of the loss since the step began, integrated from the noisy gradients by the
-    trapezoidal rule. Create it after the step's first backward pass.
+    Its value is the change of the loss since the step began, estimated from the noisy gradients by the
+    trapezoidal rule, from the best point so far. Create it after the step's first backward pass.
 
     Args:
         model: The model, whose ``.grad`` attributes hold the first gradient.
@@ -268,20 +268,22 @@ class _IntegratedLoss:
 
     def __init__(self, model: FlatModel, backward: Callable[[], Tensor], limit: int) -> None:
         self._model, self._backward, self._limit = model, backward, limit
-        self._point, self._gradient = model.params.clone(), model.collect_grads().clone()
+        self._gradient, self.evaluations = model.collect_grads().clone(), 1
+        self.first = torch.zeros((), dtype=torch.float64, device=model.device)
+        self._best = self.first, model.params.clone(), self._gradient
         self._restore_grads()
-        self.value, self.evaluations = torch.zeros((), dtype=torch.float64, device=model.device), 1
 
     def __call__(self) -> Tensor:
-        previous, point = self._gradient, self._model.params.clone()
         if self.evaluations < self._limit:
             self.evaluations += 1
             self._backward()
             self._gradient = self._model.collect_grads().clone()
-        self.value = self.value + (previous + self._gradient).dot(point - self._point) / 2
-        self._point = point
+        lowest, point, gradient = self._best
+        value = lowest + (gradient + self._gradient).dot(self._model.params - point) / 2
+        if value < lowest:
+            self._best = value, self._model.params.clone(), self._gradient
         self._restore_grads()
-        return self.value
+        return value
 
     def _restore_grads(self) -> None:
         for segment, parameter in zip(self._model.segments, self._model.parameters, strict=True):

@@ -74,6 +74,7 @@ class PerSampleGradients:
         self._chunk = samples_at_once(model.trainable)
         self._layers = _independent_layers(model, loss)
         self._vmap_works = not any(isinstance(layer, nn.RNNBase) for layer in model.module.modules())
+        self._attributes = _parameter_attributes(model)
         self._vmapped = vmap(grad_and_value(self._loss_of_one), in_dims=(None, 0, 0), randomness="different")
 
     def __call__(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
@@ -117,7 +118,8 @@ class PerSampleGradients:
 
     def _loss_of_one(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
         module = self._model.module
-        outputs = functional_call(module, parameters, (fitting_input(module, x).unsqueeze(0),))
+        placed = {attribute: parameters[name] for attribute, name in self._attributes.items()}
+        outputs = functional_call(module, placed, (fitting_input(module, x).unsqueeze(0),), tie_weights=False)
         return self._loss.per_sample(outputs.float(), y.unsqueeze(0)).sum()
 
     def _vectorised(self, x: Tensor, y: Tensor) -> Chunk | None:
@@ -155,6 +157,21 @@ class PerSampleGradients:
                     "samples without noise. Remove the in-place update (max_norm, for an nn.Embedding)."
                 )
         return rows, losses
+
+
+def _parameter_attributes(model: FlatModel) -> dict[str, str]:
+    """Map every attribute that holds a trained parameter to that parameter's name.
+
+    A tied weight has several attributes. A layer that is used twice is listed once, because torch's own
+    ``tie_weights`` would not restore its parameters.
+    """
+    names = {id(p): segment.name for segment, p in zip(model.segments, model.parameters, strict=True)}
+    return {
+        attribute: names[id(parameter)]
+        for prefix, layer in model.module.named_modules()
+        for attribute, parameter in layer.named_parameters(prefix, recurse=False, remove_duplicate=False)
+        if id(parameter) in names
+    }
 
 
 def _independent_layers(model: FlatModel, loss: Loss) -> list[nn.Module] | None:

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from hpc_fl.flat import FlatModel
-from hpc_fl.privacy.steps import PrivateBackward
+from hpc_fl.privacy.dp_sgd import PrivateBackward
 from hpc_fl.training.losses import LOSSES
 
 

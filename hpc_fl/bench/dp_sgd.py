@@ -1,0 +1,237 @@
+"""``hpc-fl bench dp_sgd``: the accuracy and the speed of Poisson DP-SGD, compared with Opacus.
+
+For accuracy, both sides train a linear model on the digits with one party and calibrate their noise with
+their default accountant. Each side picks its best setting from one grid, and is then measured on other seeds.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import cache, partial
+from importlib import import_module
+from itertools import product
+from math import ceil, sqrt
+from statistics import fmean, pstdev
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F  # noqa: N812 - torch's own idiom
+
+from hpc_fl import data, models
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.record import Record, interleave, timed
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.config import make_config
+from hpc_fl.errors import ConfigError
+from hpc_fl.flat import FlatModel
+from hpc_fl.privacy.dp_sgd import DpSgd, PrivateExecutor
+from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.record import Event, PrivacyRecord
+from hpc_fl.session import train
+from hpc_fl.telemetry.track import track
+from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.executor import LocalBuffers, LocalWork
+from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.optim import OptimizerSpec
+
+DELTA: Final = 1e-5
+MARGIN: Final = 1.0
+"""The target: the mean accuracy is at most this many points below that of Opacus."""
+MODELS: Final[dict[str, Callable[[tuple[int, ...], int], nn.Module]]] = {
+    "linear": models.logistic,
+    "mlp": models.mlp,
+    "cnn": partial(models.cnn, channels=(16, 32)),
+}
+_TIMED_BATCH: Final = 64
+_TIMED_STEPS: Final = 20
+
+
+@dataclass(frozen=True)
+class Setting:
+    """The hyperparameters of a run. The clipping norm is 1."""
+
+    epochs: int
+    batches: int
+    lr: float
+
+    def __str__(self) -> str:
+        return f"{self.epochs} epochs of {self.batches} batches, lr {self.lr:g}"
+
+
+Trainer = Callable[[data.Dataset, float, Setting, int], float]
+"""Returns the test accuracy in per cent, given the data, epsilon, a setting and a seed."""
+
+
+def run(options: dict[str, str]) -> Iterator[list[Record]]:
+    """Yield the records of the accuracy at each epsilon, then those of each model's step."""
+    usual = (
+        "case=accuracy,step epsilon=1,3 epochs=10,30 batches=3,6 lr=0.5,1,2,4,8 tuning=5 seeds=40 times=15"
+    )
+    got = BenchmarkOptions("dp_sgd", options, usual, model=",".join(MODELS))
+    cases = got.names("case", dict.fromkeys(("accuracy", "step")))
+    names, epsilons = got.names("model", MODELS), _positive(got, "epsilon")
+    grid = [
+        Setting(*one) for one in product(got.numbers("epochs"), got.numbers("batches"), _positive(got, "lr"))
+    ]
+    tuning, seeds, times = got.number("tuning"), got.number("seeds"), got.number("times")
+    _opacus()
+    digits = data.digits()
+    with warnings.catch_warnings():  # Opacus warns about its random source and about its own hooks.
+        warnings.simplefilter("ignore", UserWarning)
+        for epsilon in track({f"epsilon {one:g}": one for one in epsilons if "accuracy" in cases}):
+            yield [_accuracy(digits, epsilon, grid, range(tuning), range(tuning, tuning + seeds))]
+        for name in track({name: name for name in names if "step" in cases}):
+            yield _step(digits, name, times)
+
+
+def _positive(got: BenchmarkOptions, key: str) -> list[float]:
+    try:
+        values = [float(word) for word in got[key].split(",")]
+    except ValueError:
+        values = [0.0]
+    if not all(value > 0 for value in values):
+        raise ConfigError(f"{key}: got {got[key]!r}, expected positive numbers")
+    return values
+
+
+def _opacus() -> Any:
+    try:
+        return import_module("opacus")
+    except ImportError as error:
+        raise ConfigError(f"bench dp_sgd compares with Opacus: pip install opacus ({error})") from error
+
+
+def _tensors(source: data.Source) -> tuple[Tensor, Tensor]:
+    x, y = source.rows(np.arange(len(source)))
+    return torch.from_numpy(x), torch.from_numpy(y)
+
+
+def _accuracy(
+    digits: data.Dataset, epsilon: float, grid: Sequence[Setting], tuning: range, seeds: range
+) -> Record:
+    def measure(trainer: Trainer) -> tuple[float, str]:
+        best = max(grid, key=lambda one: fmean(trainer(digits, epsilon, one, seed) for seed in tuning))
+        found = [trainer(digits, epsilon, best, seed) for seed in seeds]
+        return fmean(found), f"{best}; standard error {pstdev(found) / sqrt(len(found)):.2f}"
+
+    (ours, our_setting), (theirs, their_setting) = measure(_train_ours), measure(_train_opacus)
+    return Record.of(
+        f"digits, linear, epsilon {epsilon:g} ({our_setting})",
+        ours,
+        f"Opacus ({their_setting})",
+        theirs,
+        (theirs - MARGIN) / theirs,
+        holds=ours >= theirs - MARGIN,
+        unit="%",
+        better="higher",
+        n=len(digits.train),
+        threads=torch.get_num_threads(),
+    )
+
+
+def _train_ours(digits: data.Dataset, epsilon: float, setting: Setting, seed: int) -> float:
+    training = {
+        "epochs": setting.epochs,
+        "batch_size": ceil(len(digits.train) / setting.batches),
+        "optimizer": {"lr": setting.lr},
+        "dp": {"sampling": "poisson"},
+    }
+    config = make_config(
+        {
+            "seed": seed,
+            "rounds": 1,
+            "parties": 1,
+            "partition": "shuffle",
+            "model": "logistic",
+            "training": training,
+            "privacy": {"epsilon": epsilon, "delta": DELTA},
+            "device": "cpu",
+            "evaluate": {"parties": False},
+            "telemetry": {"progress": False, "tensorboard": False, "report": False},
+        }
+    )
+    with tempfile.TemporaryDirectory() as folder:
+        (result,) = run_ranks(1, lambda rank: train(config, dataset=digits, transport=rank, run_dir=folder))
+    return _percent_correct(result.model, digits)
+
+
+def _train_opacus(digits: data.Dataset, epsilon: float, setting: Setting, seed: int) -> float:
+    torch.manual_seed(seed)
+    x, y = _tensors(digits.train)
+    module, steps = models.logistic(x.shape[1:], 10), setting.epochs * setting.batches
+    multiplier = _opacus_multiplier(epsilon, 1 / setting.batches, steps)
+    _opacus_loop(module, x, y, 1 / setting.batches, multiplier, setting.lr, steps)()
+    return _percent_correct(module, digits)
+
+
+@cache
+def _opacus_multiplier(epsilon: float, rate: float, steps: int) -> float:
+    """Calibrate as ``PrivacyEngine.make_private_with_epsilon`` does, with its default accountant."""
+    calibrate = _opacus().accountants.utils.get_noise_multiplier
+    budget = {"target_epsilon": epsilon, "target_delta": DELTA}
+    return float(calibrate(**budget, sample_rate=rate, steps=steps, accountant="prv"))
+
+
+def _opacus_loop(
+    module: nn.Module, x: Tensor, y: Tensor, rate: float, multiplier: float, lr: float, steps: int
+) -> Callable[[], None]:
+    """Return a function that takes ``steps`` steps. It indexes tensors, which is faster than a DataLoader."""
+    opacus = _opacus()
+    wrapped = opacus.GradSampleModule(module)
+    optimizer = opacus.optimizers.DPOptimizer(
+        torch.optim.SGD(module.parameters(), lr),
+        noise_multiplier=multiplier,
+        max_grad_norm=1.0,
+        expected_batch_size=round(rate * len(x)),
+    )
+
+    def take_steps() -> None:
+        for _ in range(steps):
+            rows = (torch.rand(len(x)) < rate).nonzero().flatten()
+            optimizer.zero_grad(set_to_none=True)
+            F.cross_entropy(wrapped(x[rows]), y[rows]).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
+
+    return take_steps
+
+
+@torch.no_grad()
+def _percent_correct(module: nn.Module, digits: data.Dataset) -> float:
+    x, y = _tensors(digits.test)
+    return 100 * float((module.eval()(x).argmax(1) == y).float().mean())
+
+
+def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
+    """Time a step of both sides, and the drawing of its noise, which is subtracted for the target."""
+    x, y = _tensors(digits.train)
+    module = MODELS[name](x.shape[1:], 10)
+    opacus_steps = _opacus_loop(deepcopy(module), x, y, _TIMED_BATCH / len(x), 1.0, 0.1, _TIMED_STEPS)
+    model, record = FlatModel(module), PrivacyRecord()
+    work = LocalWork(
+        LocalSteps(_TIMED_BATCH, steps=_TIMED_STEPS), OptimizerSpec(), LOSSES["cross_entropy"], 0
+    )
+    store, settings = data.PartyStore(x, y, [0], [len(x)]), DpSgd(1.0, 1.0, "poisson")
+    executor = PrivateExecutor(model, store, work, LocalBuffers(model), settings, record)
+    received, mechanism = model.values.clone(), GaussianMechanism(1.0, Event("sample", 1.0), record)
+    subjects: list[Callable[[], object]] = [
+        lambda: list(executor.train([0], received, 0)),
+        opacus_steps,
+        lambda: [mechanism.noise(model.n).numel() for _ in range(_TIMED_STEPS)],
+        lambda: [torch.normal(0.0, 1.0, p.shape).numel() for p in model.parameters * _TIMED_STEPS],
+    ]
+    seconds = interleave(*(partial(timed, subject) for subject in subjects), times=times, warmup=2)
+    ours, theirs, our_noise, their_noise = (total / _TIMED_STEPS for total in seconds)
+    facts, case = {"n": model.n, "threads": torch.get_num_threads()}, f"{name}, batch {_TIMED_BATCH}"
+    return [
+        Record.of(
+            f"{case}: step without noise", ours - our_noise, "Opacus", theirs - their_noise, 1, **facts
+        ),
+        Record.of(f"{case}: noise", our_noise, "torch.normal, as in Opacus", their_noise, None, **facts),
+        Record.of(f"{case}: whole step", ours, "Opacus", theirs, None, **facts),
+    ]
