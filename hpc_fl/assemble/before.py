@@ -1,4 +1,4 @@
-"""What a run that goes on has from when it began."""
+"""What a resumed run keeps from its beginning."""
 
 from __future__ import annotations
 
@@ -16,11 +16,15 @@ from hpc_fl.rundir import RunDir
 
 @dataclass(frozen=True)
 class Before:
-    """``recipe``: how features were made of all sites' tables, and ``own`` the same of the columns that only
-    the party of that name has; None where nothing is known. ``parties``: the names of those who took part,
-    of whom some may be away now; they keep their numbers. ``classes``: that they had, 0 for none.
-    ``legacy_split``: the run began in a release that split its data in the same way with and without
-    differential privacy, and keeps that split.
+    """The preprocessing, parties and split with which a resumed run began.
+
+    Attributes:
+        recipe: The preprocessing that all sites share, if any.
+        own: Returns the preprocessing of the columns that only the named party has, if any.
+        parties: The names of the earlier parties. They keep their ids, even if some are absent now.
+        classes: The earlier number of classes, or 0.
+        legacy_split: The run began in a release that split its data in the same way with and without
+            differential privacy, and keeps that split.
     """
 
     recipe: Recipe | None = None
@@ -31,14 +35,19 @@ class Before:
 
 
 NOTHING: Final = Before()
-"""What a run has that begins."""
+"""The value for a new run."""
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
 
 
 def known_before(first: RunDir, own: RunDir, transport: Transport, config: Config) -> Before:
-    """From the run's folders: tables may have grown since. ``first``: rank 0's; ``own``: that of this rank,
-    where it does not see the first. Every rank must call it.
+    """Read what the run began with, since tables may have grown. Every rank must call this.
+
+    Args:
+        first: Rank 0's run folder.
+        own: This rank's run folder, if it cannot see rank 0's.
+        transport: All ranks of the run.
+        config: The run's configuration.
     """
 
     def kept() -> list[Any]:
@@ -55,5 +64,5 @@ def known_before(first: RunDir, own: RunDir, transport: Transport, config: Confi
 
 
 def may_be_away(config: Config) -> bool:
-    """Whether the others go on without a site that is not there."""
+    """Return whether the run continues without a site that is absent."""
     return config.data.local and config.cohort.within is not None

@@ -93,7 +93,7 @@ def claim(config: Config, provenance: Provenance, *, text: bool) -> str:
 
 
 def _adds_or_removes_samples(config: Config) -> bool:
-    return config.training.dp is not None and getattr(config.training.dp, "sampling", "") == "poisson"
+    return config.training.dp is not None and config.training.dp.sampling == "poisson"
 
 
 def _of_partition(config: Config, pooled: Source) -> Iterator[str]:

@@ -1,7 +1,7 @@
-"""Who has which data: configuration -> parties, their placement on ranks, and this rank's rows.
+"""Builds a run's parties, places them on ranks and loads this rank's samples.
 
-The data are divided over parties, and these over ranks; or, under ``data.local``, each rank brings its own
-parties, and only small facts about them travel.
+One data set is partitioned over the parties. Under ``data.local`` each rank brings its own parties instead,
+and only metadata about them are sent.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 def make_partition(config: Config, dataset: data.Dataset) -> data.Partition:
-    """Which samples belong to which party; the same on every rank."""
+    """Return the configured partition of the training samples, which is the same on every rank."""
     rng = np.random.Generator(np.random.Philox(key=key(config.seed, Stream.PARTITION)))
     make = component(config.partition, "partition", data.partition)
     partition: data.Partition = make(dataset.train, config.parties, rng=rng)
@@ -96,14 +96,14 @@ class Parties:
         return fingerprint(self.dataset, private=self.private)
 
     def become(self, found: Parties) -> None:
-        """Takes the samples of the same parties as they are now, in place of those of before."""
+        """Replace the samples by those of ``found``, a later reading of the same parties."""
         self.sizes[:] = found.sizes
         self.store.become(found.store)
         if self.judged is not self.store:
             self.judged.become(found.judged)
 
     def __str__(self) -> str:
-        """For the first line of a run: the data set, and who has how much."""
+        """Describe the data set and the parties' sizes, for the first line of a run."""
         named = [f"{name} {size}" for name, size in zip(self.store.names, self.sizes, strict=False)]
         if not 0 < len(named) <= _MOST_NAMED:
             return f"{self.dataset.name}, {self.sizes.min()} to {self.sizes.max()} samples a party"
@@ -118,10 +118,22 @@ def make_parties(
     placement: tuple[Sequence[int], ...] | None = None,
     before: Before = NOTHING,
 ) -> Parties:
-    """The parties of all ranks, with this rank's rows. ``made`` must be the same on every rank; under
-    ``data.local`` it is what this rank brings. ``placement``: where parties are already; ``before``:
-    what is known where the run has begun. Every rank must call it. Raises :class:`DataError` on all where
-    the data do not fit together.
+    """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        made: The data, which must be the same on every rank. Under ``data.local``, this rank's own.
+        transport: The ranks that host parties.
+        device: The device for the samples.
+        placement: Each rank's party ids, if the parties are placed already.
+        before: What a resumed run keeps from its beginning.
+
+    Returns:
+        The parties.
+
+    Raises:
+        DataError: On every rank, if the ranks' data do not fit together.
+        ConfigError: If the configuration does not suit the data or the number of ranks.
     """
     parties = _with_privacy(config, _as_made(config, made, transport, device, placement, before), before)
     if config.attack is not None and config.attack.name == "label_flip":
@@ -203,7 +215,7 @@ def _with_party_tests(
     config: Config, dataset: data.Dataset, partition: data.Partition
 ) -> tuple[data.Partition, tuple[data.Source, data.Partition] | None]:
     """Return the parties' training samples, and their own test samples if they have any."""
-    if share := getattr(config.evaluate, "holdout", None):
+    if share := config.evaluate.holdout:
         train, test = hold_out(dataset.train, partition, share, grows=bool(config.data.online))
         if not test.sizes.any():
             raise DataError(f"evaluate.holdout: no party has enough samples to hold out {share:g} of them")
@@ -285,7 +297,7 @@ def _fitted(
 
 
 def _masked_sum(sums: NDArray[np.float64], transport: Transport) -> NDArray[np.float64]:
-    """The sum over the ranks, each number with a scale of its own."""
+    """Sum over the ranks by secure aggregation, with a separate scale for each number."""
     require_packages()
     from hpc_fl.privacy.integers import BLOCK
     from hpc_fl.privacy.secure_sum import SecureSum
@@ -298,7 +310,7 @@ def _masked_sum(sums: NDArray[np.float64], transport: Transport) -> NDArray[np.f
 
 
 def _text_size(source: data.Source | None) -> tuple[int, int]:
-    """Tokens and bytes of a source that knows its text."""
+    """Return the numbers of tokens and bytes of a text source, and zeros for other sources."""
     return getattr(source, "tokens", 0), getattr(source, "text_bytes", 0)
 
 
@@ -308,9 +320,7 @@ def _tokens_per_byte(sizes: Sequence[Sequence[int]]) -> float | None:
 
 
 def _store(config: Config, train: data.Source, partition: data.Partition) -> Callable[..., data.PartyStore]:
-    """How a rank holds its parties' rows: in memory, or, where these are many and a round needs few of them,
-    read in each round. The same on every rank.
-    """
+    """Choose whether samples stay in memory, or are read in each round because a round needs few of them."""
     x, y = train.rows(np.zeros(1, np.int64))
     seldom = _SELDOM * make_cohort(config, partition.sizes).expected() < config.parties
     large = int(partition.sizes.sum()) * (x.nbytes + y.nbytes) > _SMALL
@@ -318,7 +328,7 @@ def _store(config: Config, train: data.Source, partition: data.Partition) -> Cal
 
 
 def _check_same(dataset: data.Dataset, transport: Transport) -> None:
-    """One partition over different data sets would train on rows that belong to nobody's labels."""
+    """Raise DataError unless all ranks have the same data set, which one partition requires."""
     found = allgather_json(transport, fingerprint(dataset))
     facts = {f"rank {rank}": fact for rank, fact in enumerate(found)}
     if difference := disagreement(facts):
@@ -331,11 +341,11 @@ def _check_same(dataset: data.Dataset, transport: Transport) -> None:
 def _gathered(
     mine: data.LocalData, transport: Transport, device: torch.device, before: Before, *, private: bool
 ) -> Parties:
-    """The parties of all ranks, each placed where its data are.
+    """Collect the parties of all ranks, each hosted where its data are.
 
-    Ids ascend by name; where two parties share a name, by rank and the order there: the same sites have the
-    same ids in every run. Who is away has no samples, and who is new comes last. If ``private``, a site
-    sends nothing that was computed from its training samples but their number and the number of classes.
+    Ids ascend by name, or by rank and position if two parties share a name, so the same sites get the same
+    ids in every run. An absent party has no samples, and a new one comes last. If ``private``, a site sends
+    nothing that was computed from its training samples but their number and the number of classes.
     """
     silent = private and transport.rank > 0  # Rank 0's notes go to its own run folder.
     for note in mine.notes if silent else ():
@@ -401,7 +411,7 @@ def _gathered(
 
 
 def _linked(found: Linked, name: str, transport: Transport, device: torch.device) -> Parties:
-    """Parties with other features of the same samples, at most one on each rank."""
+    """Build parties that have different features of the same samples, at most one on each rank."""
     width, regression = sum(map(len, found.columns)), found.classes is None
     kind = np.float32 if regression else np.int64
     sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, kind))
@@ -432,7 +442,7 @@ def _linked(found: Linked, name: str, transport: Transport, device: torch.device
 
 
 def _facts(mine: data.LocalData, rank: int, *, private: bool) -> list[dict[str, Any]]:
-    """All that the other ranks learn of this one's data."""
+    """Return all the metadata that other ranks get about this rank's parties."""
     return [
         {
             "name": name,
@@ -472,7 +482,7 @@ def _shared(test: data.Source | None) -> Facts:
 
 
 def _numbered(parties: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The parties in the order of their ids, with names that differ."""
+    """Return the parties in the order of their ids, with unique names."""
     if len({party["name"] for party in parties}) == len(parties):
         return sorted(parties, key=lambda party: str(party["name"]))
     return [{**party, "name": f"{party['name']} of rank {party['rank']}"} for party in parties]

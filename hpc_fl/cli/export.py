@@ -58,6 +58,12 @@ def export(
         beside = written.with_name(f"{written.stem}-preparation.json")
         beside.write_text(run.recipe.read_text())
         typer.echo(beside)
+        if _fitted_despite_noise(run):
+            typer.echo(
+                f"warning: {beside} holds exact statistics of the training data, and no epsilon covers it or "
+                "the model. For a guarantee, train with data.ranges and data.categories.",
+                err=True,
+            )
 
 
 @app.command(name="apply")
@@ -77,6 +83,18 @@ def apply_model(
     for remark in scores.remarks:
         typer.echo(f"{table.name}: {remark}")
     typer.echo(f"{output}: {len(scores.values)} rows")
+
+
+def _fitted_despite_noise(run: RunDir) -> bool:
+    """Return whether a run with differential privacy fitted its preprocessing to the data."""
+    from hpc_fl.assemble.data_privacy import is_private
+    from hpc_fl.data import Recipe
+
+    try:
+        config = run.kept_config()
+    except ConfigError:  # A damaged configuration does not keep the model from being exported.
+        return False
+    return is_private(config) and not Recipe.loads(run.recipe.read_text()).declared
 
 
 def _made_anew(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:

@@ -1,8 +1,7 @@
-"""The user's own files: one .npz file as a data set, or several files, each with a party's data.
+"""The user's own files: one .npz file as a data set, or several tables with a party's data in each.
 
-A reader of a table takes the path, the name of the target, those of the features (none: all others) and the
-decimal mark (None: as the cells say). It raises DataError, naming the file, for what is missing or no finite
-number.
+A table reader takes the path, the target's name, the features' names (empty for all other columns) and the
+decimal mark (None to infer it). It raises DataError, naming the file, for a missing or non-finite value.
 """
 
 import glob
@@ -208,7 +207,7 @@ def _notes(read: Mapping[Path, Table], site: str | None) -> tuple[str, ...]:
 
 
 def _said(remarks: Mapping[Path, Sequence[str]], site: str | None) -> list[str]:
-    """What was assumed to read the files: a line for all of which the same is said."""
+    """Return the remarks on how files were read, with one line for all files that have the same remarks."""
     files: dict[str, list[str]] = {}
     for path, said in remarks.items():
         if said:
@@ -224,7 +223,7 @@ def _unlabelled(table: RawTable) -> Iterator[str]:
 
 
 def _unscaled(tables: Iterable[Table]) -> Iterator[str]:
-    """A warning about features so far from 0 that steps of the usual length lead nowhere."""
+    """Yield a warning about features so large that usual learning rates fail."""
     far = dict.fromkeys(
         repr(name)
         for table in tables
@@ -240,7 +239,7 @@ def _unscaled(tables: Iterable[Table]) -> Iterator[str]:
 
 
 def matching(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
-    """The files of each pattern. Raises DataError where there are none, or one matches both."""
+    """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
     own, shared = _found("train", train), [] if test is None else _found("test", test)
     if both := set(own) & set(shared):
         raise DataError(f"{min(both)} matches data.train and data.test: test on samples of their own")
@@ -259,7 +258,7 @@ def _found(key: str, pattern: str) -> list[Path]:
 
 
 def _name(path: Path, paths: Sequence[Path], site: str | None) -> str:
-    """The file's name without its ending, or all of its path where two have that name."""
+    """Return a party's name: the file's stem, or its whole path if two files share a stem."""
     if site is not None and len(paths) == 1:
         return site
     own = path.stem if [other.stem for other in paths].count(path.stem) == 1 else str(path)
@@ -269,7 +268,7 @@ def _name(path: Path, paths: Sequence[Path], site: str | None) -> str:
 def _read(
     path: Path, target: str, features: Sequence[str], task: str, decimal: str | None, classes: int | None
 ) -> tuple[Dataset, Table]:
-    """The file's samples, as both parts of a data set, and the table that they come from."""
+    """Return the file's samples, as both parts of a data set, and the table that they come from."""
     if (reader := _READERS.get(path.suffix.lower())) is None:
         raise DataError(f"{path}: expected a name that ends with {', '.join(_READERS)}")
     table = reader(path, target, features, decimal)
@@ -288,7 +287,7 @@ def _read(
 
 
 def _read_npz(path: Path, target: str, features: Sequence[str], _: str | None) -> Table:
-    """The array x, of any shape, and the one that `target` names; its features have no names."""
+    """Read the array x, of any shape, and the array that ``target`` names."""
     if features and tuple(features) != ALL:
         raise DataError(f"{path}: data.features chooses columns of a table, and an array x has no names")
     arrays = _read_arrays(path, ("x", target), f"write it with np.savez(path, x=, {target}=)")
@@ -318,7 +317,7 @@ def npz(path: str | Path, *, classes: int | None = None) -> Dataset:
 def _read_arrays(
     path: Path, needed: Sequence[str], advice: str, *, optional: Sequence[str] = ()
 ) -> dict[str, Array]:
-    """The arrays of these names, as :func:`npz` reads them. ``advice``: how to write such a file."""
+    """Read the named arrays as :func:`npz` does. ``advice`` says how to write such a file."""
     if not path.is_file():
         raise DataError(f"{path.absolute()} is not there: {advice}")
     try:

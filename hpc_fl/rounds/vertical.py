@@ -1,12 +1,12 @@
-"""Rounds in which the parties have different features of the same samples: vertical federated learning.
+"""Vertical federated learning: rounds in which the parties have different features of the same samples.
 
 Each party trains the layers over its own columns. A step is
 
-    h = sum_p tower_p(x_p)                (batch, width): what parties send to the judge, who has the targets
-    loss(top(h), targets)                 at the judge, who sends d loss / d h back
-    each party goes backward through its tower, and takes a step by any optimiser
+    h = sum_p tower_p(x_p)                (batch, width): what the parties send to the label owner
+    loss(top(h), targets)                 at the label owner, who sends d loss / d h back
+    each party backpropagates through its tower, and takes a step with any optimiser
 
-Of a linear model a tower is the weights of its columns, and the top the bias.
+In a linear model, a tower holds the weights of its columns and the top holds the bias.
 
 Hardy, Henecka, Ivey-Law, Nock, Patrini, Smith, Thorne: Private Federated Learning on Vertically Partitioned
 Data via Entity Resolution and Additively Homomorphic Encryption, 2017; here the sums are not encrypted.
@@ -55,8 +55,11 @@ _TOWER, _TOP = "tower", "top"
 
 @dataclass(frozen=True)
 class Apart:
-    """What is different where no rank has all columns. ``asked``: features of samples without a target, and
-    ``answer``: takes the judge's outputs for them, with the run's folder, and says what it has written.
+    """The additions of a run in which no rank has all columns.
+
+    Attributes:
+        asked: This site's features of the samples without a target.
+        answer: Writes the model's outputs for those samples into the run folder, and describes the file.
     """
 
     asked: Tensor
@@ -125,13 +128,13 @@ class VerticalRounds(Rounds):
         self._register_transforms(transforms)
 
     def _own(self, x: Tensor, place: int) -> Tensor:
-        """The features of the ``place``-th party here, as its tower takes them."""
+        """Select the features of the ``place``-th hosted party, in the dtype of its tower."""
         x = x.flatten(1) if self.apart else x.flatten(1)[:, self.columns[place]]
         return fitting_input(self._towers[self.hosted[place]], x)
 
     @property
     def _parts(self) -> list[nn.Module]:
-        """All that is trained on this rank."""
+        """The modules that this rank trains."""
         return [*self._towers.values(), *([] if self._top is None else [self._top])]
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
@@ -223,7 +226,7 @@ class VerticalRounds(Rounds):
 
     @torch.no_grad()
     def _outputs(self, x: Sequence[Tensor]) -> Tensor | None:
-        """The model's for samples that are not learned from, at the judge. Every rank must call it."""
+        """Return the model's outputs in evaluation mode at the label owner. Every rank must call this."""
         if not self.hosted:
             return None
         for part in self._parts:
@@ -252,7 +255,7 @@ class VerticalRounds(Rounds):
 
     @torch.no_grad()
     def _put(self) -> None:
-        """The layers here into the model, with zeros in those of others."""
+        """Copy this rank's layers into the model, and zero those of other ranks."""
         self.model.values.zero_()
         for (party, tower), columns in zip(self._towers.items(), self.columns, strict=True):
             self._whole.put(party, columns, tower)

@@ -1,4 +1,4 @@
-"""Measuring what parties have trained: one model that all share, or each party's own and their mean."""
+"""Evaluates the global model, or each party's own model and the mean of those models."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
@@ -26,17 +26,22 @@ _MAX_CHUNKS: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class Scores:
-    """``loss`` over the held-out samples; ``accuracy`` likewise, None for regression; ``f1`` for samples that
-    have or have not each of several labels; ``party_accuracy``: the spread over parties of the accuracy on
-    their own samples; ``by_party``: where parties have names, each one's accuracy on its own samples, for
-    regression its loss. ``told``: what :mod:`targets` adds. ``party_scores_on``: whether the parties' own
-    samples are their "test" samples or, where they have none, their "train" samples.
+    """The result of one evaluation.
 
-    Where every party has a model of its own, ``loss`` and ``accuracy`` are those of the consensus model (the
-    mean of all), ``party_accuracy`` is each party's own model on its own samples, ``model_accuracy`` and
-    ``model_loss`` are the spread over parties of their own models' scores on the held-out samples, and
-    ``consensus_distance`` is sqrt(1/N sum_i ||x_i - mean||^2): Kong, Lin, Koloskova, Jaggi, Stich: Consensus
-    Control for Decentralized Deep Learning, ICML 2021.
+    If every party has its own model, ``loss`` and ``accuracy`` are those of the consensus model, their mean.
+
+    Attributes:
+        loss: The loss on the test samples.
+        accuracy: The accuracy on the test samples; None for regression.
+        party_accuracy: The spread over parties of each party's accuracy on its own samples.
+        consensus_distance: sqrt(1/N sum_i ||x_i - mean||^2). Kong, Lin, Koloskova, Jaggi, Stich: Consensus
+            Control for Decentralized Deep Learning, ICML 2021.
+        model_accuracy: The spread over parties of their own models' accuracy on the shared test samples.
+        model_loss: The same spread for the loss.
+        f1: The micro F1 score of a multi-label task.
+        by_party: Each named party's accuracy on its own samples, or its loss for regression.
+        told: Further scores of a table's targets; see :mod:`hpc_fl.training.targets`.
+        party_scores_on: Whether the parties' own samples are test samples or training samples.
     """
 
     loss: float
@@ -51,7 +56,7 @@ class Scores:
     party_scores_on: Literal["train", "test"] = "train"
 
     def record(self) -> dict[str, Any]:
-        """The keys of a metrics record; absent where there is nothing to say."""
+        """Return the scores as keys of a metrics record, without those that do not apply."""
         found = {field: getattr(self, field) for field in self.__slots__ if field != "told"}
         found[f"party_{self.party_scores_on}_accuracy"] = self.party_accuracy
         if self.party_accuracy is None and self.by_party is None:
@@ -61,15 +66,20 @@ class Scores:
 
 @dataclass(eq=False)
 class Evaluator:
-    """Evaluates the model in ``model.values``: each rank takes a share of the held-out samples ``test``, and
-    its own parties' samples, ``store``. ``test`` None: nothing is held out for all, and the score is over the
-    parties' own samples.
+    """Evaluates the model in ``model.values``, with each rank taking a share of the test samples.
 
-    ``spread``: also the accuracy on every party's own samples, as minimum, mean, maximum and standard
-    deviation over parties that have samples. A model with ``local`` buffers is evaluated on held-out
-    samples with the mean of the parties' ones. ``fits``: see :class:`Measure`. ``own``: what is kept of
-    parties that have a whole ``model`` (n,) beside the shared one: their accuracy is that of their own.
-    ``targets``: those of a table, of which people want to know more.
+    Attributes:
+        model: The model. Its local buffers are averaged over parties for the shared test samples.
+        loss: The loss to report.
+        test: The shared test samples. If None, the scores are over the samples in ``store``.
+        store: The hosted parties' own samples, which are test samples if ``store.held_out``.
+        buffers: The parties' local buffers and personal parameters.
+        transport: The ranks that evaluate together.
+        ledger: Counts the bytes that are sent.
+        spread: Also score each party that has samples in ``store``, with its own model.
+        fits: See :class:`Measure`.
+        targets: A table's targets, which get further scores.
+        own: The state of parties that keep a whole ``model`` (n,) beside the global one.
     """
 
     model: FlatModel
@@ -95,14 +105,14 @@ class Evaluator:
         return "test" if self.store.held_out else "train"
 
     def _held_out_share(self) -> tuple[Tensor, ...]:
-        """x and y of what this rank evaluates the shared model on."""
+        """Return the samples on which this rank evaluates the shared model."""
         if self.test is None:
             return self.store.x, self.store.y
         return read_samples(self.test, share_of(self.test, self.transport), self.model.device)
 
     @torch.no_grad()
     def __call__(self) -> Scores:
-        """Every rank must call it; all get the same scores."""
+        """Score the model. Every rank must call this and gets the same scores."""
         self.model.module.eval()
         self.buffers.enter_mean(self.transport)
         sums = self._measure.samples(*self._share).sum(0)
@@ -152,13 +162,11 @@ class Evaluator:
         return sums_of(self.targets, torch.cat(outputs), y)
 
     def module(self) -> nn.Module:
-        """What was measured, for its users; every rank must call it."""
+        """Return the evaluated module. Every rank must call this."""
         return self.model.module
 
     def _own_sums(self) -> Values:
-        """For each hosted party with samples the sum and the number of its hits, for regression of its
-        losses, (B, 2); one pass over all rows unless parties have buffers of their own.
-        """
+        """Return the sum and count (B, 2) of each party's hits, or of its losses for regression."""
         store, which = self.store, int(self.loss.classifies)
         occupied = store.counts > 0
         if not (self.model.has_local_state or self.own) and occupied.any():

@@ -4,8 +4,6 @@ import json
 
 import numpy as np
 import pytest
-import torch
-from torch import nn
 
 import hpc_fl
 from hpc_fl import data
@@ -25,7 +23,7 @@ MEMORISES = {
         "batch_size": None,
         "epochs": 8,
         "executor": "loop",
-        "optimizer": {"name": "adam", "lr": 0.2},
+        "optimizer": {"name": "Adam", "lr": 0.2},
     },
 }
 
@@ -137,11 +135,8 @@ def test_the_shared_auroc_is_not_that_of_the_last_partys_own_model(tmp_path):
         (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{v},{int(sign * v > 0)}\n" for v in values))
     section = {"name": "files", "local": True, "train": str(tmp_path / "*.csv"), "prepare": "auto"}
 
-    def model():
-        torch.manual_seed(0)
-        return nn.Linear(1, 2)
-
-    tree = {"data": section, "strategy": {"name": "ditto"}, "rounds": 3}
-    record = records(tmp_path / "run", tree, None, model=model)[-1]
+    tree = {"data": section, "strategy": "ditto", "rounds": 3}
+    record = records(tmp_path / "run", tree, None)[-1]
+    alone = records(tmp_path / "alone", tree | {"evaluate": {"parties": False}}, None)[-1]
     assert min(record["auroc_by_party"].values()) > 0.9
-    assert record["auroc"] > 0.5
+    assert record["auroc"] == alone["auroc"]

@@ -120,7 +120,7 @@ def test_runs_without_noise_and_stored_runs_keep_the_stratified_split(tmp_path):
 @pytest.mark.parametrize(
     ("change", "options", "reason", "declaration"),
     [
-        (lambda n, row: row, {"prepare": "auto"}, "data.ranges", DECLARED),
+        (lambda _, row: row, {"prepare": "auto"}, "data.ranges", DECLARED),
         (lambda n, row: row | {"a": "" if n == 3 else row["a"]}, {}, "data.ranges", DECLARED),
         (lambda n, row: row | {"y": 2 if n == 3 else row["y"]}, {}, "data.classes", {"classes": 3}),
         (lambda n, row: row | {"id": n}, {}, "data.features", {"features": ["a", "b"]}),
@@ -273,11 +273,15 @@ def test_a_declared_run_has_an_epsilon_and_exports_nothing_of_its_rows(tmp_path)
 
 
 @pytest.mark.slow
-def test_fitted_preprocessing_reports_no_epsilon_and_refuses_a_budget(tmp_path):
+def test_fitted_preprocessing_reports_no_epsilon_and_refuses_a_budget(tmp_path, capsys):
+    from hpc_fl.cli.export import export
+
     path = write(tmp_path / "s.csv", rows_of(0))
     result = hpc_fl.train(site(path, prepare="auto"), run_dir=tmp_path / "run")
     assert last_record(result).get("epsilon") is None
     assert "data.ranges" in (result.run_dir / "events.jsonl").read_text()
+    export(result.run_dir)
+    assert "exact statistics" in capsys.readouterr().err
     with pytest.raises(ConfigError, match=r"data\.ranges"):
         hpc_fl.train(site(path, DP_SGD | {"privacy": {"epsilon": 8}}, prepare="auto"), run_dir=tmp_path / "b")
 
