@@ -1,15 +1,20 @@
-"""Codec, error feedback and collective: configuration -> exchange."""
+"""Builds the exchange of a run that has a global model: its codec, error feedback, collective and rule."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from torch import Tensor
 
 from hpc_fl import collectives, compression, exchange
+from hpc_fl.assemble.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.assemble.codec import make_codec
 from hpc_fl.assemble.exchange_context import ExchangeContext
-from hpc_fl.assemble.parts import component
-from hpc_fl.assemble.secure import make_secure_exchange
+from hpc_fl.assemble.paired import damping_of, paired_buffers, retained_residual, tracked_buffers
+from hpc_fl.assemble.secure import make_private_exchange
 from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
@@ -20,24 +25,33 @@ from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.elements import OwnElements, Unsent
 from hpc_fl.flat import STATISTICS, Segment
-from hpc_fl.privacy.packages import require_packages
-from hpc_fl.robust import Bucketing, Mean, SendersMean
-from hpc_fl.robust.attack import LIES, Attacked
 from hpc_fl.strategies import Strategy
 
-if TYPE_CHECKING:
-    pass
+
+@dataclass(frozen=True)
+class _Request:
+    """What an exchange is built for."""
+
+    context: ExchangeContext
+    strategy: Strategy
+    segments: Sequence[Segment]
+
+    def codec(self) -> Codec:
+        config = self.context.config
+        return make_codec(config.exchange.codec, self.context.model, config.seed, self.segments)
 
 
 def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
-    """Error feedback around the codec, or the codec alone. Raises :class:`ConfigError` for a pairing that
-    makes no sense.
+    """Return the codec with or without error feedback, as configured.
+
+    Raises:
+        ConfigError: If the options of error feedback do not fit the codec.
     """
-    # Of a codec of the user's the configuration knows nothing.
     if section.own_elements:
-        if streams:  # parties keep their models themselves
+        if streams:  # Streaming rounds hold the parties' models themselves.
             return exchange.Plain(codec)
         return OwnElements(codec) if section.codec.own_elements else Unsent(codec)
+    # The configuration cannot tell whether a user's codec is unbiased.
     keeps = not codec.unbiased if section.keeps is None else section.keeps
     if not keeps:
         return exchange.Plain(codec)
@@ -68,63 +82,86 @@ def make_exchange(
     if model.buffer_segments:
         layouts[STATISTICS] = model.layout[model.trainable :]
     lengths = {name: layout.n for name, layout in layouts.items()}
-    options = {"lengths": lengths, "layouts": layouts, "device": model.device, "spans": context.spans}
-    if context.config.exchange.secure is not None:
-        require_packages()
-        return make_secure_exchange(context, context.config.exchange.secure, options, parameters)
-    options["transforms"] = make_transforms(context, parameters)
-    carrier = "sharded" if context.config.comm.servers else context.config.exchange.carrier
-    return EXCHANGES[carrier](context, options, parameters)
+    config, attack = context.config, context.config.attack
+    options: dict[str, Any] = {
+        "lengths": lengths,
+        "layouts": layouts,
+        "device": model.device,
+        "spans": context.spans,
+    }
+    if tracked := tracked_buffers(config, strategy):
+        damping = damping_of(context, parameters)
+        options["tracked"] = tracked
+        options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
+    if attack is not None and attack.name == "nan" and not model.shared:
+        options["failing"] = attack.parties
+    build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
+    plain = partial(build, _Request(context, strategy, parameters))
+    if config.exchange.secure is not None or config.exchange.noise is not None:
+        float_sum = partial(_float_sum, context)
+        return make_private_exchange(context, options, parameters, plain=plain, float_sum=float_sum)
+    return plain(options | {"transforms": make_transforms(context, parameters)})
 
 
-def _dense(context: ExchangeContext, options: dict[str, Any], _: Sequence[Segment]) -> Exchange:
+def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
+    context = request.context
     collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
     made = exchange.DenseExchange(context.transport, collective, **options)
     if isinstance(collective, collectives.AutoDense):
-        collective.choice(made.length)  # measured now rather than in the first round
+        collective.choice(made.length)  # This measures now rather than in the first round.
     return made
 
 
-def _payloads(context: ExchangeContext, options: dict[str, Any], segments: Sequence[Segment]) -> Exchange:
-    section = context.config.exchange
-    codec = make_codec(section.codec, context.model, context.config.seed, segments)
+def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
+    context, config, codec = request.context, request.context.config, request.codec()
     encoders = {
         name: exchange.Plain(compression.Identity())
         if name == STATISTICS
-        else make_encoder(section, codec, streams=context.config.streams)
+        else make_encoder(config.exchange, codec, streams=config.streams)
         for name in options["lengths"]
     }
-    singly = section.aggregator.name != "mean"
-    aggregator = component(section.aggregator, "exchange.aggregator")() if singly else None
-    if aggregator is not None and (size := getattr(section.aggregator, "bucket", 1)) > 1:
-        aggregator = Bucketing(aggregator, size)
-    if section.own_elements:
-        aggregator = SendersMean()
-    if (attack := context.config.attack) is not None and attack.name in LIES:
-        aggregator = Attacked(aggregator or Mean(), attack.name, attack.parties)
-    collective = collectives.Allgather(context.transport, context.ledger)
-    return exchange.PayloadExchange(context.transport, encoders, collective, aggregator=aggregator, **options)
+    return exchange.PayloadExchange(
+        context.transport,
+        encoders,
+        collectives.Allgather(context.transport, context.ledger),
+        aggregator=make_aggregator(config, request.strategy),
+        statistics=make_statistics_rule(config),
+        **options,
+    )
 
 
-def _reduced(context: ExchangeContext, options: dict[str, Any], segments: Sequence[Segment]) -> Exchange:
-    codec = make_codec(context.config.exchange.codec, context.model, context.config.seed, segments)
+def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
+    context, codec = request.context, request.codec()
+    # A single rank encodes nothing.
+    paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
+    retained = retained_residual(context, request.segments) if paired else 1.0
     reductions = {
-        name: _plain_sum(context) if name == STATISTICS else _reduction(codec, context)
+        name: _plain_sum(context) if name == STATISTICS else _reduction(codec, context, paired=name in paired)
         for name in options["lengths"]
     }
-    hosted = context.hosted
-    return exchange.ReducedExchange(context.transport, reductions, context.ledger, hosted=hosted, **options)
+    return exchange.ReducedExchange(
+        context.transport,
+        reductions,
+        context.ledger,
+        hosted=context.hosted,
+        paired=paired,
+        retained=dict.fromkeys(paired if retained < 1 else (), retained),
+        **options,
+    )
 
 
-def _reduction(codec: Codec, context: ExchangeContext) -> collectives.Reduction:
-    """The configured reduction, after the configured rounds as float32."""
+def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> collectives.Reduction:
+    """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
     section, servers = context.config.exchange, context.config.comm.servers
     options = section.sparse.model_dump() if section.carrier == "sparse" else {}
     if servers:
         options = {"collective": collectives.Sharded, "servers": servers}
-    options["decay"] = section.error_feedback.decay
+    elif paired and section.carrier == "halves":  # This sends as many bytes as the ring, and has a residual.
+        options = {"collective": collectives.Sharded}
+    options["decay"] = 1.0 if paired else section.error_feedback.decay
+    feedback = bool(section.keeps) or (paired and section.codec.name != "identity")
     compressed = collectives.reduction(
-        context.transport, codec, feedback=bool(section.keeps), mean=False, ledger=context.ledger, **options
+        context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
     )
     if not section.warmup:
         return compressed
@@ -132,11 +169,26 @@ def _reduction(codec: Codec, context: ExchangeContext) -> collectives.Reduction:
 
 
 def _plain_sum(context: ExchangeContext) -> collectives.Compressed:
-    """What adds up float32 as it is."""
+    """Build a float32 sum by the configured dense algorithm."""
     dense = DENSE[context.config.dense_algorithm]
     return collectives.reduction(
         context.transport, feedback=False, mean=False, ledger=context.ledger, dense=dense
     )
+
+
+def _float_sum(context: ExchangeContext) -> Callable[[Tensor], None]:
+    """Return an in-place float32 sum over the ranks, through the servers if there are any."""
+    transport, ledger, servers = context.transport, context.ledger, context.config.comm.servers
+    if not servers:
+        return DENSE[context.config.dense_algorithm](transport, ledger).allreduce
+    sharded = collectives.reduction(
+        transport, feedback=False, mean=False, ledger=ledger, collective=collectives.Sharded, servers=servers
+    )
+
+    def add(values: Tensor) -> None:
+        sharded.allreduce(values, float(transport.rank < transport.size - servers))
+
+    return add
 
 
 DENSE: Final[dict[str, MakeCollective]] = {
@@ -144,11 +196,11 @@ DENSE: Final[dict[str, MakeCollective]] = {
     "auto": collectives.AutoDense,
     "mpi": collectives.DenseAllreduce,
 }
-"""By algorithm: what adds up float32."""
+"""The float32 allreduce of each dense algorithm."""
 
-EXCHANGES: Final[dict[str, Callable[[ExchangeContext, dict[str, Any], Sequence[Segment]], Exchange]]] = {
+EXCHANGES: Final[dict[str, Callable[[_Request, dict[str, Any]], Exchange]]] = {
     **dict.fromkeys(REDUCTIONS, _reduced),
     "dense": _dense,
     "allgather": _payloads,
 }
-"""By collective."""
+"""The builder of the exchange for each collective."""

@@ -1,11 +1,9 @@
-"""What every exchange is: transforms, aggregator, codec and collective as one function, from the updates of
-all parties to one mixed buffer on every rank.
-"""
+"""The interface of exchanges, which turn the updates of all parties into one aggregate on every rank."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 
 import numpy as np
@@ -15,17 +13,23 @@ from torch import Tensor
 
 from hpc_fl.collectives.collective import Handle
 from hpc_fl.comm.transport import Transport
+from hpc_fl.exchange.delivery import Delivery, DeliveryTracker
 from hpc_fl.exchange.transform import Transforms
-from hpc_fl.multidevice import DeviceLayout
-from hpc_fl.state import PartyStates
+from hpc_fl.multidevice import DeviceLayout, place_like
+from hpc_fl.state import PartyStates, State
 from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.context import Round
 
 
 @dataclass(frozen=True)
 class Updates:
-    """What B parties of this rank bring to an exchange: ``buffers`` (B, length) float32 by name, which
-    transforms may overwrite; ``weights`` (B,); ``losses`` (B,) float32.
+    """The contributions of B parties that this rank hosts.
+
+    Attributes:
+        party_ids: The parties.
+        buffers: The float32 rows (B, length) by buffer name. Transforms may overwrite them.
+        weights: The parties' weights (B,) in the mean.
+        losses: The parties' float32 training losses (B,).
     """
 
     party_ids: Sequence[int]
@@ -36,18 +40,23 @@ class Updates:
 
 @dataclass(frozen=True, kw_only=True)
 class Mixed:
-    """The result of an exchange, identical bits on every rank.
+    """The result of an exchange. Apart from ``deliveries``, it is bitwise identical on every rank.
 
-    ``buffers``: each buffer's aggregate (length,), views that live until the next exchange; zeros where no
-    party contributed. ``weight``: the sum of the weights that entered, rounded to float32; ``loss``: the
-    weighted mean training loss, NaN where no party contributed; ``parties``: how many entered;
-    ``left_out``: the ids of those that did not because their update was not finite; ``stop``: whether some
-    rank asked to stop. ``payload_bytes``: what the updates of those that entered took, encoded, headers
-    apart, where float32 takes ``plain_bytes``; both 0 where sums of ranks are encoded instead.
-    ``dense_bytes``: what a rank sends in a dense exchange of these buffers. ``counted``: the ids of those
-    whose work changed something, where :meth:`Exchange.serve` said of whom that may be asked. ``refused``:
-    why nothing was summed though updates came; empty where it was. ``noise_only``: nobody took part, and the
-    buffers hold the noise that hides it.
+    Attributes:
+        buffers: The aggregate (length,) of each buffer, valid until the next exchange. It is zero if no party
+            contributed.
+        weight: The sum of the contributing parties' weights, rounded to float32.
+        loss: The weighted mean training loss, or NaN if no party contributed.
+        parties: The number of contributing parties.
+        left_out: The parties that were excluded because their update or loss was not finite.
+        stop: Whether some rank asked to stop.
+        payload_bytes: The encoded size of the contributions without headers, or 0 if ranks' sums are encoded.
+        plain_bytes: The size of the same contributions as float32.
+        dense_bytes: The bytes that a rank would send in a dense exchange of these buffers.
+        counted: The parties whose update is in the result. It is empty without :meth:`Exchange.serve`.
+        refused: Why nothing was summed although updates arrived, or an empty string.
+        noise_only: Whether no party contributed and the buffers hold only the noise that hides this.
+        deliveries: For each counted party of this rank, what was applied of the tracked buffers.
     """
 
     buffers: Mapping[str, Tensor]
@@ -62,6 +71,7 @@ class Mixed:
     counted: tuple[int, ...] = ()
     refused: str = ""
     noise_only: bool = False
+    deliveries: Mapping[int, Delivery] = field(default_factory=dict)
 
     @property
     def changes(self) -> bool:
@@ -71,14 +81,17 @@ class Mixed:
 
 @dataclass(frozen=True)
 class Exchanging:
-    """An exchange under way."""
+    """An exchange in flight."""
 
     _handles: Sequence[Handle]
     _finish: Callable[[], Mixed]
 
     def wait(self) -> Mixed:
-        """The result, once it is here. Raises :class:`WireError` naming rank and party for a message that
-        cannot be read, :class:`TransportError` where a rank was lost.
+        """Wait for the result.
+
+        Raises:
+            WireError: If a message cannot be read. The error names the rank and the party.
+            TransportError: If a rank was lost.
         """
         for handle in self._handles:
             handle.wait()
@@ -96,6 +109,10 @@ class Exchange(ABC):
         layouts: The devices of each buffer's elements. Updates, residuals and results all have this layout.
         transforms: The transforms of the updates and of the aggregate.
         spans: The timers.
+        tracked: The buffers for which the result says what was applied of each party's update.
+        damping: By buffer, a factor by which updates are scaled before they are encoded.
+        failing: The parties with ids below this number report a NaN loss. This is the ``nan`` attack on a run
+            that shares no parameters.
 
     Attributes:
         left_out: The parties of this rank that the current call has excluded so far. The producer of the
@@ -109,16 +126,29 @@ class Exchange(ABC):
     layouts: Mapping[str, DeviceLayout] = field(default_factory=dict)
     transforms: Transforms = field(default_factory=Transforms)
     spans: Spans = field(default_factory=Spans)
+    tracked: Collection[str] = ()
+    damping: Mapping[str, float] = field(default_factory=dict)
+    failing: int = 0
     left_out: list[int] = field(default_factory=list, init=False)
     _ended: Callable[[Sequence[int]], Round] = field(default_factory=lambda: lambda _: Round(), init=False)
 
     def __post_init__(self) -> None:
         unsplit = {name: DeviceLayout.of([(n, self.device)]) for name, n in self.lengths.items()}
         self.layouts = {**unsplit, **self.layouts}
+        self._tracker = DeliveryTracker(self.tracked)
+        self._state_before: PartyStates = {}
+
+    @property
+    def robust(self) -> bool:
+        """Whether a robust rule aggregates the updates."""
+        return False
 
     def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
-        """Says which round the next call is for, to transforms and aggregators. ``ended``: the same round
-        once it is known whom the exchange has left out.
+        """Tell the transforms and the aggregator which round the next call belongs to.
+
+        Args:
+            round_: The round before it begins.
+            ended: Returns the finished round, given the parties that the exchange has excluded.
         """
         self.transforms.serve(round_)
         self._ended = ended
@@ -126,12 +156,20 @@ class Exchange(ABC):
     def __call__(
         self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False
     ) -> Mixed:
-        """Exchanges the ``updates`` of the parties hosted here, taking them as they are made, and waits.
+        """Exchange the hosted parties' updates and wait for the result.
 
-        ``total``: the sum of the weights of all parties expected on all ranks; where fewer come, the mean is
-        that of those that did. ``stop``: whether this rank asks all to stop. A party with a NaN or an
-        infinity in a buffer or in its loss is left out whole, and named; what it kept back in earlier rounds
-        stays as it was.
+        A party with a NaN or an infinity in a buffer or in its loss is excluded and reported, and its
+        error-feedback residuals stay unchanged.
+
+        Args:
+            updates: The updates, which are consumed one at a time as they are produced.
+            round_: The round's number.
+            total: The sum of the weights of the parties that are expected on all ranks. If fewer contribute,
+                the result is the mean of those that did.
+            stop: Whether this rank asks all ranks to stop.
+
+        Returns:
+            The aggregate.
         """
         self._gather(updates, round_, total)
         with self.spans("communicate"):
@@ -141,8 +179,10 @@ class Exchange(ABC):
     def start(
         self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False
     ) -> Exchanging:
-        """The same, but returns when the updates are under way: local work may go on until ``wait()`` on what
-        this returns. Raises :class:`TransportError` where MPI was started without MPI_THREAD_MULTIPLE.
+        """Start an exchange without waiting. The arguments are those of :meth:`__call__`.
+
+        Raises:
+            TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
         """
         self._gather(updates, round_, total)
         with self.spans("communicate"):
@@ -151,54 +191,107 @@ class Exchange(ABC):
     def _gather(self, updates: Iterable[Updates], round_: int, total: float) -> None:
         self.left_out = []
         self._open(round_, total)
+        earlier = self._feedback_state() if self.tracked else {}
         for update in updates:
             with self.spans("encode"):
-                update = self._choose(update)  # noqa: PLW2901 - the memory of the whole one is free
+                self._note_reported(update, earlier)
+                update = self._choose(self._prepared(update))  # noqa: PLW2901 - frees the dense update
                 self.transforms.per_party(update.buffers, update.party_ids, round_)
+                for name in self.tracked:
+                    for party, row in zip(update.party_ids, update.buffers[name], strict=True):
+                        self._tracker.record(name, party, self._at_full_length(name, row))
                 self._add(update)
-            del update  # its memory is free before the next parties train
+            del update  # This frees its memory before the next parties train.
+
+    def _note_reported(self, updates: Updates, feedback: PartyStates) -> None:
+        """Copy the tracked rows and their residuals before the exchange changes either."""
+        self._tracker.report(updates.party_ids, updates.buffers)
+        for party in updates.party_ids if feedback else ():
+            residuals = self._residuals(feedback.get(party, {}))
+            self._state_before[party] = {name: residual.clone() for name, residual in residuals.items()}
+
+    def _prepared(self, updates: Updates) -> Updates:
+        for name, factor in self.damping.items():
+            updates.buffers[name].mul_(factor)
+        if not self.failing:
+            return updates
+        fails = torch.tensor([party < self.failing for party in updates.party_ids])
+        return replace(updates, losses=updates.losses.masked_fill(fails.to(updates.losses.device), torch.nan))
 
     def _finish(self) -> Mixed:
         with self.spans("decode"):
             mixed = self._result()
             ended = self._ended(mixed.left_out)
             alone = not mixed.weight > 0 and not mixed.refused and self.transforms.always
-            mixed = replace(mixed, counted=ended.counted, noise_only=alone)
+            mixed = replace(mixed, counted=() if mixed.refused else ended.counted, noise_only=alone)
+            untransformed = {name: mixed.buffers[name].clone() for name in self.tracked}
             if mixed.changes:
                 self.transforms.serve(ended)
                 self.transforms.aggregate(mixed.buffers)
+            if self.tracked:
+                mixed = replace(mixed, deliveries=self._deliveries(mixed, untransformed))
         return mixed
+
+    def _deliveries(self, mixed: Mixed, untransformed: Mapping[str, Tensor]) -> dict[int, Delivery]:
+        """Complete the applied rows by the transforms of the aggregate and by what residuals will deliver."""
+        for name, aggregate in untransformed.items():
+            self._tracker.adjust(name, mixed.counted, mixed.buffers[name] - aggregate)
+        deliveries, feedback = self._tracker.take(mixed.counted), self._feedback_state()
+        before, self._state_before = self._state_before, {}
+        for party, delivery in deliveries.items():
+            for name, residual in self._residuals(feedback.get(party, {})).items():
+                applied = delivery.applied[name]
+                applied.add_(place_like(residual, applied))
+                if name in before.get(party, {}):
+                    applied.sub_(place_like(before[party][name], applied))
+        return deliveries
+
+    def _residuals(self, state: State) -> dict[str, Tensor]:
+        return {name: state[key] for name in self.tracked if (key := f"{name}.residual") in state}
+
+    def _feedback_state(self) -> PartyStates:
+        """Return the state that holds each party's own residuals, named BUFFER.residual."""
+        return self.state()
 
     @abstractmethod
     def _open(self, round_: int, total: float) -> None:
-        """Starts a round; the buffers of the last result are overwritten."""
+        """Start a round. This overwrites the buffers of the last result."""
 
     def _choose(self, updates: Updates) -> Updates:
-        """What of the updates the transforms are to see: all of it."""
+        """Return the part of the updates that is transformed and sent."""
         return updates
+
+    def _at_full_length(self, name: str, row: Tensor) -> Tensor:
+        """Return a row that :meth:`_choose` has shortened at the length of its buffer."""
+        return row
 
     @abstractmethod
     def _add(self, updates: Updates) -> None:
-        """Takes these parties in, or names them in ``left_out``."""
+        """Add these parties to the outgoing message, or list them in ``left_out``."""
 
     def _travel(self, stop: bool) -> None:
-        """Brings to every rank what it needs, and waits."""
+        """Communicate and wait."""
         for handle in self._start(stop):
             handle.wait()
 
     @abstractmethod
     def _start(self, stop: bool) -> Sequence[Handle]:
-        """The same without waiting."""
+        """Communicate without waiting."""
 
     @abstractmethod
     def _result(self) -> Mixed:
-        """The aggregate of what has arrived."""
+        """Return the aggregate of what has arrived."""
 
     def state(self) -> PartyStates:
-        """What the parties hosted here keep for their next rounds, for a checkpoint; only those that keep
-        something. The tensors live until the next round.
-        """
+        """Return the state of the hosted parties that have any. It is valid until the next round."""
         return {}
 
-    def restore(self, state: PartyStates) -> None:  # noqa: B027 - a sum that is exact keeps nothing
-        """The inverse of :meth:`state`, with the parties hosted here now."""
+    def restore(self, state: PartyStates) -> None:  # noqa: B027 - an exact sum is stateless
+        """Load a result of :meth:`state`, with the parties that this rank hosts now."""
+
+    def shared_state(self) -> dict[str, Tensor]:
+        """Return the host tensors that are identical on every rank, for a checkpoint."""
+        return {}
+
+    def restore_shared(self, state: State) -> None:  # noqa: B027 - most exchanges have no such state
+        """Load a result of :meth:`shared_state`."""

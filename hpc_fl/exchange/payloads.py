@@ -1,7 +1,7 @@
-"""Each party's update as a payload of its own, brought to every rank and added up there.
+"""The exchange that sends each party's update as a payload of its own to every rank.
 
-Every rank adds the payloads of all parties in ascending order of party id, whatever rank they come from: all
-hold identical bits, and the same ones on any number of ranks.
+Every rank adds up the payloads in ascending order of party id, so the result is bitwise identical on all
+ranks and for any number of ranks.
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
 from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
 from hpc_fl.flat import STATISTICS
 from hpc_fl.robust import Aggregator
-from hpc_fl.state import PartyStates, part_of_parties, parties_together
-from hpc_fl.training.context import serving
+from hpc_fl.robust.attack import Attacked
+from hpc_fl.robust.attribution import attribute
+from hpc_fl.robust.statistics import StatisticsMedian
+from hpc_fl.state import PartyStates, State, part_of_parties, parties_together
+from hpc_fl.training.context import Round, serving
 
 
 class Plain:
-    """Encodes the buffers of this rank's parties by the codec alone: nothing is kept between rounds."""
+    """An encoder without error feedback."""
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
@@ -47,29 +50,36 @@ class Plain:
 
 
 Encoder = ErrorFeedback | Plain
-"""How a party's buffer becomes a payload, with what earlier rounds kept back or without."""
+"""Turns a party's buffer into a payload, with or without error feedback."""
 
 
 @dataclass(eq=False)
 class PayloadExchange(Exchange):
-    """The aggregate of the buffers; see :class:`Exchange`.
+    """Gathers the payloads of all parties on every rank. See :class:`Exchange` for further arguments.
 
-    ``encoders``: how a party's buffer of that name becomes a payload. A rank sends the payloads of its
-    parties to every other rank, and holds those of all parties until the result is made. ``aggregator``:
-    what makes one buffer of theirs, which it is given decoded, 4n bytes a party; None: the weighted mean,
-    for which they are added up one by one. Averaged statistics (BatchNorm) are means in any case.
+    Args:
+        encoders: The encoder of each buffer.
+        collective: Sends a rank's message to all other ranks.
+        aggregator: The rule that combines the decoded updates, which takes 4n bytes for each party. None
+            means the weighted mean, for which the payloads are added one at a time.
+        statistics: The rule for averaged statistics (BatchNorm). None means the weighted mean.
     """
 
     encoders: Mapping[str, Encoder]
     collective: Allgather
     _: KW_ONLY
     aggregator: Aggregator | None = None
+    statistics: StatisticsMedian | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._buffers = {name: layout.zeros() for name, layout in self.layouts.items()}
-        self._gathering = Gathering((), ())
+        self._gathering, self._context = Gathering((), ()), Round()
         self._open(0, 1.0)
+
+    @property
+    def robust(self) -> bool:
+        return self.statistics is not None
 
     def _open(self, round_: int, total: float) -> None:
         self._round = round_
@@ -86,9 +96,7 @@ class PayloadExchange(Exchange):
                 self._outgoing.add(Contribution(party, weight, loss, payloads))
 
     def _encode(self, party: int, loss: float, rows: Mapping[str, Tensor]) -> tuple[Payload, ...]:
-        """The payloads of all buffers, in the order of the encoders, or none: where one is not finite, the
-        others' residuals are as they were.
-        """
+        """Encode all of a party's buffers. If one is not finite, no residual changes."""
         if not math.isfinite(loss):
             raise NotFiniteError(f"party {party}: its loss is not finite")
         payloads = list[Payload]()
@@ -104,19 +112,20 @@ class PayloadExchange(Exchange):
     def _start(self, stop: bool) -> Sequence[Handle]:
         self._outgoing.left_out = self.left_out
         message, nbytes = self._outgoing.pack(stop), self._outgoing.payload_bytes
-        self._open(self._round, 1.0)  # the payloads' memory is free while the message travels
+        self._open(self._round, 1.0)  # This frees the payloads while the message is in flight.
         self._gathering = self.collective.start(message, nbytes)
         return [self._gathering]
 
     def _result(self) -> Mixed:
         messages = [self._unpack(rank, data) for rank, data in enumerate(self._gathering.messages)]
-        self._gathering = Gathering((), ())  # the payloads' memory is free when this returns
+        self._gathering = Gathering((), ())  # The messages are freed when this returns.
         came = [(rank, one) for rank, message in enumerate(messages) for one in message.contributions]
         came.sort(key=lambda pair: pair[1].party_id)
         weight = sum(one.weight for _, one in came)
         left_out = tuple(sorted(party for message in messages for party in message.left_out))
         if self.aggregator is not None:
-            self.aggregator = serving(self.aggregator, self._ended(left_out))
+            self._context = self._ended(left_out)
+            self.aggregator = serving(self.aggregator, self._context)
         for place, (name, buffer) in enumerate(self._buffers.items()):
             buffer.zero_()
             if weight > 0:
@@ -138,23 +147,44 @@ class PayloadExchange(Exchange):
     ) -> None:
         """Aggregate the ``place``-th payload of every party into the buffer ``name``."""
         buffer = self._buffers[name]
-        if self.aggregator is None or name == STATISTICS:
+        weighted = [(rank, one) for rank, one in came if one.weight > 0]
+        parties = [one.party_id for _, one in weighted]
+        if name == STATISTICS and self.statistics is not None:
+            assert self._context.agreed is not None
+            current = self._context.agreed[-len(buffer) :]
+            buffer.copy_(self.statistics(self._rows(weighted, place, name), parties, current))
+        elif name == STATISTICS or self.aggregator is None:
             for rank, one in came:
                 self._decode(rank, one, place, name, one.weight / weight, buffer)
-            return
-        weighing = [(rank, one) for rank, one in came if one.weight > 0]
-        rows = self.layouts[name].zeros(len(weighing))
-        for row, (rank, one) in zip(rows, weighing, strict=True):
+                if name in self.tracked and rank == self.transport.rank:
+                    self._tracker.record(name, one.party_id, self._rows([(rank, one)], place, name)[0])
+        else:
+            weights = torch.tensor(
+                [one.weight for _, one in weighted], dtype=buffer.dtype, device=buffer.device
+            )
+            buffer.copy_(self.aggregator(self._rows(weighted, place, name), weights))
+            if name in self.tracked:  # The rule may have overwritten its rows, so they are decoded again.
+                applied = attribute(self.aggregator, self._rows(weighted, place, name), weights, buffer)
+                self._record_applied(name, parties, applied)
+
+    def _rows(self, came: Sequence[tuple[int, Contribution]], place: int, name: str) -> Tensor:
+        """Decode the ``place``-th payload of each contribution into a row."""
+        rows = self.layouts[name].zeros(len(came))
+        for row, (rank, one) in zip(rows, came, strict=True):
             self._decode(rank, one, place, name, 1.0, row)
-        weights = torch.tensor([one.weight for _, one in weighing], dtype=rows.dtype, device=rows.device)
-        buffer.copy_(self.aggregator(rows, weights))
+        return rows
+
+    def _record_applied(self, name: str, parties: Sequence[int], applied: Tensor) -> None:
+        attackers = self.aggregator.parties if isinstance(self.aggregator, Attacked) else 0
+        for party, row in zip(parties, applied, strict=True):
+            self._tracker.record(name, party, row, forged=party < attackers)
 
     def _unpack(self, rank: int, data: NDArray[np.uint8]) -> Incoming:
         with sent_by(rank):
             return Incoming.unpack(data, self._round, len(self.encoders))
 
     def _decode(self, rank: int, one: Contribution, place: int, name: str, share: float, out: Tensor) -> None:
-        """Adds a party's payload to ``out``, times ``share``."""
+        """Add ``share`` times a party's decoded payload to ``out``."""
         codec = self.encoders[name].codec.at(self._round, one.party_id)
         try:
             codec.accumulate(one.payloads[place], share, out)
@@ -167,3 +197,10 @@ class PayloadExchange(Exchange):
     def restore(self, state: PartyStates) -> None:
         for name, encoder in self.encoders.items():
             encoder.restore(part_of_parties(state, name))
+
+    def shared_state(self) -> dict[str, Tensor]:
+        return {} if self.statistics is None else self.statistics.state()
+
+    def restore_shared(self, state: State) -> None:
+        if self.statistics is not None:
+            self.statistics.restore(state)

@@ -1,39 +1,49 @@
-"""The sum of a rank's parties as one buffer, encoded on its way through a compressed reduction.
+"""The exchange that encodes each rank's weighted sum, through a compressed reduction.
 
-The bytes depend on the buffer and the ranks, not on the parties. What the encoding leaves out belongs to the
-rank's sum, in units of the mean, so that sums of it belong to sums of ranks: it is kept under the lowest
-party id that the rank hosts, and goes with that party to a world of another size.
+The bytes depend on the buffer and the ranks, not on the parties. The error-feedback residual belongs to the
+rank's sum and is in units of the mean, so residuals of several ranks can be added. It is saved under the
+lowest party id that the rank hosts, and moves with that party when the number of ranks changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 
 from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
+from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
 from hpc_fl.exchange.outbox import Outbox, names_everywhere, share_facts
+from hpc_fl.multidevice import place_like
 from hpc_fl.state import PartyStates, part_of_parties, together
 from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.training.context import Round
 
 
 @dataclass(eq=False)
 class ReducedExchange(Exchange):
-    """The mean of the buffers; see :class:`Exchange`.
+    """Computes the weighted mean by compressed reductions. See :class:`Exchange` for further arguments.
 
-    ``reductions``: what makes the weighted sum of the buffer of that name. ``hosted``: the ids of all parties
-    of this rank.
+    A non-finite party is excluded before its rank's sum is formed. A rank whose sum plus residual is not
+    finite is excluded with all its parties. A rank that hosts no party saves no state.
 
-    A party that is not finite is left out before its rank's sum is made; a rank whose sum, with what was kept
-    back, is not finite is left out with all its parties. A rank without parties in a round sends nothing of
-    its own. Ranks that host no party at all take nothing into checkpoints.
+    Args:
+        reductions: The reduction of each buffer, which computes a weighted sum.
+        ledger: Counts the bytes that are sent.
+        hosted: The ids of all parties of this rank.
+        paired: The buffers that the server accumulates by the round's share of all weight. They are sent in
+            units of that total, so that a residual keeps its value in a round with another cohort.
+        retained: For tracked buffers whose reduction has error feedback, the fraction of the residual that is
+            sent in later rounds. The rest is lost, and is subtracted from what this rank's parties applied.
     """
 
     reductions: Mapping[str, Reduction]
     ledger: Ledger
     _: KW_ONLY
     hosted: Sequence[int]
+    paired: Sequence[str] = ()
+    retained: Mapping[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -41,6 +51,11 @@ class ReducedExchange(Exchange):
         self._home, self._round = min(self.hosted, default=None), 0
         self._under_way: list[Running[Reduced]] = []
         self._reduced: list[Reduced] = []
+        self._all_weight, self._round_share = 0.0, 1.0
+
+    def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
+        super().serve(round_, ended)
+        self._all_weight = round_.total
 
     def _open(self, round_: int, total: float) -> None:
         self._round = round_
@@ -53,22 +68,31 @@ class ReducedExchange(Exchange):
         entering, buffers = self._share(stop), self._outbox.buffers
         self._reduced = [
             reduction.allreduce(buffers[name], entering, self._round)
-            for name, reduction in self.reductions.items()
+            for name, reduction in self._active().items()
         ]
 
     def _start(self, stop: bool) -> Sequence[Handle]:
         entering, buffers = self._share(stop), self._outbox.buffers
         self._under_way = [
             reduction.start(buffers[name], entering, self._round)
-            for name, reduction in self.reductions.items()
+            for name, reduction in self._active().items()
         ]
         return self._under_way
 
+    def _active(self) -> dict[str, Reduction]:
+        """Return this round's reductions. A round without updates must not flush a paired residual."""
+        idle = () if self._round_share else self.paired
+        return {name: reduction for name, reduction in self.reductions.items() if name not in idle}
+
     def _share(self, stop: bool) -> float:
-        """Tells all ranks what entered here; 1 where it has a weight, as the share of this rank's buffer."""
+        """Share this rank's weight with all ranks. Return 1 if its sum takes part, and 0 otherwise."""
         outbox = self._outbox
         self._facts = share_facts(self.transport, self.ledger, outbox.sums, len(self.left_out), stop)
-        outbox.rescale(outbox.total, float(self._facts.sums[:, 0].sum()))
+        weight = float(self._facts.sums[:, 0].sum())
+        outbox.rescale(outbox.total, weight)
+        self._round_share = weight / (self._all_weight or weight or 1.0)
+        for name in self.paired:
+            outbox.buffers[name].mul_(self._round_share)
         return 1.0 if outbox.sums[0] > 0 else 0.0
 
     def _result(self) -> Mixed:
@@ -80,6 +104,10 @@ class ReducedExchange(Exchange):
         entered[lost] = 0
         weight, loss, parties = entered.sum(0).tolist()
         names: tuple[int, ...] = ()
+        for name in self.paired if self._round_share else ():
+            outbox.buffers[name].div_(self._round_share)
+        for name, retained in self.retained.items() if entered[self.transport.rank, 0] > 0 else ():
+            self._charge_error(name, retained, float(entered[self.transport.rank, 0]), weight)
         if lost:
             outbox.rescale(float(facts.sums[:, 0].sum()), weight)
         if lost or facts.left_out:
@@ -94,6 +122,27 @@ class ReducedExchange(Exchange):
             stop=facts.stop,
             dense_bytes=dense_bytes(sum(map(len, outbox.buffers.values())), self.transport.size),
         )
+
+    def _charge_error(self, name: str, retained: float, own_weight: float, weight: float) -> None:
+        """Move the part of the residuals that is not ``retained`` to the account of this rank's parties."""
+        reduction = self.reductions[name]
+        state = reduction.state()
+        if RESIDUAL not in state:
+            return
+        error = state[RESIDUAL] * (1 - retained)
+        state[RESIDUAL] = state[RESIDUAL] * retained
+        if "server" in state:
+            # The error of a shard stems from all ranks, so parties of little weight take only a part at once.
+            taken = (1 - retained) * min(1.0, self.transport.size * own_weight / weight)
+            start, shard = int(state["place"][0]), state["server"]
+            part = error[start : start + len(shard)]
+            part.add_(place_like(shard, part), alpha=taken)
+            state["server"] = shard * (1 - taken)
+        reduction.restore(state)
+        self._tracker.adjust(name, self._outbox.parties, error, -(self._all_weight or weight) / own_weight)
+
+    def _feedback_state(self) -> PartyStates:
+        return {}  # The residuals belong to the rank, not to a party.
 
     def state(self) -> PartyStates:
         kept = together({name: reduction.state() for name, reduction in self.reductions.items()})

@@ -1,8 +1,9 @@
-"""Gossip in which no neighbour pulls further than a radius: x_i += sum_j w_ij clip(x_j - x_i).
+"""Gossip that bounds the influence of each neighbour: x_i += sum_j w_ij clip(x_j - x_i).
 
 He, Karimireddy, Jaggi: Byzantine-Robust Decentralized Learning via ClippedGossip, 2022.
 """
 
+import math
 from typing import ClassVar
 
 import torch
@@ -11,15 +12,16 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array
-from hpc_fl.compression.reading import Reading
 from hpc_fl.gossip.encoded import Arrivals, DirectMixer, Takers
 from hpc_fl.gossip.routes import Placement, Routes
 from hpc_fl.telemetry.ledger import Ledger
 
 
 class ClippedMixer(DirectMixer):
-    """A node goes at most ``radius`` times its weight towards each neighbour, whatever that sends; see
-    :class:`DirectMixer`. The mean over the nodes is kept only where nobody is clipped.
+    """Moves a node at most ``radius`` times a neighbour's weight towards that neighbour, whatever it sends.
+
+    See :class:`DirectMixer` for the other arguments. The mean over the nodes is preserved if the weights are
+    symmetric, because both ends of an edge clip the same difference of decoded rows.
     """
 
     name: ClassVar[str] = "clipped"
@@ -31,20 +33,27 @@ class ClippedMixer(DirectMixer):
         self.radius = radius
 
     def _apply(self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: Arrivals) -> None:
-        before = rows.clone()
-        decoded = torch.zeros_like(rows[0]) if len(rows) else rows  # A rank without nodes receives nothing.
+        readings = [
+            p if p is None else self.codec.read(p, as_array(x)) for p, x in zip(own, rows, strict=True)
+        ]
+        sent = torch.zeros_like(rows)
+        for reading, row in zip(readings, sent, strict=True):
+            if reading is not None:
+                reading.into(as_array(row))
 
-        def take(reading: Reading | None, takers: Takers) -> None:
-            if reading is None:
-                return
-            reading.into(as_array(decoded))
+        def take(neighbour: Tensor, takers: Takers) -> None:
             for row, weight in takers:
                 if own[row] is not None:
-                    away = decoded - before[row]
-                    length = torch.linalg.vector_norm(away, dtype=torch.float64).item()
-                    rows[row].add_(away, alpha=weight * min(1.0, self.radius / max(length, 1e-30)))
+                    difference = neighbour - sent[row]
+                    length = torch.linalg.vector_norm(difference, dtype=torch.float64).item()
+                    if math.isfinite(length):  # The difference of finite rows can overflow.
+                        rows[row].add_(difference, alpha=weight * min(1.0, self.radius / max(length, 1e-30)))
 
-        for payload, x, takers in zip(own, before, routes.inside, strict=True):
-            take(None if payload is None else self.codec.read(payload, as_array(x)), takers)
+        for payload, row, takers in zip(own, sent, routes.inside, strict=True):
+            if payload is not None:
+                take(row, takers)
+        received = torch.zeros_like(rows[0]) if len(rows) else rows  # A rank without nodes receives nothing.
         for takers, reading in arrivals.readings():
-            take(reading, takers)
+            if reading is not None:
+                reading.into(as_array(received))
+                take(received, takers)

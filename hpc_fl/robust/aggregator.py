@@ -1,4 +1,4 @@
-"""What every aggregator of parties' own buffers is."""
+"""The interface of aggregation rules."""
 
 from __future__ import annotations
 
@@ -8,11 +8,24 @@ from torch import Tensor
 
 
 class Aggregator(Protocol):
-    """``rows`` (B, n) float32, finite, one for each party, and ``weights`` (B,), above 0 -> one buffer (n,).
+    """Combines the updates of B parties into one.
 
-    Called on every rank with the same bits, and so gives the same ones; ``rows`` may be overwritten. Where
-    its class has an attribute ``round``, that is the :class:`hpc_fl.training.context.Round` that ends, with
-    the ids of the rows' parties in ``counted``, ascending.
+    Every rank calls the rule with bitwise identical arguments and must get the same result. If the class has
+    an attribute ``round``, it is set to the current :class:`hpc_fl.training.context.Round`, whose ``counted``
+    lists the parties of the rows in ascending order.
+
+    A rule that bounds updates instead of discarding outliers may also define ``contributions(rows, weights,
+    result)``: see :func:`hpc_fl.robust.attribution.contributions`.
     """
 
-    def __call__(self, rows: Tensor, weights: Tensor) -> Tensor: ...
+    def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
+        """Aggregate one buffer.
+
+        Args:
+            rows: The finite float32 updates (B, n). They may be overwritten.
+            weights: The positive weights (B,) of the parties.
+
+        Returns:
+            The aggregate (n,).
+        """
+        ...

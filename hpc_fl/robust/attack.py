@@ -1,7 +1,8 @@
-"""Parties that send something else than they have learned, to see what a rule for the aggregate withstands.
+"""Simulated Byzantine parties, for measuring what an aggregation rule withstands.
 
 ``a_little``: Baruch, Baruch, Goldberg: A Little Is Enough, NeurIPS 2019. ``inner_product``: Xie, Koyejo,
-Gupta: Fall of Empires, UAI 2019. Both know what the others send.
+Gupta: Fall of Empires, UAI 2019. Both attacks know the honest parties' updates. In a server step without an
+honest party, such as a single asynchronous arrival, the attackers use their own true updates as an estimate.
 """
 
 from __future__ import annotations
@@ -18,35 +19,43 @@ from hpc_fl.counter import key
 from hpc_fl.data import PartyStore
 from hpc_fl.multidevice import place_like
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.training.context import Round
+from hpc_fl.robust.attribution import contributions
+from hpc_fl.training.context import Round, serving
+from hpc_fl.training.losses import IGNORED
 from hpc_fl.training.seeding import Stream
 
 
-def _a_little(lies: Tensor, others: Tensor, _: torch.Generator) -> Tensor:
-    """So far from the mean that, with the liars, a majority of all is further."""
-    parties = len(lies) + len(others)
-    needed = parties // 2 + 1 - len(lies)
-    share = (len(others) - max(needed, 0.5)) / len(others)  # liars may be a majority of a round
+def _a_little(own: Tensor, honest: Tensor, _: torch.Generator) -> Tensor:
+    """Shift the honest mean as far as possible while a majority of all updates lies even further out."""
+    parties = len(own) + len(honest)
+    supporters = parties // 2 + 1 - len(own)
+    share = (len(honest) - max(supporters, 0.5)) / len(honest)  # Attackers may be a majority of a round.
     deviations = NormalDist().inv_cdf(max(0.5, share))
-    return others.mean(0) - deviations * others.std(0, correction=int(len(others) > 1))
+    return honest.mean(0) - deviations * honest.std(0, correction=int(len(honest) > 1))
 
 
-def _gaussian(lies: Tensor, _: Tensor, random: torch.Generator) -> Tensor:
-    return place_like(torch.randn(lies.shape, generator=random), lies)
+def _gaussian(own: Tensor, _: Tensor, random: torch.Generator) -> Tensor:
+    return place_like(torch.randn(own.shape, generator=random), own)
 
 
 LIES: Final[Mapping[str, Callable[[Tensor, Tensor, torch.Generator], Tensor]]] = {
-    "sign_flip": lambda lies, _, __: -lies,
+    "sign_flip": lambda own, _, __: -own,
     "gaussian": _gaussian,
     "a_little": _a_little,
-    "inner_product": lambda _, others, __: -3 * others.mean(0),
+    "inner_product": lambda _, honest, __: -3 * honest.mean(0),
 }
-"""What liars send in place of their own updates, given those and the others'."""
+"""The attacks that forge updates. Each takes the attackers' true updates and the honest parties' updates."""
 
 
 @dataclass(frozen=True)
 class Attacked:
-    """``aggregator`` where the parties with ids below ``parties`` lie, of one mind."""
+    """Replaces the updates of colluding attackers before a rule aggregates them.
+
+    Args:
+        aggregator: The rule.
+        name: A key of :data:`LIES`.
+        parties: The parties with ids below this number attack.
+    """
 
     aggregator: Aggregator
     name: str
@@ -54,33 +63,54 @@ class Attacked:
     round: ClassVar[Round] = Round()
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        lying = torch.tensor([party < self.parties for party in self.round.counted], device=rows.device)
-        if lying.any() and not lying.all():
+        return serving(self.aggregator, self.round)(self._forge(rows), weights)
+
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor) -> Tensor:
+        """Return the updates, forged ones included, as far as the rule has admitted them."""
+        return contributions(serving(self.aggregator, self.round), self._forge(rows), weights, result)
+
+    def _forge(self, rows: Tensor) -> Tensor:
+        attacks = torch.tensor([party < self.parties for party in self.round.counted], device=rows.device)
+        if attacks.any():
             random = torch.Generator().manual_seed(key(self.round.seed, Stream.BUCKETS, self.round.number))
-            rows[lying] = LIES[self.name](rows[lying], rows[~lying], random)
-        return self.aggregator(rows, weights)
+            honest = rows if attacks.all() else rows[~attacks]
+            rows[attacks] = LIES[self.name](rows[attacks], honest, random)
+        return rows
 
 
 @dataclass(frozen=True)
 class Broken:
-    """A transform: what the parties with ids below ``parties`` send is not a number."""
+    """The transform of the ``nan`` attack: parties with ids below ``parties`` send NaN."""
 
     parties: int
 
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
+        """Overwrite the attackers' rows with NaN."""
         broken = torch.tensor([party < self.parties for party in ids])
         for update in rows.values():
             update[broken] = torch.nan
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
-        """They have no part in it."""
+        """Leave the aggregate unchanged."""
 
 
 def mislabelled(store: PartyStore, parties: int, classes: int) -> PartyStore:
-    """The same samples, but the parties with ids below ``parties`` have the last class for the first, ..."""
+    """Apply the ``label_flip`` attack, which turns class c into class ``classes - 1 - c``.
+
+    Args:
+        store: The samples of this rank's parties. It is not modified.
+        parties: The parties with ids below this number attack.
+        classes: The number of classes.
+
+    Returns:
+        A store with the same features. Positions without a label keep their marker.
+    """
     labels = store.y.clone()
     for party in store.party_ids:
         if party < parties:
-            rows = slice(*store.bounds(party))
-            labels[rows] = classes - 1 - labels[rows]
+            own = labels[slice(*store.bounds(party))]
+            if own.is_floating_point():  # one column for each class
+                own.copy_(own.flip(-1))
+            else:
+                own.copy_(torch.where(own == IGNORED, own, classes - 1 - own))
     return PartyStore(store.x, labels, store.party_ids, store.counts, store.names)

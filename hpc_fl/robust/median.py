@@ -8,8 +8,12 @@ mean of the two in the middle.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from torch import Tensor
+
+FEWEST_FOR_MEDIAN: Final = 3
+"""The fewest values whose median resists one outlier."""
 
 
 @dataclass(frozen=True)

@@ -120,6 +120,7 @@ class GossipRounds(Rounds):
                     else:
                         left_out.append(party)
         with self.spans("communicate"):
+            self.transforms.adapt()
             left = self.exchange.mix(self.rows, round_, present) if under_way is None else under_way.wait()
             if self._statistics:
                 left += self.exchange.mix(self._statistics, round_, present)

@@ -1,8 +1,10 @@
-"""A model that learns to answer as others do, on samples that lie on all ranks."""
+"""Trains a student model to match a teacher's outputs, on samples that are spread over the ranks."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from statistics import median
+from typing import Final
 
 import numpy as np
 import torch
@@ -13,39 +15,56 @@ from torch.nn import functional as F  # noqa: N812
 from hpc_fl.counter import below, key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
+from hpc_fl.robust.norms import norm
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.losses import LOSSES
 from hpc_fl.training.measure import Measure
-from hpc_fl.training.seeding import Stream
+from hpc_fl.training.seeding import Stream, permutations
 from hpc_fl.training.upload import upload
+
+_PARTIES_PER_ROBUST_STEP: Final = 16
 
 
 @dataclass(frozen=True)
 class Samples:
-    """Those of all ranks: ``x`` are this rank's, ``mine`` the row there of each of all samples, -1 where
-    another rank has it.
+    """The samples of all ranks, as one rank sees them.
+
+    Attributes:
+        x: This rank's samples.
+        mine: For each sample of all ranks, its row in ``x``, or -1 if another rank has it.
+        sizes: The number of consecutive samples that each party contributes. None for shared samples.
     """
 
     x: Tensor
     mine: NDArray[np.int64]
+    sizes: NDArray[np.int64] | None = None
 
 
 def samples_of_parties(store: PartyStore, sizes: NDArray[np.int64]) -> Samples:
-    """All parties' samples, by party id; ``sizes``: how many each party has."""
+    """Return the samples of all parties in order of party id, given each party's number of samples."""
     here, first = store.of(store.party_ids), np.cumsum(sizes) - sizes
     mine = np.full(int(sizes.sum()), -1)
     for party, start, count in zip(here.party_ids, here.starts, here.counts, strict=True):
         mine[first[party] : first[party] + count] = np.arange(start, start + count)
-    return Samples(here.x, mine)
+    return Samples(here.x, mine, sizes)
 
 
 @dataclass(eq=False, kw_only=True)
 class Pupil:
-    """``model`` takes ``steps`` with the local optimiser of ``work`` towards answers softened by
-    ``temperature`` (Hinton, Vinyals, Dean: Distilling the Knowledge in a Neural Network, 2015). Each step
-    takes a batch of all samples, of which every rank works on those it has, and adds the gradients up: bytes
-    "allreduce", 2(P-1)/P * 4n a step.
+    """Knowledge distillation (Hinton, Vinyals, Dean: Distilling the Knowledge in a Neural Network, 2015).
+
+    Each step draws a batch from the samples of all ranks. Every rank computes the gradient of the samples
+    that it holds, and the gradients are summed, which sends 2(P-1)/P * 4n bytes a step as "allreduce".
+
+    Args:
+        model: The student.
+        work: Provides the optimiser, the loss and the batch size.
+        measure: Sums over the ranks.
+        steps: The number of steps.
+        temperature: Softens the class probabilities of student and teacher.
+        robust: Whether to bound the influence of each party's samples. A step then draws equally many samples
+            from each of up to 16 parties, and clips each party's gradient to the median norm.
     """
 
     model: FlatModel
@@ -53,6 +72,7 @@ class Pupil:
     measure: Measure
     steps: int
     temperature: float
+    robust: bool = False
 
     def learn(self, samples: Samples, answers: Tensor, round_: int) -> None:
         """Train the model in place, identically on all ranks. Every rank must call it.
@@ -64,8 +84,9 @@ class Pupil:
         """
         model, total, optimizer = self.model, len(samples.mine), self.work.optimizer
         model.module.train()
-        norms = [layer for layer in model.module.modules() if isinstance(layer, nn.BatchNorm1d)]
-        norms = [layer for layer in norms if layer.training]
+        self._norms = [
+            one for one in model.module.modules() if isinstance(one, nn.BatchNorm1d) and one.training
+        ]
         # The index of this rank's first sample gives each rank dropout masks of its own.
         first = int(np.argmax(samples.mine >= 0))
         seed_generators(key(key(self.work.seed, first), Stream.DISTIL, round_), model.devices)
@@ -73,15 +94,11 @@ class Pupil:
         stepper = optimizer.stepper(leaves, optimizer.learning_rate(round_), model.hidden)
         batch = min(self.work.steps.batch_size or total, total)
         for step in range(self.steps):
-            chosen = below(total, key(self.work.seed, Stream.DISTIL, round_, step), np.arange(1), batch)[0]
-            mine = samples.mine[chosen]
-            rows = upload(torch.from_numpy(mine[mine >= 0]), samples.x.device)
-            for layer in norms:  # A single sample has no batch statistics, so it uses the running ones.
-                layer.train(len(rows) > 1)
-            if len(rows):
-                outputs = model(samples.x[rows])
-                (self._distance(outputs, answers[rows]) / batch).backward()  # type: ignore[no-untyped-call]
-            grads = model.collect_grads()
+            stream = key(self.work.seed, Stream.DISTIL, round_, step)
+            if self.robust and samples.sizes is not None:
+                grads = self._bounded_gradient(samples, samples.sizes, answers, stream, batch)
+            else:
+                grads = self._gradient(samples, answers, below(total, stream, np.arange(1), batch)[0])
             self.measure.reduce(grads, "allreduce")
             with torch.no_grad():
                 for leaf, segment in zip(leaves, model.segments, strict=True):
@@ -89,8 +106,40 @@ class Pupil:
                 stepper.step()
                 model.publish()
 
+    def _gradient(self, samples: Samples, answers: Tensor, chosen: NDArray[np.int64]) -> Tensor:
+        """Return this rank's part of the mean gradient over the ``chosen`` samples, in the model's buffer."""
+        mine = samples.mine[chosen]
+        rows = upload(torch.from_numpy(mine[mine >= 0]), samples.x.device)
+        for layer in self._norms:  # A single sample has no batch statistics, so it uses the running ones.
+            layer.train(len(rows) > 1)
+        if len(rows):
+            loss = self._distance(self.model(samples.x[rows]), answers[rows]) / len(chosen)
+            loss.backward()  # type: ignore[no-untyped-call]
+        return self.model.collect_grads()
+
+    def _bounded_gradient(
+        self, samples: Samples, sizes: NDArray[np.int64], answers: Tensor, stream: int, batch: int
+    ) -> Tensor:
+        """Return this rank's part of the mean of some parties' gradients, each clipped to the median norm."""
+        eligible, starts = np.flatnonzero(sizes), np.cumsum(sizes) - sizes
+        order = permutations(np.array([stream], np.uint64), np.array([len(eligible)]))[0]
+        parties: list[int] = eligible[order[:_PARTIES_PER_ROBUST_STEP]].tolist()
+        each = max(-(-batch // len(parties)), batch if self._norms else 1)  # BatchNorm needs whole batches.
+        gradients, norms = dict[int, Tensor](), np.zeros(len(parties))
+        for place, party in enumerate(parties):
+            if samples.mine[starts[party]] >= 0:
+                chosen = starts[party] + below(int(sizes[party]), key(stream, party), np.arange(1), each)[0]
+                gradient = self._gradient(samples, answers, chosen)
+                if gradient.isfinite().all():
+                    gradients[place], norms[place] = gradient.clone(), norm(gradient)
+        self.measure.reduce(norms, "control")
+        bound, mean = median(norms.tolist()), torch.zeros_like(self.model.params)
+        for place, gradient in gradients.items():
+            mean.add_(gradient, alpha=min(1.0, bound / (norms[place] or 1.0)) / len(parties))
+        return mean
+
     def _distance(self, outputs: Tensor, answers: Tensor) -> Tensor:
-        """Summed over a batch: the divergence of softened classes; of other outputs the squared error."""
+        """Return the batch's summed KL divergence of softened classes, or else its squared error."""
         if self.work.loss is not LOSSES["cross_entropy"]:
             return F.mse_loss(outputs, answers, reduction="none").flatten(1).mean(1).sum()
         student, teacher = (

@@ -1,13 +1,14 @@
-"""What FedDyn and ADMM have in common: a price for disagreeing, made of all that local work has added."""
+"""The dual variables of FedDyn and ADMM, which accumulate each party's updates."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import ClassVar, Final
 
 import torch
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.exchange.delivery import Delivery
+from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.strategy import ServerState, Strategy
 from hpc_fl.training.executor import Corrected, StepHook, Trained
 
@@ -16,7 +17,7 @@ WAY: Final = "way"
 
 @dataclass(frozen=True)
 class Walking(Strategy):
-    """State ``way`` (trainable,), zeros at first."""
+    """A strategy with the server state ``way`` (trainable,), which starts at zero."""
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {WAY: torch.zeros(trainable, device=device)}
@@ -24,7 +25,9 @@ class Walking(Strategy):
 
 @dataclass(frozen=True)
 class Dual(Walking):
-    """Each party keeps ``way`` (trainable,), s_i: the sum of its updates that counted. The state's is s."""
+    """Each party holds ``way`` (trainable,), the sum s_i of its applied updates. The server's is s."""
+
+    paired: ClassVar[tuple[str, ...]] = ("update",)
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         for party, update in zip(trained.party_ids, trained.update, strict=True):
@@ -32,10 +35,15 @@ class Dual(Walking):
             own[WAY] = update + own[WAY] if own else update.clone()
         return {"update": trained.update}
 
+    def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:
+        applied = delivery.applied["update"]
+        return {WAY: applied + before[WAY] if before else applied}
+
 
 def held(strength: float, parties: PartyStates, origin: Tensor | None = None) -> StepHook:
-    """Local steps follow g + strength (x_i - x + s_i - s), without s where ``origin`` is None. x and s are
-    those of the version with which the party began: s is how far x is from the model's ``origin``.
+    """Return the hook that makes local steps follow g + strength (x_i - x + s_i - s).
+
+    x and s belong to the version that the party started from. s is x minus ``origin``, or 0 without one.
     """
 
     def correct(party_ids: Sequence[int], params: Tensor, grads: Tensor, received: Tensor) -> None:

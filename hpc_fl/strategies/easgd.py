@@ -1,4 +1,4 @@
-"""Elastic averaging: parties keep models of their own, each on a spring to the centre that all agree on.
+"""Elastic averaging: each party keeps its own model, which is pulled towards the global model.
 
 Zhang, Choromanska, LeCun: Deep learning with Elastic Averaging SGD, NeurIPS 2015, the synchronous algorithm.
 With h the local learning rate, a = rho h, and x_i' the party's model after its local steps from x_i:
@@ -8,10 +8,12 @@ With h the local learning rate, a = rho h, and x_i' the party's model after its 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.exchange.delivery import Delivery
+from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.dual import WAY, Walking
 from hpc_fl.strategies.specs import EasgdSpec
 from hpc_fl.strategies.strategy import ServerState
@@ -20,7 +22,9 @@ from hpc_fl.training.executor import Received, Trained
 
 @dataclass(frozen=True)
 class EASGD(EasgdSpec, Walking):
-    """State ``way`` (trainable,): the sum of the centre's moves; each party keeps that of its own model's."""
+    """EASGD. ``way`` (trainable,) is the distance of the global or a party's model from the initial one."""
+
+    paired: ClassVar[tuple[str, ...]] = ("update",)
 
     def start(
         self, params: Tensor, party_ids: Sequence[int], state: ServerState, parties: PartyStates
@@ -37,6 +41,10 @@ class EASGD(EasgdSpec, Walking):
         for party, away in zip(trained.party_ids, trained.update, strict=True):
             parties[party] = {WAY: state[WAY] + left * away}
         return {"update": trained.update}
+
+    def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:
+        pull = self.rho * self.round.local_lr
+        return {WAY: state[WAY] + delivery.reported["update"] - pull * delivery.applied["update"]}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         pull = self.rho * self.round.local_lr * len(self.round.counted)

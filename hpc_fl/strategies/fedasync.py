@@ -1,4 +1,4 @@
-"""FedAsync: whoever arrives pulls the model towards its own, the less the older the version it began with.
+"""FedAsync: each arrival pulls the global model towards its own, with a discount for staleness.
 
 Xie, Koyejo, Gupta: Asynchronous Federated Optimization, 2019, algorithm 1. x <- x + alpha s(age) (x_i - x).
 """
@@ -19,16 +19,19 @@ AGES: Final[Mapping[str, Callable[[int], float]]] = {
     "hinge": lambda age: 1.0 if age <= 4 else 1 / (0.5 * (age - 4) + 1),
     "polynomial": lambda age: (age + 1) ** -0.5,
 }
-"""By ``staleness``, s above: what an update counts by its age, in versions of the model (section 5.2)."""
+"""The discount s for each value of ``staleness``, as a function of model versions (section 5.2)."""
 
 
 @dataclass(frozen=True)
 class FedAsync(FedAsyncSpec, Strategy):
     """One arrival makes a version."""
 
+    def discount(self, staleness: int) -> float:
+        return AGES[self.staleness](staleness)
+
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
-        counts = [AGES[self.staleness](self.round.ages[party]) for party in trained.party_ids]
-        return {"update": trained.update * trained.update.new_tensor(counts)[:, None]}
+        discounts = [self.discount(self.round.ages[party]) for party in trained.party_ids]
+        return {"update": trained.update * trained.update.new_tensor(discounts)[:, None]}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         params.add_(update, alpha=self.alpha)

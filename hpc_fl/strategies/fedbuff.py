@@ -29,12 +29,14 @@ class FedBuff(FedBuffSpec, Strategy):
 
     from_start: ClassVar[bool] = True
 
+    def discount(self, staleness: int) -> float:
+        return AGES[self.staleness](staleness)
+
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         for party, update in zip(trained.party_ids, trained.update, strict=True):
-            if self.compensate and party in trained.behind:
-                way = self.round.local_lr * (self.round.steps[party] or 1.0)
-                update.addcmul_(update.square(), trained.behind[party], value=-self.compensate / way)
-            update.mul_(AGES[self.staleness](self.round.ages[party]))
+            if self.compensate and party in trained.behind and (length := self.round.step_length(party)):
+                update.addcmul_(update.square(), trained.behind[party], value=-self.compensate / length)
+            update.mul_(self.discount(self.round.ages[party]))
         return {"update": trained.update}
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:

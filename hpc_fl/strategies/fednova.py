@@ -1,14 +1,17 @@
-"""FedNova: parties with unlike numbers of local steps do not pull the optimum their way.
+"""FedNova: updates are normalised by their number of local steps, which removes the bias of FedAvg.
 
 Wang, Liu, Liang, Joshi, Poor: Tackling the Objective Inconsistency Problem in Heterogeneous Federated
-Optimization, NeurIPS 2020. With a_i the steps of party i (with momentum those that go as far, see
+Optimization, NeurIPS 2020. With a_i the steps of party i (with momentum, the effective number: see
 :class:`hpc_fl.training.context.Round`) and p_i its share of the weight:
 
     m <- momentum * m + (sum_i p_i a_i) sum_i p_i (x_i - x) / a_i      x <- x + lr * m
+
+Under a robust rule, the median of the a_i replaces their weighted mean, which one party could inflate.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from statistics import median
 
 from torch import Tensor
 
@@ -29,7 +32,8 @@ class FedNova(FedNovaSpec, FedAvgM):
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         weights, steps, counted = self.round.weights, self.round.steps, self.round.counted
-        mean = sum(weights[party] * steps[party] for party in counted) / sum(
-            map(weights.__getitem__, counted)
-        )
-        super().step(params, update.mul_(mean), state)
+        if self.round.robust:
+            typical = median(steps[party] for party in counted)
+        else:
+            typical = sum(weights[p] * steps[p] for p in counted) / sum(weights[p] for p in counted)
+        super().step(params, update.mul_(typical), state)

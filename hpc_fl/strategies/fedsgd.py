@@ -2,7 +2,7 @@
 
 McMahan et al., AISTATS 2017 (FedSGD); Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed
 Synchronous SGD, 2016. m <- momentum * m + g; x <- x - lr * (m + decay * x), with g the weighted mean gradient
-of one batch of each party.
+of one batch of each party. ``training.schedule`` applies to lr.
 """
 
 from dataclasses import dataclass
@@ -29,4 +29,4 @@ class FedSGD(FedSgdSpec, Strategy):
             update.add_(params, alpha=-self.weight_decay)
         if self.momentum:
             update = state["momentum"].mul_(self.momentum).add_(update)
-        params.add_(update, alpha=self.lr)
+        params.add_(update, alpha=self.round.scheduled(self.lr))

@@ -1,11 +1,13 @@
-"""SCAFFOLD: control variates take out of each party's gradients what is only its own.
+"""SCAFFOLD: control variates correct the drift of each party's local steps.
 
 Karimireddy, Kale, Mohri, Reddi, Stich, Suresh: SCAFFOLD: Stochastic Controlled Averaging for Federated
-Learning, ICML 2020, algorithm 1. Local steps follow g - c_i + c. With K_i steps (with momentum those that go
-as far, see :class:`hpc_fl.training.context.Round`) at rate h, and p_i the party's share of all weight:
+Learning, ICML 2020, algorithm 1. Local steps follow g - c_i + c. With K_i steps (with momentum, the effective
+number: see :class:`hpc_fl.training.context.Round`) at rate h, and p_i the party's share of all weight:
 
     d_i = (x - x_i) / (K_i h) - c      c_i <- c_i + d_i
     x <- x + lr * mean of x_i - x      c <- c + sum_i p_i d_i
+
+If the exchange alters d_i, both sides add the altered value, so c remains sum_i p_i c_i.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,7 +17,8 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.exchange.delivery import Delivery
+from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.fedavg import FedAvg
 from hpc_fl.strategies.specs import ScaffoldSpec
 from hpc_fl.strategies.strategy import ServerState
@@ -26,14 +29,15 @@ _VARIATE: Final = "variate"
 
 @dataclass(frozen=True)
 class Scaffold(ScaffoldSpec, FedAvg):
-    """State and kept by each party: ``variate`` (trainable,), c and c_i above, zeros at first.
+    """SCAFFOLD. The server and each party hold ``variate`` (trainable,), c and c_i, which start at zero.
 
-    ``option`` 2 of the paper is the one above, for an ``optimizer`` that follows the gradient: SGD. With 1
-    the new c_i is the gradient of the party's loss at x over all its samples, for which it passes over them
-    once more. None: 2 where it can be.
+    ``option`` 2 of the paper is the one above and needs SGD as the local ``optimizer``. With option 1, the
+    new c_i is the party's full gradient at x, which takes another pass over its samples. None chooses option
+    2 where that is possible.
     """
 
     travels: ClassVar[tuple[str, ...]] = ("update", _VARIATE)
+    paired: ClassVar[tuple[str, ...]] = (_VARIATE,)
     optimizer: str = "SGD"
 
     @property
@@ -60,11 +64,16 @@ class Scaffold(ScaffoldSpec, FedAvg):
             before = parties.get(party, {}).get(_VARIATE, torch.zeros_like(update))
             if self.whole_gradient:
                 torch.sub(trained.gradients.get(party, before), before, out=row)
-            else:
-                way = self.round.local_lr * (self.round.steps[party] or 1.0)
-                torch.div(update, -way, out=row).sub_(state[_VARIATE])
+            elif distance := self.round.step_length(party):
+                torch.div(update, -distance, out=row).sub_(state[_VARIATE])
+            else:  # At learning rate 0 the update says nothing about the gradient.
+                row.zero_()
             parties[party] = {_VARIATE: before + row}
         return {"update": trained.update, _VARIATE: change}
+
+    def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:
+        applied = delivery.applied[_VARIATE]
+        return {_VARIATE: before[_VARIATE] + applied if before else applied}
 
     def apply(
         self, params: Tensor, mixed: Mapping[str, Tensor], state: ServerState, trainable: int | None = None

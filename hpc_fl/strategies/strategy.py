@@ -1,8 +1,7 @@
-"""What an algorithm is: a party half, a server half, named state, and the names of the buffers that travel.
+"""The interface of strategies with a global model: a party step, a server step, and their state.
 
-The server half runs on every rank alike, on the identical mean: there is no server process. A new algorithm
-is a file with a subclass; to be named in a configuration it needs a specification in
-:mod:`hpc_fl.strategies.specs`.
+There is no server process. Every rank runs the server step on the same aggregate. To add a strategy, subclass
+:class:`Strategy`. To name it in a configuration, give it a specification in :mod:`hpc_fl.strategies.specs`.
 """
 
 from abc import ABC
@@ -15,31 +14,37 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.exchange.delivery import Delivery
+from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.earlier import AgreedNames
 from hpc_fl.strategies.specs import Weighting
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import Received, StepHook, Trained
 
 ServerState = dict[str, Tensor]
-"""By name: float32 (trainable,) or scalars; the same bits on every rank; saved in checkpoints. Scalars are in
-the record of each round, too.
+"""Float32 vectors (trainable,) or scalars by name, bitwise identical on every rank and saved in checkpoints.
+Scalars also appear in each round's record.
 """
 
 
 class Averaging(AgreedNames, ABC):
-    """What all algorithms over rounds do: the parties' updates are averaged, by samples or all alike.
+    """The base class of strategies that average the parties' updates.
 
-    ``travels`` names the buffers that a party hands to the exchange. All have the length of the trainable
-    parameters: averaged statistics (BatchNorm) are means, no directions, and no algorithm's matter.
-    ``gradient_only``: a party takes one batch, and its update is minus the gradient.
-    ``from_start``: updates are what a party has added to what it began with, not to what is agreed now.
-    ``personal``: patterns
-    of parameters of which each party keeps its own, besides those of the configuration. ``round``: the one
-    under way, from :meth:`start` on; who counted in it is known in :meth:`apply`.
+    Attributes:
+        travels: The names of the buffers that a party sends. Each has the length of the shared parameters.
+            Averaged statistics (BatchNorm) are sent separately and do not concern the strategy.
+        paired: The sent buffers that change both the party's state and the server's. If the exchange alters
+            them, :meth:`reconcile` is called.
+        gradient_only: Whether a party takes one batch and sends minus its gradient.
+        from_start: Whether an update is relative to the model that the party started from, rather than to the
+            current global model.
+        personal: Patterns of the parameters that each party keeps for itself.
+        weighting: What a party's weight in the mean is proportional to.
+        round: The current round, from :meth:`start` on. Its ``counted`` is known in :meth:`apply`.
     """
 
     travels: ClassVar[tuple[str, ...]] = ("update",)
+    paired: ClassVar[tuple[str, ...]] = ()
     gradient_only: ClassVar[bool] = False
     from_start: ClassVar[bool] = False
     personal: ClassVar[tuple[str, ...]] = ()
@@ -52,58 +57,84 @@ class Averaging(AgreedNames, ABC):
 
     @property
     def whole_gradient(self) -> bool:
-        """Whether ``Trained.gradients`` are wanted: another pass over the samples."""
+        """Whether the strategy needs ``Trained.gradients``, which take another pass over the samples."""
         return False
 
     def weights(self, samples: NDArray[np.int64 | np.float64]) -> NDArray[np.float32]:
-        """Each party's weight in the mean (B,), given its samples, or its tokens where it counts by them."""
+        """Return each party's weight (B,) in the mean, given its number of samples or tokens."""
         return (samples if self.weighting in ("samples", "tokens") else samples > 0).astype(np.float32)
 
+    def discount(self, staleness: int) -> float:
+        """Return the factor by which :meth:`report` scales an update that is ``staleness`` versions old."""
+        return 1.0
+
     def init(self, trainable: int, device: torch.device) -> ServerState:
-        """The server state before the first round."""
+        """Return the server state before the first round."""
         return {}
 
     def start(
         self, params: Tensor, party_ids: Sequence[int], state: ServerState, parties: PartyStates
     ) -> Received:
-        """What these parties begin with: here ``params`` (n,), the agreed values, statistics included."""
+        """Return the models that the parties start from. The default is the global model ``params`` (n,)."""
         return params
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
-        """What is done during this round's local steps, if anything."""
+        """Return the hook for this round's local steps, if there is one."""
         return None
 
     def own_hook(self, agreed: Tensor) -> StepHook | None:
-        """Where each party also has a whole model of its own: what is done in that one's local steps.
-        ``agreed``: the parameters that all share.
+        """Return the hook for the steps of each party's personal model, given the global parameters.
+
+        None means that parties have no such model.
         """
         return None
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
-        """The buffers that travel, (B, trainable) each; may change ``trained.update``, local values minus
-        agreed ones, and ``parties``.
+        """Return the buffers that the parties send, (B, trainable) each.
+
+        Args:
+            trained: The local results. Its ``update``, local minus global values, may be overwritten.
+            state: The server state.
+            parties: The hosted parties' state, which may be changed.
         """
         return {"update": trained.update}
+
+    def reconcile(self, before: State, delivery: Delivery, state: ServerState) -> dict[str, Tensor]:
+        """Return a party's state given what the server applies of its ``paired`` buffers.
+
+        This is called between the exchange and :meth:`apply`, and only in runs in which a transform, a codec
+        or a robust rule can alter an update. The result replaces the entries that :meth:`report` wrote.
+
+        Args:
+            before: The party's state before the round.
+            delivery: The rows that the party reported, and the rows that are applied.
+            state: The server state before the server step.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has paired buffers, so it must define reconcile.")
 
     def apply(
         self, params: Tensor, mixed: Mapping[str, Tensor], state: ServerState, trainable: int | None = None
     ) -> None:
-        """The server half: changes ``params`` (trainable,) and ``state`` in place by the means ``mixed``.
+        """Take the server step in place. The default calls :meth:`step`, which is all most strategies need.
 
-        Here by :meth:`step`, which is all that most algorithms need. ``trainable``: how many of them are
-        parameters, None for all; what follows is averaged as it is.
+        Args:
+            params: The global parameters.
+            mixed: The aggregate of each buffer.
+            state: The server state.
+            trainable: The number of leading elements that are parameters, or None for all. The update is
+                added to the others unchanged.
         """
         update, count = mixed["update"], len(params) if trainable is None else trainable
         self.step(params[:count], update[:count], state)
         params[count:] += update[count:]
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        """Changes ``params`` and ``state`` in place by the mean ``update``, which may be overwritten."""
+        """Change ``params`` and ``state`` in place, given the mean ``update``, which may be overwritten."""
         raise NotImplementedError(f"{type(self).__name__} has neither step nor apply; write one of them")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Strategy(Averaging):
-    """An algorithm over rounds, with its options as fields."""
+    """A strategy whose options are dataclass fields."""
 
     weighting: Weighting = "samples"

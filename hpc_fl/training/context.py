@@ -1,4 +1,4 @@
-"""What everything that serves a round may ask of it: who takes part, and with how much local work."""
+"""The description of a round that strategies, transforms and aggregators can read."""
 
 from __future__ import annotations
 
@@ -6,17 +6,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.training.executor import LocalWork, step_count
+from hpc_fl.training.optim import OptimizerSpec
+
+_SHORTEST_STEP: Final = 1e-15
 
 
 class ByParty(Mapping[int, float]):
-    """A number for each of ``parties``; ``find`` works them all out, and is called once, if ever."""
+    """A lazy mapping from ``parties`` to the numbers that ``find`` computes on first use."""
 
     def __init__(self, parties: Sequence[int], find: Callable[[], Sequence[float]]) -> None:
         self._parties, self._find = parties, find
@@ -37,14 +40,24 @@ class ByParty(Mapping[int, float]):
 
 @dataclass(frozen=True)
 class Round:
-    """``number`` from 0; ``cohort``: the parties asked for, of ``parties`` that there are; ``counted``: those
-    of them whose work is in the result, empty before that is known.
+    """One round.
 
-    Of each party of the cohort: its ``weights`` in the mean, and its local ``steps``, as many steps of plain
-    SGD at ``local_lr`` as go as far along a steady gradient: with momentum more than were taken. ``total``:
-    the weights of all parties together. ``ages``: how many versions of the model came since each began.
-    ``agreed``: the values (n,) on which the parties agree when the round begins. ``expected``: how many
-    parties a cohort has on average.
+    Attributes:
+        number: The round's number, from 0.
+        seed: The run's seed.
+        cohort: The parties that were asked to train.
+        parties: The number of parties in the run.
+        counted: The parties whose update is in the result. It is empty until the exchange has finished.
+        local_lr: The mean local learning rate of the round.
+        steps: Each cohort party's effective number of local steps: the number of plain SGD steps at
+            ``local_lr`` that cover the same distance along a constant gradient.
+        weights: Each cohort party's weight in the mean.
+        total: The sum of the weights of all parties in the run.
+        ages: Each cohort party's staleness, in versions of the global model.
+        agreed: The global model (n,) at the start of the round.
+        expected: The mean size of a cohort.
+        robust: Whether a robust rule aggregates the updates.
+        optimizer: The local optimiser with its schedule.
     """
 
     number: int = 0
@@ -59,14 +72,25 @@ class Round:
     ages: Mapping[int, int] = field(default_factory=dict)
     agreed: Tensor | None = field(default=None, compare=False, repr=False)
     expected: float = 1.0
+    robust: bool = False
+    optimizer: OptimizerSpec | None = field(default=None, compare=False, repr=False)
+
+    def scheduled(self, lr: float) -> float:
+        """Return this round's value of a learning rate that starts at ``lr`` and follows the schedule."""
+        return lr if self.optimizer is None else self.optimizer.scheduled(lr, self.number)
+
+    def step_length(self, party: int) -> float:
+        """Return the party's steps times the learning rate, or 0 if that is negligible."""
+        length = self.local_lr * (self.steps[party] or 1.0)
+        return length if length > _SHORTEST_STEP else 0.0
 
     @property
     def share(self) -> float:
-        """Of all parties' weight, that of those that counted."""
+        """The counted parties' share of the weight of all parties."""
         return sum(self.weights[party] for party in self.counted) / self.total
 
     def ended(self, came: Set[int], left_out: Set[int]) -> Round:
-        """The same once it is known who came in time, and whose work was not finite."""
+        """Return the finished round, given the parties that were in time and those that were excluded."""
         found = (p for p in self.cohort if p in came and p not in left_out and self.weights[p])
         return replace(self, counted=tuple(found))
 
@@ -79,7 +103,7 @@ def round_of(
     weights: NDArray[np.float32],
     total: float,
 ) -> Round:
-    """A round before it begins. ``samples``: of every party that there is; ``weights``: of the cohort."""
+    """Describe a round before it begins. ``samples`` covers all parties, and ``weights`` the cohort."""
     optimizer, counts = work.optimizer, step_count(work, number)
 
     def steps() -> list[float]:
@@ -94,6 +118,7 @@ def round_of(
         steps=ByParty(cohort, steps),
         weights=ByParty(cohort, weights.tolist),
         total=total,
+        optimizer=optimizer,
     )
 
 
@@ -101,9 +126,7 @@ S = TypeVar("S")
 
 
 def serving(one: S, round_: Round) -> S:
-    """``one``, a strategy, transform or aggregator, as it is in that round, which its attribute ``round``
-    says; itself where it has none.
-    """
+    """Return a copy of a strategy, transform or aggregator with its ``round`` set, if its class has one."""
     if not hasattr(type(one), "round"):
         return one
     there = copy(one)

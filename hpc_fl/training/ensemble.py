@@ -54,7 +54,8 @@ class EnsembleEvaluator(Evaluator):
         by_party = self._measure.by_party(self.store, own) if self.spread else None
         loss, accuracy, f1 = scores_of(total_sums.reshape(sums.shape))
         of_own = spreads[0] if self.loss.classifies else None
-        return Scores(loss, accuracy, of_own, None, spreads[1], spreads[2], f1, by_party)
+        on = self.party_scores_on
+        return Scores(loss, accuracy, of_own, None, spreads[1], spreads[2], f1, by_party, party_scores_on=on)
 
     def _everybodys(self, total: Tensor, x: Tensor) -> Tensor:
         """The sum over the ranks; some may have no model."""

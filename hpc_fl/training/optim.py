@@ -6,7 +6,7 @@ import inspect
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property, partial
 from itertools import pairwise
 from statistics import fmean
@@ -138,6 +138,7 @@ class OptimizerSpec:
     _rates: list[float] = field(default_factory=list, init=False, repr=False, compare=False)
     _velocity: list[float] = field(default_factory=lambda: [1.0], init=False, repr=False, compare=False)
     _reached: list[float] = field(default_factory=lambda: [0.0], init=False, repr=False, compare=False)
+    _rebased: dict[float, OptimizerSpec] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         try:
@@ -203,6 +204,14 @@ class OptimizerSpec:
             scheduler.step()
         return self._rates[place]
 
+    def scheduled(self, lr: float, round_: int) -> float:
+        """Return the rate of a round under this schedule if the optimiser's own rate were ``lr``."""
+        if self.schedule is None:
+            return lr
+        if lr not in self._rebased:
+            self._rebased[lr] = replace(self, options={**self.options, "lr": lr})
+        return self._rebased[lr].learning_rate(round_)
+
     def set_rate(self, stepper: Stepper, round_: int, step: int) -> None:
         """Gives ``stepper``, made for this round, the learning rate of that step."""
         if self.steps > 1:
@@ -226,7 +235,7 @@ class OptimizerSpec:
             step = 1 + momentum * velocity if options.get("nesterov") else velocity
             self._reached.append(self._reached[-1] + (step if momentum else 1.0))
             self._velocity.append(velocity * momentum + 1 - options.get("dampening", 0.0))
-        if self.steps == 1:
+        if self.steps == 1 or not self.learning_rate(round_):
             return self._reached[steps]
         lengths = (after - before for before, after in pairwise(self._reached[: steps + 1]))
         moved = sum(self.learning_rate(round_, step) * length for step, length in enumerate(lengths))
