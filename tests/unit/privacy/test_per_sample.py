@@ -70,6 +70,39 @@ def embedded(**options):
     return lambda: nn.Sequential(nn.Embedding(7, 4, **options), nn.Flatten(), nn.Linear(20, 3))
 
 
+class LeNet(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.conv, self.hidden, self.last = nn.Conv2d(2, 2, 3), nn.Linear(8, 8), nn.Linear(8, 3)
+
+    def forward(self, x):
+        x = F.max_pool2d(F.relu(self.conv(x / 2)), 2).view(x.size(0), -1).reshape(-1, 8)
+        return self.last(torch.flatten(x + 2 * self.hidden(x).tanh(), 1))
+
+
+class MixesGradients(torch.autograd.Function):
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(x):
+        return x * 1
+
+    @staticmethod
+    def setup_context(ctx, inputs, output):
+        pass
+
+    @staticmethod
+    def backward(_, grad):
+        return grad.mean(0).expand_as(grad)
+
+
+def centred_if_possible(_, x):
+    try:
+        return x - 0.5 * x.mean(0)
+    except Exception:
+        return x
+
+
 class Bert(nn.Module):
     def __init__(self):
         super().__init__()
@@ -96,6 +129,12 @@ CASES = {
     "frozen": (frozen, VECTOR),
     "hook-mixes-samples": (hooked, VECTOR),
     "forward-mixes-samples": (lambda: Net(lambda _, x: x - 0.5 * x.mean(0)), VECTOR),
+    "reshape-mixes-samples": (lambda: Net(lambda _, x: x.reshape(4, -1).tanh().reshape(-1, 4)), VECTOR),
+    "backward-mixes-samples": (lambda: Net(lambda _, x: MixesGradients.apply(x)), VECTOR),
+    "uses-the-batch-size": (lambda: Net(lambda _, x: x / len(x) / x.size(0) / x.shape[0]), VECTOR),
+    "catches-errors": (lambda: Net(centred_if_possible), VECTOR),
+    "unused-output": (lambda: Net(lambda net, x: (net.idle(x), x)[1], idle=nn.Linear(4, 2)), VECTOR),
+    "lenet": (LeNet, IMAGE),
     "scalar": (lambda: Net(lambda net, x: x * net.scale, scale=nn.Parameter(torch.tensor(2.0))), VECTOR),
     "constant-buffer": (lambda: Net(lambda net, x: x * net.scale, scale=nn.Buffer(torch.rand(4))), VECTOR),
     "unused": (lambda: Net(lambda _, x: x, idle=nn.Linear(2, 2)), VECTOR),
@@ -168,13 +207,20 @@ def test_clipped_gradient_equals_that_of_opacus(name):
     torch.testing.assert_close(private_gradient(module, x, y), expected, atol=2e-6, rtol=1e-4)
 
 
-@pytest.mark.parametrize("name", ["cnn", "scalar", "gru"])
+@pytest.mark.parametrize("name", ["cnn", "unused", "scalar", "gru"])
 def test_chunks_and_micro_batches_do_not_change_the_gradient(name, monkeypatch):
     make, shape = CASES[name]
     module, (x, y) = make(), batch(shape)
     monkeypatch.setattr(per_sample, "_MAX_ELEMENTS", 3 * sum(p.numel() for p in module.parameters()))
     expected = reference(module, x, y)
     torch.testing.assert_close(private_gradient(module, x, y, micro_batch=7), expected, atol=2e-6, rtol=1e-4)
+
+
+@pytest.mark.parametrize("name", ["linear", "cnn", "strided", "sequence", "tied", "frozen", "lenet"])
+def test_common_layers_need_no_vmap(name, monkeypatch):
+    monkeypatch.delattr(per_sample.PerSampleGradients, "_vectorised")
+    make, shape = CASES[name]
+    assert private_gradient(make(), *batch(shape)).any()
 
 
 def test_a_custom_loss_cannot_mix_samples():
