@@ -128,6 +128,7 @@ class PrivateBackward:
         micro_batch: int | None = None,
     ) -> None:
         self._model, self._micro_batch = model, micro_batch
+        self._sizes = [parameter.numel() for parameter in model.parameters]
         self._gradients = PerSampleGradients(model, loss)
         event = Event("sample", multiplier, "replace_one")
         self._mechanism = GaussianMechanism(norm, event, record or PrivacyRecord())
@@ -153,16 +154,17 @@ class PrivateBackward:
     def __call__(self, x: Tensor, y: Tensor) -> Tensor:
         """Add the noisy gradient of a batch to ``.grad``, and return the mean loss, which has no noise."""
         divisor, cost = (len(x), 1) if self._batch is None else (self._batch.divisor, self._batch.cost)
-        parameters = self._model.parameters
-        total, loss = self._mechanism.sum_like(parameters), 0.0
+        total, loss = self._mechanism.sum_like([self._model.params]), 0.0
         for grads, losses in self._chunks(x, y):
-            norms, chunk_loss = total.add(grads), losses.sum().item()
+            norms, chunk_loss = total.add([grads]), losses.sum().item()
             if not isfinite(chunk_loss + norms.sum().item()):
                 self._warn_of_non_finite_sample()
                 chunk_loss = losses.double().nan_to_num(0.0, 0.0, 0.0).sum().item()
             loss += chunk_loss
-        for parameter, noisy in zip(parameters, total.release(self._group, cost), strict=True):
-            grad = noisy.div_(divisor).to(parameter.dtype)
+        (noisy,) = total.release(self._group, cost)
+        parts = noisy.div_(divisor).split_with_sizes(self._sizes)
+        for parameter, part in zip(self._model.parameters, parts, strict=True):
+            grad = part.view_as(parameter).to(parameter.dtype)
             parameter.grad = grad if parameter.grad is None else parameter.grad.add_(grad)
         # A party with an infinite loss is excluded from its round, which one sample must not bring about.
         return torch.full((), max(-1e30, min(loss / divisor, 1e30)), device=x.device)

@@ -45,20 +45,25 @@ class LayerCall:
     outputs: Tensor
     convolution: tuple[tuple[int, int], tuple[int, int]] | None
 
-    def gradients(self, output_grad: Tensor, rows: slice) -> list[tuple[Tensor, Tensor]]:
-        """Return (parameter, per-sample gradients) for the trained parameters and the samples ``rows``."""
+    def write_gradients(self, output_grad: Tensor, rows: slice, out: Callable[[Tensor], Tensor]) -> None:
+        """Compute the per-sample gradients of the layer's trained parameters.
+
+        Args:
+            output_grad: The gradient at the layer's output, for the whole batch.
+            rows: The samples whose gradients are wanted.
+            out: Given a parameter, returns the tensor (samples, elements) that its gradients are written to.
+        """
         inputs, output_grad = self.inputs[rows], output_grad[rows]
         if inputs.ndim > 2:  # Both become matrices whose shared dimension is the position.
             output_grad = output_grad.flatten(2) if self.convolution else output_grad.flatten(1, -2).mT
-        found = []
         if self.weight.requires_grad and inputs.ndim == 2:
-            found.append((self.weight, output_grad.unsqueeze(2) * inputs.unsqueeze(1)))
+            products = out(self.weight).view(-1, *self.weight.shape)
+            torch.mul(output_grad.unsqueeze(2), inputs.unsqueeze(1), out=products)
         elif self.weight.requires_grad:
             inputs = self._patches(inputs, *self.convolution) if self.convolution else inputs.flatten(1, -2)
-            found.append((self.weight, torch.bmm(output_grad, inputs).view(-1, *self.weight.shape)))
+            out(self.weight).copy_(torch.bmm(output_grad, inputs).flatten(1))
         if self.bias is not None and self.bias.requires_grad:
-            found.append((self.bias, output_grad if output_grad.ndim == 2 else output_grad.sum(2)))
-        return found
+            out(self.bias).copy_(output_grad if output_grad.ndim == 2 else output_grad.sum(2))
 
     def _patches(self, images: Tensor, stride: tuple[int, int], padding: tuple[int, int]) -> Tensor:
         """Return (b, positions, channels * kernel elements). This is faster than ``F.unfold`` on a CPU."""
@@ -90,6 +95,31 @@ def checked_forward(
     if checker.refused or id(outputs) not in checker.batches:  # The model may have caught the error.
         raise UnsupportedOperationError(checker.refused or "an output of unknown origin")
     return outputs, checker.calls
+
+
+def gather_gradients(
+    calls: Sequence[LayerCall], output_grads: Sequence[Tensor], rows: slice, parameters: Sequence[Tensor]
+) -> Tensor:
+    """Return the flat gradients (samples, elements of all ``parameters``) of the samples in ``rows``."""
+    sizes = [parameter.numel() for parameter in parameters]
+    flat = parameters[0].new_empty(rows.stop - rows.start, sum(sizes))
+    columns = dict(zip(map(id, parameters), flat.split_with_sizes(sizes, 1), strict=True))
+    unused, tied = dict(columns), list[tuple[Tensor, Tensor]]()
+
+    def out(parameter: Tensor) -> Tensor:
+        if id(parameter) in unused:
+            return unused.pop(id(parameter))
+        total = columns[id(parameter)]
+        tied.append((total, total.new_empty(total.shape)))
+        return tied[-1][1]
+
+    for call, output_grad in zip(calls, output_grads, strict=True):
+        call.write_gradients(output_grad, rows, out)
+        while tied:
+            Tensor.add_(*tied.pop())
+    for column in unused.values():
+        column.zero_()
+    return flat
 
 
 class _Checker(TorchFunctionMode):

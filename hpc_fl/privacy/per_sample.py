@@ -23,17 +23,17 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
-from hpc_fl.privacy.layerwise import LayerCall, UnsupportedOperationError, checked_forward
+from hpc_fl.privacy.layerwise import LayerCall, UnsupportedOperationError, checked_forward, gather_gradients
 from hpc_fl.slots import fitting_input
 from hpc_fl.training.losses import LOSSES, Balanced, Loss
 
 logger = logging.getLogger(__name__)
 
-Chunk = tuple[list[Tensor], Tensor]
-"""The gradients (b, *shape) of b samples for each of ``FlatModel.parameters``, and the samples' losses."""
+Chunk = tuple[Tensor, Tensor]
+"""The float32 gradients (b, trainable) of b samples in the model's flat layout, and their losses (b,)."""
 
 _MAX_ELEMENTS: Final = 1 << 24
-"""The most elements of per-sample gradients that are in memory at once (64 MB)."""
+"""The most elements of a chunk of per-sample gradients (64 MB). ``vmap`` briefly holds them twice."""
 _CACHED_ELEMENTS: Final = 1 << 20
 """The size of a layer-by-layer chunk on a CPU, which should still be in the cache when it is clipped."""
 
@@ -103,16 +103,13 @@ class PerSampleGradients:
         if losses.requires_grad:
             layer_outputs = [call.outputs for call in calls]
             output_grads = torch.autograd.grad(losses.sum(), layer_outputs, materialize_grads=True)
+        else:  # The outputs depend on no trained parameter.
+            calls = []
         size = max(8, _CACHED_ELEMENTS // self._model.trainable) if outputs.is_cpu else self._chunk
-        size, losses = min(size, self._chunk), losses.detach()
-        for start in range(0, len(y), size):
-            rows, count, found = slice(start, start + size), min(size, len(y) - start), dict[int, Tensor]()
-            for call, output_grad in zip(calls, output_grads, strict=False):
-                for parameter, grad in call.gradients(output_grad, rows):
-                    earlier = found.get(id(parameter))  # A tied weight is used by several layers.
-                    found[id(parameter)] = grad if earlier is None else earlier + grad
-            grads = [found[id(p)] if id(p) in found else p.new_zeros(count, *p.shape) for p in parameters]
-            yield grads, losses[rows]
+        size, losses, samples = min(size, self._chunk), losses.detach(), len(y)
+        for start in range(0, samples, size):
+            rows = slice(start, min(start + size, samples))
+            yield gather_gradients(calls, output_grads, rows, parameters), losses[rows]
 
     def _loss_of_one(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
         module = self._model.module
@@ -133,21 +130,23 @@ class PerSampleGradients:
             logger.info("DP-SGD takes one backward pass per sample, because vmap failed: %s", reason)
             self._vmap_works = False
             return None
-        return [grads[name] for name in values], losses.detach()
+        return torch.cat([grads[name].reshape(len(x), -1).float() for name in values], 1), losses.detach()
 
     def _one_by_one(self, x: Tensor, y: Tensor) -> Chunk:
         model, parameters = self._model, self._model.parameters
         versions = {name: parameter._version for name, parameter in model.module.named_parameters()}
-        rows = [parameter.new_zeros(len(x), *parameter.shape) for parameter in parameters]
+        rows = torch.zeros(len(x), model.trainable, device=x.device)
+        columns = [segment.of(rows) for segment in model.segments]
         losses = torch.zeros(len(x), device=x.device)
         for index in range(len(x)):
             loss = self._loss.per_sample(model(x[index : index + 1]), y[index : index + 1]).sum()
             losses[index] = loss.detach()
             if not loss.requires_grad:  # A branch of the model has used no parameter.
                 continue
-            for row, grad in zip(rows, torch.autograd.grad(loss, parameters, allow_unused=True), strict=True):
+            grads = torch.autograd.grad(loss, parameters, allow_unused=True)
+            for column, grad in zip(columns, grads, strict=True):
                 if grad is not None:
-                    row[index] = grad.to_dense() if grad.is_sparse else grad
+                    column[index] = grad.to_dense() if grad.is_sparse else grad
         for name, parameter in model.module.named_parameters():
             if parameter._version != versions[name]:
                 raise ModelError(
