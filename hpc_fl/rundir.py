@@ -25,9 +25,11 @@ from pydantic import BaseModel
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, dump_config, make_config
+from hpc_fl.config.data import with_private_partition
 from hpc_fl.config.load import read_yaml
+from hpc_fl.config.stored import upgrade_config
 from hpc_fl.errors import ConfigError, HpcFlError
-from hpc_fl.formats import FORMAT, MEANT_BY_NULL, config_of_today, missing_noise, require_known, unsaid_format
+from hpc_fl.formats import FORMAT, MEANT_BY_NULL, missing_noise, require_known, unsaid_format
 from hpc_fl.versions import versions
 
 _FREE: Final = (
@@ -74,8 +76,13 @@ class RunDir:
 
     @property
     def releases(self) -> Path:
-        """How many noisy rounds have begun, in all sessions."""
+        """The number of noisy rounds that have begun, in all sessions."""
         return self.path / "releases.txt"
+
+    @property
+    def privacy(self) -> Path:
+        """The privacy account: the calls of the noise mechanism in all sessions."""
+        return self.path / "privacy.json"
 
     def sent(self, rank: int) -> Path:
         """What a rank says that it has sent."""
@@ -101,7 +108,7 @@ class RunDir:
         try:
             tree = read_yaml(self.config)
             since = FORMAT if "format" in tree else unsaid_format(self.facts())
-            config = make_config(config_of_today(tree, self.config, since))
+            config = make_config(upgrade_config(tree, self.config, since))
         except ConfigError as error:
             reasons = "; ".join(str(error).splitlines())
             raise ConfigError(f"the run in {self.path} cannot go on: {reasons}") from error
@@ -128,6 +135,10 @@ class RunDir:
                 f'data; restore the file from a copy, or write {{"{GIVEN}": []}} into it if it had not'
             ) from error
         return dict(facts)
+
+    def predates_account(self) -> bool:
+        """Return whether the folder holds a run that was begun by a release without privacy.json."""
+        return self.config.exists() and "format" not in self.facts()
 
     def missing_noise(self) -> str | None:
         """Describe the privacy noise that the release which began this run omitted, or return None.
@@ -238,14 +249,25 @@ def continued(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Conf
         now["comm"]["threads"] = now["comm"]["threads"] or before["comm"]["threads"]
     if config.training.speeds is None:  # measured at the beginning, if at all
         now["training"]["speeds"] = before["training"]["speeds"]
+    if config.training.dp is not None and config.training.dp.multiplier is None and before["training"]["dp"]:
+        now["training"]["dp"]["multiplier"] = before["training"]["dp"]["multiplier"]  # calibrated once
     if config.exchange.codec.name == "auto":
         now["exchange"] = before["exchange"]
     if config.data.local:  # parties are counted, not asked for, and a file may have another name
         now["parties"] = before["parties"]
         now["data"] |= {key: before["data"][key] for key in ("train", "test") if key in before["data"]}
-    for key in now:
-        if key not in _FREE and before[key] != now[key]:
-            where, was, new = _difference(key, before[key], now[key])
+    partitions = before["partition"]["name"], now["partition"]["name"]
+    if (
+        config.training.dp is not None
+        and folder.predates_account()
+        and partitions == ("dirichlet", "shuffle")
+    ):
+        now["partition"] = before["partition"]  # Older releases defaulted to dirichlet under DP-SGD too.
+    fixed = {key: (before[key], now[key]) for key in now if key not in _FREE}
+    fixed["evaluate.holdout"] = before["evaluate"].get("holdout"), now["evaluate"].get("holdout")
+    for key, values in fixed.items():
+        if values[0] != values[1]:
+            where, was, new = _difference(key, *values)
             raise ConfigError(
                 f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
                 "change it"
@@ -276,7 +298,7 @@ def agree_on_folder(
     """Rank 0's choice of folder, and the configuration to run there, on every rank. Every rank must call it;
     see :class:`hpc_fl.session.Session` for the arguments.
     """
-    answer = None
+    answer, config = None, with_private_partition(config, own_data="data" in given)
     if transport.rank == 0:
         folder = _choose_folder(config, run_dir, resume, held)
         chosen = continued(folder, config, given) if resume else config

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.flat import FlatModel
+from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.telemetry.spans import Spans
+from hpc_fl.training.cohort import Cohort
+from hpc_fl.training.executor import LocalBuffers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +28,9 @@ class ExchangeContext:
         ledger: Counts the bytes that are sent.
         counts: Counts events in transforms, such as clipped updates.
         spans: Times the phases of a round.
+        record: Counts the calls of the noise mechanism.
+        cohort: The rule that draws the parties of a round.
+        buffers: The personal parameters and local buffers of the hosted parties.
     """
 
     config: Config
@@ -35,6 +41,9 @@ class ExchangeContext:
     ledger: Ledger
     counts: Ledger
     spans: Spans
+    record: PrivacyRecord = field(default_factory=PrivacyRecord)
+    cohort: Cohort = None  # type: ignore[assignment]
+    buffers: LocalBuffers = None  # type: ignore[assignment]
 
     @property
     def hosted(self) -> Sequence[int]:

@@ -1,53 +1,149 @@
-"""What a round of a run tells of a party, or of a sample: configuration -> what is counted."""
+"""Builds the privacy accountant of a run, and the secret cohorts on which amplification relies."""
 
 from __future__ import annotations
 
-from math import ceil, sqrt
+import secrets
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from hpc_fl.assemble.site import Site
-from hpc_fl.config.pairing.parties import VERTICAL
-from hpc_fl.config.privacy import NoiseSection, PrivateSteps
-from hpc_fl.privacy.accounting import Release
-from hpc_fl.privacy.budget import PrivacyBudget
+from hpc_fl.comm.control import broadcast_bytes
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.errors import CheckpointError, ConfigError
+from hpc_fl.privacy.account import Account, times, without_sampling
+from hpc_fl.privacy.record import Calls, PrivacyRecord
+from hpc_fl.privacy.sampling import SecretCohort
+from hpc_fl.resilience.agreement import on_root
+from hpc_fl.rounds.callbacks.privacy import PrivacyCallback
+from hpc_fl.rounds.callbacks.privacy_store import AccountStore
+from hpc_fl.rundir import RunDir
 
-
-def make_budget(site: Site, released: int = 0) -> PrivacyBudget | None:
-    """Return the accountant of a run that has ``released`` noisy rounds so far, or None without noise."""
-    noise, steps = site.config.exchange.noise, site.config.training.dp
-    if noise is not None and site.config.partition.name != VERTICAL:
-        return _of_parties(site, noise, released)
-    hiding = noise or steps  # of a sample's activations, or of its gradient
-    return None if hiding is None else _of_samples(site, hiding, released)
-
-
-def _of_parties(site: Site, noise: NoiseSection, released: int) -> PrivacyBudget:
-    config, cohort, secure = site.config, site.config.cohort, site.config.exchange.secure
-    expected = site.cohort.expected()
-    rate = cohort.options()["rate"] if cohort.name == "poisson" else None
-    drawn = (expected, config.parties) if cohort.name == "uniform" and expected < config.parties else None
-    inside = None
-    if noise.where == "local":  # another update in the place of one moves it by twice the norm
-        inside = Release(noise.multiplier / 2)
-    elif noise.where == "distributed" and secure is not None:
-        # Each rank can take off its own shares of the noise.
-        needed = max(3, ceil(secure.threshold * expected))
-        others = needed - min(expected, max(map(len, site.parties.placement)))
-        inside = Release(noise.multiplier * sqrt(others / needed)) if others > 0 else None
-    outside = Release(noise.multiplier, rate, drawn)
-    return PrivacyBudget(outside, inside, config.privacy.delta, config.privacy.epsilon, released)
+if TYPE_CHECKING:
+    from hpc_fl.resilience import Snapshot
 
 
-def _of_samples(site: Site, steps: PrivateSteps | NoiseSection, released: int) -> PrivacyBudget:
-    """Account for one replaced sample, which moves one step of each epoch by twice the clipping norm.
+def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | None:
+    """Return a secret rule for cohorts if the run samples parties under noise. Every rank must call this.
 
-    In every synchronisation mode a round takes at most one update from a party, and that update covers
-    ``pace.push`` rounds of local training.
+    Raises:
+        ConfigError: If the cohort is larger than the number of parties.
     """
-    training, release = site.config.training, Release(steps.multiplier / 2)
-    times = training.epochs
-    if training.steps is not None:
-        sizes = site.parties.sizes[site.parties.sizes > 0]
-        times = ceil(training.steps / site.work.steps.per_epoch(sizes).min())
-    times *= site.config.sends_apart["push"]
-    privacy = site.config.privacy
-    return PrivacyBudget(release, release, privacy.delta, privacy.epsilon, released, times=times, of="sample")
+    name, options = config.cohort.name, config.cohort.options()
+    if config.exchange.noise is None or name not in ("poisson", "uniform"):
+        return None
+    if name == "uniform" and options["size"] > config.parties:
+        raise ConfigError(f"cohort.size: got {options['size']}, but there are only {config.parties} parties")
+    if options.get("size") == config.parties or options.get("rate") == 1:
+        return None
+    key = broadcast_bytes(transport, secrets.token_bytes(32))
+    return SecretCohort(key, config.parties, options.get("rate"), options.get("size", 0))
+
+
+def make_privacy_callback(
+    config: Config,
+    record: PrivacyRecord,
+    transport: Transport,
+    *,
+    folder: RunDir,
+    keeps_files: bool,
+    resume: bool,
+    snapshot: Snapshot | None,
+    scores_are_private: bool,
+    warn: Callable[[str], None],
+) -> PrivacyCallback | None:
+    """Build the accountant, continued from earlier sessions, or return None for a run without noise.
+
+    Every rank must call this, after all users of the mechanism have declared their forecasts.
+
+    Args:
+        config: The resolved configuration.
+        record: This rank's record of the mechanism's calls.
+        transport: All ranks of the run.
+        folder: This rank's run folder.
+        keeps_files: Whether this is the first of the ranks that see ``folder``.
+        resume: Whether the folder may hold earlier sessions.
+        snapshot: The checkpoint that the run resumes from, if any.
+        scores_are_private: Whether the model is evaluated on the parties' own data.
+        warn: Receives a sentence about a guarantee that is lost or was reconstructed.
+
+    Raises:
+        ConfigError: If a new run has a budget that it cannot keep.
+        CheckpointError: If every copy of a stored run's account is lost.
+    """
+    if config.exchange.noise is None and config.training.dp is None:
+        return None
+    if scores_are_private and config.stop is not None and config.stop.model_dump(exclude_none=True):
+        record.no_bound("stop ends the run by scores on the parties' own data, which have no noise")
+    callback = PrivacyCallback(
+        record,
+        transport,
+        AccountStore(folder, transport, keeps_files),
+        delta=config.privacy.delta,
+        budget=config.privacy.epsilon,
+        warn=warn,
+        local_rounds=config.sends_apart["push"],
+        background=config.in_real_time,
+        per_party=config.training.dp is not None,
+        samples_move=config.data.online is not None,
+    )
+    callback.open(_earlier_account(config, callback, snapshot) if resume else None)
+    return callback
+
+
+def _earlier_account(config: Config, callback: PrivacyCallback, snapshot: Snapshot | None) -> Account | None:
+    """Return the account of earlier sessions, or None if the run has not begun."""
+    store, folder = callback.store, callback.store.folder
+    stored = store.read(
+        None if snapshot is None else snapshot.meta.get("privacy"), snapshot.round if snapshot else 0
+    )
+    older, missing_noise = on_root(
+        store.transport, lambda: (folder.predates_account(), folder.missing_noise())
+    )
+    account, rounds, cost = stored.account, stored.missing_rounds, callback.round_cost
+    if account is None and not older:
+        if not rounds:
+            return None
+        raise CheckpointError(
+            f"{folder.privacy} is missing or damaged, and no checkpoint has a copy of it, so the privacy "
+            "budget that this run has spent is unknown. Restore the file, or start a new run."
+        )
+    if account is None:
+        account, cost = Account(), _cost_in_older_release(config, cost)
+        if rounds and missing_noise is None:
+            callback.warn(
+                f"this run began with a release that did not record its noise. Its {rounds} earlier rounds "
+                "are charged at the most that they can have cost, which replaces their recorded epsilons. "
+                "The last bits of the weights from those rounds are not covered."
+            )
+    elif not stored.intact:
+        callback.warn(
+            f"{folder.privacy} is missing or damaged. The privacy account continues from the checkpoint, "
+            f"and {rounds} later rounds are charged at the most that they can have cost."
+        )
+    account.calls += times(cost, rounds + (rounds > 0 and callback.background))
+    account.releases += rounds
+    if missing_noise is not None:
+        account.no_bound([f"in earlier rounds, {missing_noise}"])
+        callback.warn(
+            f"this run began with a release in which {missing_noise}. Noise is added from now on, but the "
+            "epsilons recorded so far are invalid. Start a new run for a privacy guarantee."
+        )
+    return account
+
+
+def _cost_in_older_release(config: Config, cost: Calls) -> Calls:
+    """Return what a round cost when cohorts could be public, or showed in the level of the noise."""
+    noise = config.exchange.noise
+    if noise is None:
+        return cost
+    size_showed = noise.where == "distributed" and config.cohort.name == "poisson"
+    if config.data.online is None and not size_showed:
+        return cost
+    return Counter({(group, without_sampling(event)): count for (group, event), count in cost.items()})
+
+
+def make_budget(site, released=0):  # transitional
+    from hpc_fl.assemble._old_budget import make_budget
+
+    return make_budget(site, released)

@@ -1,65 +1,150 @@
-"""Builds secure aggregation, by masks or homomorphic encryption, from the configuration."""
+"""Builds the exchanges of secure aggregation and of party-level differential privacy."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
 
 from hpc_fl import compression
 from hpc_fl.assemble.codec import build_codec
 from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.transforms import make_transforms
+from hpc_fl.collectives import DenseAllreduce
+from hpc_fl.config import Config
 from hpc_fl.config.privacy import Secure
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
 from hpc_fl.exchange.common import CommonElements
+from hpc_fl.exchange.private import LocalNoiseExchange, NoisySumExchange
+from hpc_fl.exchange.secure import SecureExchange
 from hpc_fl.flat import STATISTICS, Segment
+from hpc_fl.privacy.integers import sum_as_floats
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.robust.attack import LIES
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
 
+SumOverRanks = Callable[[Tensor], None]
+"""Sums a host tensor over the ranks in place (collective)."""
 
-def make_secure_exchange(
-    context: ExchangeContext, section: Secure, options: dict[str, Any], segments: Sequence[Segment]
+
+def make_private_exchange(
+    context: ExchangeContext,
+    options: dict[str, Any],
+    segments: Sequence[Segment],
+    *,
+    plain: Callable[[dict[str, Any]], Exchange],
+    float_sum: Callable[[], SumOverRanks],
 ) -> Exchange:
-    from hpc_fl.exchange.secure import SecureExchange  # the privacy extra
+    """Build the exchange of a run with secure aggregation or noise. Every rank must call this.
 
-    if any(tensor.is_floating_point() for tensor in context.model.local_state().values()):
-        raise ConfigError(
-            "exchange.secure: the model has buffers that stay with the parties (training.buffers: local), "
-            "and the last model has their mean, which is not masked; expected mean or constant"
+    Args:
+        context: The model and the ranks that the exchange serves.
+        options: The keyword arguments of :class:`Exchange`, without ``transforms``.
+        segments: The parameters that the exchange covers.
+        plain: Builds the exchange that the run would have without either, from such options.
+        float_sum: Builds the configured lossless float32 sum.
+
+    Raises:
+        ConfigError: If a package is missing, or no rank can add up encrypted updates.
+    """
+    require_packages()
+    section, transport = context.config.exchange, context.transport
+    exact = None if section.secure is None else _secure_sum(context, section.secure, 32)
+    in_sum = _sums_integers(context.config)
+    with_transforms = options | {"transforms": make_transforms(context, segments, exact, in_sum=in_sum)}
+    if in_sum:
+        return NoisySumExchange(
+            transport,
+            context.ledger,
+            placement=context.placement,
+            elements=_shared_indices(context, options["lengths"], segments),
+            warmup=section.warmup,
+            expected=context.expected,
+            sum_integers=_integer_sum(context, float_sum),
+            secure=exact,
+            threshold=1.0 if section.secure is None else section.secure.threshold,
+            **with_transforms,
         )
-    exchanging, seed = context.config.exchange, context.config.seed
-    exact = _secure_sum(context, section, 32)
+    made = (
+        plain(with_transforms)
+        if exact is None
+        else _secure_exchange(context, exact, with_transforms, segments)
+    )
+    if section.noise is None or section.noise.where != "local":
+        return made
+    return LocalNoiseExchange(
+        transport, made, ledger=context.ledger, hosted=context.hosted, **with_transforms
+    )
+
+
+def _sums_integers(config: Config) -> bool:
+    """Return whether the noise is added to an integer sum. Simulated attacks need every party's update."""
+    noise, attack = config.exchange.noise, config.attack
+    return noise is not None and noise.where != "local" and (attack is None or attack.name not in LIES)
+
+
+def _secure_exchange(
+    context: ExchangeContext, exact: SecureSum, options: dict[str, Any], segments: Sequence[Segment]
+) -> Exchange:
+    section = context.config.exchange.secure
+    assert section is not None
     short = exact if section.bits == 32 else _secure_sum(context, section, section.bits)
-    # Only the options of the codec are used, so its kernels need not be available.
-    codec = build_codec(exchanging.codec, segments, seed)
-    travelling = [name for name in options["lengths"] if name != STATISTICS]
-    elements: dict[str, CommonElements] = {}
-    if isinstance(codec, compression.RandomK):
-        shapes = [segment.shape for segment in segments] if section.elements == "norms" else []
-        decay = exchanging.error_feedback.decay if exchanging.keeps else 0.0
-        elements = {
-            name: CommonElements(codec, options["lengths"][name], decay, shapes) for name in travelling
-        }
-    noise, options["transforms"] = exchanging.noise, make_transforms(context, segments, exact)
+    if context.model.has_local_state:
+        context.buffers.secure_sum = partial(_sum_local_state, context, _secure_sum(context, section, 32))
     return SecureExchange(
         context.transport,
         context.ledger,
-        exact=exact,
-        sums={**dict.fromkeys(travelling, short), STATISTICS: exact},
-        elements=elements,
         placement=context.placement,
+        elements=_shared_indices(context, options["lengths"], segments),
+        warmup=context.config.exchange.warmup,
+        exact=exact,
+        sums={**dict.fromkeys(options["lengths"], short), STATISTICS: exact},
         threshold=section.threshold,
-        shares=noise is not None and noise.where == "distributed",
         **options,
     )
 
 
+def _sum_local_state(context: ExchangeContext, secure: SecureSum, values: Tensor) -> None:
+    """Sum the parties' personal parameters and local buffers, for the global model and its evaluation."""
+    hosts = [rank for rank, hosted in enumerate(context.placement) if hosted]
+    secure.among(hosts)
+    secure.allreduce(values)
+
+
+def _shared_indices(
+    context: ExchangeContext, lengths: dict[str, int], segments: Sequence[Segment]
+) -> dict[str, CommonElements]:
+    """Return, by buffer, what chooses the indices that all parties send under ``randomk``."""
+    section = context.config.exchange
+    # Only the options of the codec are used, so its kernels need not be available.
+    codec = build_codec(section.codec, segments, context.config.seed)
+    if section.secure is None or not isinstance(codec, compression.RandomK):
+        return {}
+    shapes = [segment.shape for segment in segments] if section.secure.elements == "norms" else []
+    decay = section.error_feedback.decay if section.keeps else 0.0
+    return {
+        name: CommonElements(codec, n, decay, shapes) for name, n in lengths.items() if name != STATISTICS
+    }
+
+
+def _integer_sum(context: ExchangeContext, float_sum: Callable[[], SumOverRanks]) -> SumOverRanks:
+    """Return the transport's allreduce, unless the configuration names a route that only carries float32."""
+    config = context.config
+    if config.exchange.secure is None and (
+        config.comm.servers or config.dense_algorithm not in ("auto", "mpi")
+    ):
+        return partial(sum_as_floats, add=float_sum(), ranks=context.transport.size)
+    return DenseAllreduce(context.transport, context.ledger).allreduce
+
+
 def _secure_sum(context: ExchangeContext, section: Secure, bits: int) -> SecureSum:
-    """Raises :class:`ConfigError` where nobody is there who can add up without a key."""
-    from hpc_fl.privacy.secure_sum import SecureSum
+    from hpc_fl.privacy.secure_sum import SecureSum  # needs the privacy extra
 
     seed, threshold = context.config.seed, section.threshold
     if section.by == "masks":
@@ -71,7 +156,7 @@ def _secure_sum(context: ExchangeContext, section: Secure, bits: int) -> SecureS
     adders = [rank for rank, hosted in enumerate(context.placement) if not hosted]
     if not adders:
         raise ConfigError(
-            f"exchange.secure.by: {section.by} needs a rank without parties, which adds up and has no key: "
-            "comm.servers=1; under data.local a rank without data"
+            f"exchange.secure.by: {section.by} needs a rank without parties, which adds up and has no key. "
+            "Set comm.servers=1, or under data.local start a rank without data."
         )
     return EncryptedSum(context.transport, context.ledger, adder=adders[-1], scheme=section.by)

@@ -4,70 +4,113 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from math import sqrt
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.parts import component
+from hpc_fl.config.privacy import AdaptiveClipSection
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
 from hpc_fl.flat import Segment
+from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.packages import require_packages
+from hpc_fl.privacy.record import Event
+from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.robust.attack import Broken
+from hpc_fl.telemetry.ledger import Ledger
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
 
 
 def make_transforms(
-    context: ExchangeContext, segments: Sequence[Segment], secure: SecureSum | None = None
+    context: ExchangeContext,
+    segments: Sequence[Segment],
+    secure: SecureSum | None = None,
+    *,
+    in_sum: bool = False,
 ) -> Transforms:
-    """The configured transforms, in their order, of what is in ``segments``. ``secure``: what adds up numbers
-    that no rank is to see, None where all may. Raises :class:`ConfigError` for noise with a model of which
-    something travels without it.
+    """Build the configured transforms in their order.
+
+    Args:
+        context: The model and the ranks that the transforms serve.
+        segments: The parameters that the updates cover.
+        secure: Sums the numbers that no rank may see singly. None if they may be sent in the clear.
+        in_sum: Whether the exchange adds the noise itself, to an integer sum.
+
+    Raises:
+        ConfigError: If noise is configured and a part of the model would be published without it.
     """
-    section = context.config.exchange
-    if section.noise is not None:
-        require_packages()
-    run: dict[str, Any] = {
+    section, attack = context.config.exchange, context.config.attack
+    arguments: dict[str, Any] = {
         "counts": context.counts,
         "segments": [segment.stop - segment.start for segment in segments],
         "transport": context.transport,
         "ledger": context.ledger,
         "expected": context.expected,
-        "multiplier": 0.0 if section.noise is None else section.noise.multiplier,
         "add_up": partial(_add_up, context, secure),
     }
-    if section.noise is not None and (context.model.buffer_segments or context.model.local_state()):
-        what = "training.personal: the parameters that parties keep are in the last model as their mean"
-        if context.model.buffer_segments or not context.config.training.personal:
-            what = (
-                "the model has buffers (BatchNorm) that travel besides: take GroupNorm or LayerNorm, or "
-                "training.buffers: constant"
-            )
-        raise ConfigError(
-            f"exchange.transforms: noise hides what is in updates, and not all that travels: {what}"
-        )
-    attack = context.config.attack
+    if section.noise is not None:
+        require_packages()
+        _check_noise_covers_all(context)
+        arguments |= {
+            "counts": Ledger(),  # The exact number of clipped updates is not published.
+            "multiplier": section.noise.multiplier,
+            "record": context.record,
+            "sampling": _amplifying(context),
+            "in_sum": in_sum,
+        }
     made: list[Any] = [Broken(attack.parties)] if attack is not None and attack.name == "nan" else []
     for one in section.transforms:
         clip = {"clip": made[-1]} if made else {}
-        made.append(component(one, "exchange.transforms", **run, **clip)())
+        made.append(component(one, "exchange.transforms", **arguments, **clip)())
     return Transforms(made)
 
 
-def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, deviation: float) -> float:
-    """A sum over the ranks, with noise: all of rank 0, or a share of each under masks."""
-    total = torch.tensor([number], dtype=torch.float32)
-    if secure is not None:
-        secure.noisy(deviation / sqrt(len(secure.present)), context.config.parties + 12 * deviation)
-        secure.allreduce(total)
-        return total.item()
-    if deviation and context.transport.rank == 0:
-        from hpc_fl.privacy.gaussian import gaussian  # the privacy extra
+def _check_noise_covers_all(context: ExchangeContext) -> None:
+    config, model = context.config, context.model
+    if any(isinstance(one, AdaptiveClipSection) for one in config.exchange.transforms[:-2]):
+        context.record.no_bound(
+            "an adaptive_clip that is not directly before the noise also reads the updates"
+        )
+    if not model.buffer_segments and not model.local_state():
+        return
+    what = "training.personal: the final model holds the mean of the personal parameters. Remove that option"
+    if model.buffer_segments or model.shared == model.trainable:
+        what = (
+            "the model has buffers (BatchNorm) that are sent without noise. Use GroupNorm or LayerNorm, or "
+            "training.buffers: constant"
+        )
+    raise ConfigError(f"exchange.transforms: noise covers only the updates, but {what}.")
 
-        total += torch.from_numpy(gaussian(deviation, 1))
-    context.transport.allreduce(total)
+
+def _amplifying(context: ExchangeContext) -> SecretCohort | None:
+    """Return the rule for cohorts if the model reveals nothing else about its draws."""
+    cohort, config, noise = context.cohort, context.config, context.config.exchange.noise
+    # Local noise shows the size of the cohort, and a codec's random choices can show its members.
+    if not isinstance(cohort, SecretCohort) or noise is None or noise.where == "local":
+        return None
+    if cohort.rate is not None:
+        return cohort
+    # In a cohort of fixed size, one party's absence shows in the state that the others carry forward.
+    residuals = config.exchange.codec.name != "identity" and config.exchange.keeps is not False
+    return None if residuals or config.training.keep_optimizer else cohort
+
+
+def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, deviation: float) -> float:
+    """Sum the votes of adaptive clipping over the ranks, where the exchange does not sum them itself."""
+    total = torch.tensor([number], dtype=torch.float32)
+    if secure is None:
+        context.transport.allreduce(total)
+    else:
+        secure.allreduce(total)
+    if deviation:
+        if context.transport.rank == 0:
+            norm = float(context.config.parties)
+            total[:] = GaussianMechanism(norm, Event("party", deviation / norm), context.record).release_sum(
+                total
+            )
+        context.transport.broadcast(total)
     return total.item()

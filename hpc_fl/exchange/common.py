@@ -20,7 +20,7 @@ from torch import Tensor
 from hpc_fl import counter
 from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.compression import RandomK
-from hpc_fl.compression.arrays import set_elements
+from hpc_fl.compression.arrays import all_finite, set_elements
 from hpc_fl.compression.randomk import chosen
 from hpc_fl.multidevice import DeviceLayout, MultiDeviceTensor, place_like
 from hpc_fl.state import PartyStates
@@ -102,7 +102,8 @@ class CommonElements:
         whole = row + place_like(self._kept[party], row) if party in self._kept else row.clone()
         values = self._selected(whole)
         set_elements(whole, self.indices, 0)
-        self._new[party] = whole if self.decay == 1 else whole.mul_(self.decay)
+        if all_finite(whole):  # Under local noise, a party with a non-finite update still counts.
+            self._new[party] = whole if self.decay == 1 else whole.mul_(self.decay)
         return values
 
     def _selected(self, row: Tensor) -> Tensor:

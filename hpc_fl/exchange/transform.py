@@ -1,6 +1,4 @@
-"""What is done to updates before they are summed, and to the aggregate after: clipping, noise, masks,
-scores.
-"""
+"""Transforms of the updates before they are summed and of the aggregate after, such as clipping."""
 
 from __future__ import annotations
 
@@ -10,48 +8,49 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from hpc_fl.flat import STATISTICS
+from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.noise import Noise
 from hpc_fl.training.context import Round, serving
 
 
 class Transform(Protocol):
-    """One step on the way of an update; a class of :mod:`hpc_fl.privacy`, say.
+    """One step between a party's update and the aggregate, such as the classes of :mod:`hpc_fl.privacy`.
 
-    Where its class has an attribute ``round``, that is the :class:`hpc_fl.training.context.Round` under way:
-    its cohort, weights and number of parties; in :meth:`aggregate` also who counted.
+    If the class has an attribute ``round``, that attribute holds the current
+    :class:`hpc_fl.training.context.Round`. During :meth:`aggregate` it also says which parties counted.
     """
 
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
-        """Changes in place what the parties ``ids`` of this rank bring: ``rows`` (B, length) by name."""
+        """Change the updates of the hosted parties ``ids`` in place. ``rows`` are (B, length), by name."""
         ...
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
-        """Changes in place what all ranks hold alike, by name (length,): by the same bits on every rank."""
+        """Change the aggregates (length,) in place, with bitwise identical results on every rank."""
         ...
 
 
 class Transforms:
-    """Transforms in their order: the first sees the updates first, and the aggregate last."""
+    """A chain of transforms. The first one sees the updates first and the aggregate last."""
 
     def __init__(self, steps: Sequence[Transform] = ()) -> None:
         self._steps = tuple(steps)
 
     @property
     def always(self) -> bool:
-        """Whether one of them has something to add to the aggregate of nobody."""
+        """Whether a transform changes the model even in a round in which no update counted."""
         return any(getattr(step, "always", False) for step in self._steps)
 
     @property
     def noise(self) -> Noise | None:
-        """What hides single parties, where one of the steps does."""
+        """The transform that adds party-level noise, if there is one."""
         return next((step for step in self._steps if isinstance(step, Noise)), None)
 
     def serve(self, round_: Round) -> None:
-        """Says which round it is."""
+        """Tell the transforms which round is running."""
         self._steps = tuple(serving(step, round_) for step in self._steps)
 
     def state(self) -> dict[str, Tensor]:
-        """What they have learned of the rounds, the same on every rank, for a checkpoint."""
+        """Return the state for a checkpoint, which is identical on every rank."""
         return {str(place): step.state() for place, step in self._learning()}
 
     @property
@@ -60,7 +59,7 @@ class Transforms:
         return tuple(str(place) for place, step in self._learning() if getattr(step, "state_on_host", False))
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """The inverse of :meth:`state`; what was not there then begins anew."""
+        """Load the result of :meth:`state`. A transform without an entry keeps its initial state."""
         for place, step in self._learning():
             if str(place) in state:
                 step.restore(state[str(place)])
@@ -68,8 +67,20 @@ class Transforms:
     def _learning(self) -> Iterator[tuple[int, Any]]:
         return ((place, step) for place, step in enumerate(self._steps) if hasattr(step, "restore"))
 
+    def adapt(self) -> None:
+        """End a round that has no aggregate, as under gossip: adaptive norms move (collective)."""
+        for step in self._steps:
+            if isinstance(step, AdaptiveClip):
+                step.adapt()
+
+    def discard(self) -> None:
+        """End a round whose updates were refused, without learning from them."""
+        for step in self._steps:
+            if isinstance(step, AdaptiveClip):
+                step.discard()
+
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
-        """See :class:`Transform`. Averaged statistics (BatchNorm) are nobody's update, and left alone."""
+        """See :class:`Transform`. Averaged statistics (BatchNorm) are not updates and stay unchanged."""
         for step in self._steps:
             step.per_party({name: of for name, of in rows.items() if name != STATISTICS}, ids, round_)
 

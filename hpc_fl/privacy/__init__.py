@@ -1,4 +1,4 @@
-"""What protects parties on the way of their updates: clipping, noise, masks; and what they still tell."""
+"""Differential privacy, secure aggregation and homomorphic encryption."""
 
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.clip import Clip

@@ -1,16 +1,17 @@
-"""What noisy updates say about one party, as (epsilon, delta): counted by the dp-accounting package.
+"""Converts calls of the Gaussian mechanism to (epsilon, delta) with the dp-accounting package.
 
-Two runs whose parties differ in one end in the same model with chances that differ by a factor of e^epsilon
-at most, but for a chance of delta. Dwork, Roth: The Algorithmic Foundations of Differential Privacy, 2014;
-Mironov: Rényi Differential Privacy, 2017; Abadi et al.: Deep Learning with Differential Privacy, CCS 2016.
+Calls are composed by Rényi differential privacy (RDP). Dwork, Roth: The Algorithmic Foundations of
+Differential Privacy, 2014; Mironov: Rényi Differential Privacy, 2017; Abadi et al.: Deep Learning with
+Differential Privacy, CCS 2016.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from math import inf
+from math import inf, sqrt
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -22,45 +23,61 @@ from hpc_fl.privacy.record import Event, Relation
 if TYPE_CHECKING:
     from dp_accounting import DpEvent, NeighboringRelation
 
-_MOST: Final = 1e4
-_STEPS: Final = 60
+RELATIONS: Final[Mapping[Relation, str]] = {"add_or_remove": "added or removed", "replace_one": "replaced"}
+"""How each neighbouring relation changes one unit, to complete "one sample is ..."."""
+_SMALLEST_MULTIPLIER: Final = 1e-14
+_LARGEST_MULTIPLIER: Final = 1e4
 
 
 def dp_accounting() -> Any:
-    """The package. Raises :class:`ConfigError` where it is not installed."""
+    """Import the dp-accounting package, or raise a :class:`ConfigError` that says how to install it."""
     try:
         import dp_accounting as package
     except ImportError as error:
         raise ConfigError(
             f"epsilon is counted by dp-accounting: pip install 'hpc_fl[privacy]' ({error})"
         ) from error
+    logging.getLogger("absl").addFilter(_is_not_about_convergence)
     return package
+
+
+def _is_not_about_convergence(record: logging.LogRecord) -> bool:
+    """Drop the package's warnings that it skips an order, which can only make the bound larger."""
+    return "failed to converge" not in str(record.msg)
 
 
 @dataclass(frozen=True)
 class Release:
-    """What a round gives away: a sum to which each party adds a vector of length 1 at most, with Gaussian
-    noise of the deviation ``noise``.
+    """A noisy sum to which each unit contributes a vector with an L2 norm of at most 1.
 
-    ``rate``: with which chance a party takes part, each by itself (Poisson). ``drawn``: instead, how many of
-    how many parties take part. None: who takes part is known, or always the same.
+    The neighbouring relation is ``replace_one`` if ``drawn`` is given, and ``add_or_remove`` otherwise.
+
+    Args:
+        noise: The standard deviation of the Gaussian noise.
+        rate: The probability with which each unit takes part (Poisson sampling).
+        drawn: ``(size, population)`` of a sample without replacement. Without ``rate`` and ``drawn``, no
+            amplification by sampling is assumed.
     """
 
     noise: float
     rate: float | None = None
     drawn: tuple[int, int] | None = None
 
+    @property
+    def relation(self) -> Relation:
+        """The neighbouring relation of this release's epsilons."""
+        return "add_or_remove" if self.drawn is None else "replace_one"
+
     def epsilon(self, rounds: int, delta: float) -> float:
-        """After so many rounds, by Rényi's divergences, which add up from round to round."""
+        """Return the RDP bound on epsilon at ``delta`` for ``rounds`` releases."""
         if not self.noise or not rounds:
             return inf if rounds else 0.0
-        orders, divergences = _divergences(self)
-        return float(dp_accounting().rdp.compute_epsilon(orders, rounds * divergences, delta)[0])
+        return _composed(((self, rounds),), delta)
 
     def tight_epsilon(self, rounds: int, delta: float) -> float | None:
-        """The same by the distribution of the privacy loss, which gives a smaller number and takes longer;
-        None where the package does not know it: for ``drawn``, and for noise or rounds that need more memory
-        than there is.
+        """Return the smaller and slower bound from the privacy loss distribution (PLD).
+
+        The result is None for ``drawn``, and where the distribution does not fit into memory.
         """
         if self.drawn is not None:
             return None
@@ -73,10 +90,10 @@ class Release:
             return None
 
     def event(self, package: Any) -> tuple[DpEvent, NeighboringRelation]:
-        """One round, in the package's words."""
+        """Describe one release in the types of dp-accounting."""
         relations = package.NeighboringRelation
         if self.drawn is not None:
-            # Another party in the place of one: both move the sum, by 2 at most. The package takes 1.
+            # Replacing a unit moves the sum by up to 2, and the package assumes 1.
             event = package.GaussianDpEvent(self.noise / 2)
             size, parties = self.drawn
             return package.SampledWithoutReplacementDpEvent(parties, size, event), relations.REPLACE_ONE
@@ -86,58 +103,79 @@ class Release:
         return event, relations.ADD_OR_REMOVE_ONE
 
 
-@lru_cache
+def relation_of(events: Iterable[Event]) -> Relation:
+    """Return the neighbouring relation under which all of the events have a bound."""
+    replaces = any(event.relation == "replace_one" or event.drawn is not None for event in events)
+    return "replace_one" if replaces else "add_or_remove"
+
+
+def epsilon_of(calls: Mapping[Event, int], delta: float, relation: Relation | None = None) -> float:
+    """Compose calls of the mechanism that concern the same unit.
+
+    Args:
+        calls: The number of calls of each event.
+        delta: The delta of (epsilon, delta)-differential privacy.
+        relation: ``replace_one`` asks for that relation even if the calls have a bound under
+            ``add_or_remove``. Poisson sampling gives no amplification under ``replace_one``.
+
+    Returns:
+        The RDP bound on epsilon, which is 0 without calls.
+    """
+    replaces = "replace_one" in (relation, relation_of(calls))
+    releases = tuple((_release(event, replaces), count) for event, count in calls.items() if count)
+    return _composed(releases, delta) if releases else 0.0
+
+
+def _release(event: Event, replaces: bool) -> Release:
+    if event.drawn is not None:
+        return Release(event.multiplier, drawn=event.drawn)
+    return Release(event.multiplier / 2) if replaces else Release(event.multiplier, event.rate)
+
+
+@lru_cache(1 << 12)
+def _composed(releases: tuple[tuple[Release, int], ...], delta: float) -> float:
+    orders = _divergences(releases[0][0])[0]
+    total = sum(count * _divergences(release)[1] for release, count in releases)
+    return float(dp_accounting().rdp.compute_epsilon(orders, total, delta)[0])
+
+
+@lru_cache(1 << 14)
 def _divergences(release: Release) -> tuple[Any, NDArray[np.float64]]:
-    """Of one round, by order."""
+    """Return the orders and the Rényi divergences of one release."""
     event, relation = release.event(package := dp_accounting())
     accountant = package.rdp.RdpAccountant(neighboring_relation=relation).compose(event)
     return accountant._orders, accountant._rdp
 
 
-def noise_for(release: Release, epsilon: float, rounds: int, delta: float) -> float:
-    """The least noise, to a thousandth, with which so many rounds stay within a budget. Raises
-    :class:`ConfigError` where no noise up to 10,000 is enough.
-    """
-
-    def enough(noise: float) -> bool:
-        return replace(release, noise=noise).epsilon(rounds, delta) <= epsilon
-
-    if not enough(_MOST):
-        raise ConfigError(f"epsilon {epsilon:g} at delta {delta:g}: not within reach in {rounds} rounds")
-    low, high = 0.0, _MOST
-    for _ in range(_STEPS):
-        middle = (low + high) / 2
-        low, high = (low, middle) if enough(middle) else (middle, high)
-        if high - low < 1e-3 * high:
-            break
-    return high
-
-
-def relation_of(calls: Mapping[Event, int]) -> Relation:
-    """Return the neighbouring relation under which all of the calls have a bound."""
-    replaces = any(event.relation == "replace_one" or event.drawn is not None for event in calls)
-    return "replace_one" if replaces else "add_or_remove"
-
-
-def epsilon_of(calls: Mapping[Event, int], delta: float) -> float:
-    """Return the epsilon at ``delta`` of a composition of calls, under :func:`relation_of` them."""
-    replaces, total, orders = relation_of(calls) == "replace_one", 0.0, None
-    for event, count in calls.items():
-        if event.drawn is not None:
-            release = Release(event.multiplier, drawn=event.drawn)
-        else:
-            release = Release(event.multiplier / 2) if replaces else Release(event.multiplier, event.rate)
-        orders, divergences = _divergences(release)
-        total = total + count * divergences
-    return 0.0 if orders is None else float(dp_accounting().rdp.compute_epsilon(orders, total, delta)[0])
-
-
 def calibrate(calls: Callable[[float], Mapping[Event, int]], epsilon: float, delta: float) -> float:
-    """Return the smallest noise multiplier, to a thousandth, whose ``calls`` stay within a budget."""
-    if epsilon_of(calls(_MOST), delta) > epsilon:
-        raise ConfigError(f"epsilon {epsilon:g} at delta {delta:g}: not within reach")
-    low, high = 1e-3, _MOST
-    while high > 1.001 * low:
-        middle = (low * high) ** 0.5
-        low, high = (low, middle) if epsilon_of(calls(middle), delta) <= epsilon else (middle, high)
+    """Find the smallest noise multiplier, to a thousandth, that stays within a budget.
+
+    Args:
+        calls: Returns the calls of the whole run, given the noise multiplier.
+        epsilon: The budget.
+        delta: The delta of (epsilon, delta)-differential privacy.
+
+    Raises:
+        ConfigError: If no multiplier up to 10,000 is enough.
+    """
+    return _smallest_noise(lambda noise: epsilon_of(calls(noise), delta), epsilon, delta)
+
+
+def noise_for(release: Release, epsilon: float, rounds: int, delta: float) -> float:
+    """Return the smallest ``noise`` for ``rounds`` releases like ``release``; see :func:`calibrate`."""
+    return _smallest_noise(lambda noise: replace(release, noise=noise).epsilon(rounds, delta), epsilon, delta)
+
+
+def _smallest_noise(cost: Callable[[float], float], epsilon: float, delta: float) -> float:
+    if (least := cost(_LARGEST_MULTIPLIER)) > epsilon:
+        raise ConfigError(
+            f"epsilon {epsilon:g} at delta {delta:g} is not within reach: a noise multiplier of "
+            f"{_LARGEST_MULTIPLIER:g} still costs {least:.3g}. Use a larger epsilon or fewer rounds."
+        )
+    high = _LARGEST_MULTIPLIER
+    while (low := high / 10) > _SMALLEST_MULTIPLIER and cost(low) <= epsilon:
+        high = low
+    while high > 1.0005 * low:
+        middle = sqrt(low * high)
+        low, high = (low, middle) if cost(middle) <= epsilon else (middle, high)
     return high

@@ -1,4 +1,4 @@
-"""Clipping to a norm that follows the updates, of which only a noisy count is told.
+"""Clipping to a norm that tracks a quantile of the updates' norms.
 
 Andrew, Thakkar, McMahan, Ramaswamy: Differentially Private Learning with Adaptive Clipping, NeurIPS 2021.
 """
@@ -13,25 +13,35 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.privacy.clip import Clip
+from hpc_fl.privacy.clip import clip_rows
 from hpc_fl.telemetry.ledger import Ledger
 
 AddUp = Callable[[float, float], float]
-"""The sum of a number over the ranks, with noise of so large a deviation in all (collective)."""
+"""Sums a number over the ranks and adds noise with the given standard deviation (collective)."""
 _RATE: Final = 0.2
-"""How far the norm goes in a round, as the authors have it."""
-_OF_COUNT: Final = 20
-"""Their noise in the count: the number of parties by this."""
+"""The learning rate of the norm's logarithm, as in the paper."""
+_PARTIES_PER_STD: Final = 20
+"""The paper's noise on the count has a standard deviation of the cohort's size divided by this."""
 
 
 @dataclass(eq=False)
 class AdaptiveClip:
-    """Scales a party's update to the present norm, which begins at ``norm`` and moves until a share
-    ``quantile`` of the updates is shorter.
+    """Clips each party's update, and moves the norm until a share ``quantile`` of the updates is shorter.
 
-    ``add_up``: what sums their number over the ranks. ``expected``: how many parties a round has.
-    ``multiplier``: that of the noise that follows, 0 without. The number is told with noise as well, and the
-    updates get so much :attr:`more` that both together say what the multiplier allows.
+    Each party votes +1/2 if its update was within the norm and -1/2 if it was clipped. A non-finite update
+    has no vote.
+
+    Args:
+        norm: The initial norm.
+        counts: Counts the updates that were scaled, as "clipped".
+        add_up: Sums the votes over the ranks.
+        expected: The expected number of parties in a round, by which noisy votes are divided.
+        quantile: The share of updates that should stay unclipped.
+        multiplier: The multiplier of the noise that follows, or 0 without noise. The votes then get noise,
+            and the updates get :attr:`more`, so that both together cost what the multiplier does.
+
+    Attributes:
+        votes: The votes (B,) of the parties in the last call of :meth:`per_party`.
     """
 
     norm: float
@@ -40,36 +50,56 @@ class AdaptiveClip:
     expected: int
     quantile: float = 0.5
     multiplier: float = 0.0
-    _shorter: float = field(default=0.0, init=False)
+    votes: Tensor = field(default_factory=lambda: torch.zeros(0), init=False)
+    _sum: float = field(default=0.0, init=False)
+    _voters: int = field(default=0, init=False)
+    _noisy_sum: float | None = field(default=None, init=False)
     state_on_host: ClassVar[bool] = True
 
     @property
-    def _deviation(self) -> float:
-        return max(self.expected / _OF_COUNT, self.multiplier) if self.multiplier else 0.0
+    def vote_std(self) -> float:
+        """The standard deviation of the noise on the sum of the votes."""
+        return max(self.expected / _PARTIES_PER_STD, self.multiplier) if self.multiplier else 0.0
 
     @property
     def more(self) -> float:
-        """What the noise of the updates is multiplied by (theorem 1 there)."""
-        return 1 / sqrt(1 - (self.multiplier / (2 * self._deviation)) ** 2) if self.multiplier else 1.0
+        """The factor on the noise of the updates that pays for the votes (theorem 1 of the paper)."""
+        return 1 / sqrt(1 - (self.multiplier / (2 * self.vote_std)) ** 2) if self.multiplier else 1.0
 
     @torch.no_grad()
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
-        clipped = Ledger()
-        Clip(self.norm, clipped).per_party(rows, ids, round_)
-        self.counts.add("clipped", clipped.total)
-        # Counted from the middle, a party moves the number by a half.
-        self._shorter += len(ids) / 2 - clipped.total
+        """Clip each party's rows in place and collect its vote."""
+        norms = clip_rows(list(rows.values()), self.norm).cpu()
+        finite, clipped = norms.isfinite(), norms > self.norm
+        self.votes = (0.5 - clipped.float()) * finite
+        self.counts.add("clipped", int((clipped & finite).sum()))
+        self._sum += self.votes.sum().item()
+        self._voters += int(finite.sum())
+
+    def receive(self, noisy_sum: float) -> None:
+        """Take this round's noisy sum of votes from an exchange that has summed them with the updates."""
+        self._noisy_sum = noisy_sum
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
-        """Moves the norm; the aggregate stays as it is."""
-        shorter = self.add_up(self._shorter, self._deviation) / self.expected + 0.5
-        self._shorter = 0.0
-        self.norm *= exp(-_RATE * (min(1.0, max(0.0, shorter)) - self.quantile))
+        """Move the norm, and leave the aggregate unchanged. Every rank must call this."""
+        self.adapt()
+
+    def adapt(self) -> None:
+        """Move the norm by the votes since the last call. Every rank must call this."""
+        total = self.add_up(self._sum, self.vote_std) if self._noisy_sum is None else self._noisy_sum
+        voters = self.expected if self.multiplier else round(self.add_up(self._voters, 0.0))
+        self.discard()
+        if voters:
+            self.norm *= exp(-_RATE * (min(1.0, max(0.0, total / voters + 0.5)) - self.quantile))
+
+    def discard(self) -> None:
+        """Forget the votes of a round that did not count."""
+        self._sum, self._voters, self._noisy_sum = 0.0, 0, None
 
     def state(self) -> Tensor:
         """Return the current norm for a checkpoint, unrounded so that a resumed run is bitwise identical."""
         return torch.tensor([self.norm], dtype=torch.float64)
 
     def restore(self, state: Tensor) -> None:
-        """The inverse of :meth:`state`."""
+        """Load the norm from :meth:`state`."""
         self.norm = state.item()

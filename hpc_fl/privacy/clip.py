@@ -1,4 +1,4 @@
-"""Clipping by norm: no party moves the aggregate further than a bound.
+"""Clipping by norm, which bounds how far one party can move the aggregate.
 
 McMahan, Ramage, Talwar, Zhang: Learning Differentially Private Recurrent Language Models, ICLR 2018: flat
 clipping, u * min(1, S / ||u||), and per-layer clipping, where each of m tensors is held to S / sqrt(m).
@@ -18,10 +18,13 @@ from hpc_fl.telemetry.ledger import Ledger
 
 @dataclass(frozen=True)
 class Clip:
-    """Scales a party's update to an L2 norm of at most ``norm``, over all its buffers together.
+    """Scales each party's update to an L2 norm of at most ``norm``, over all its buffers together.
 
-    ``per_segment``: each of the model's tensors, of lengths ``segments``, is held to its share of the norm.
-    ``counts``: counts the parties that were scaled, as "clipped".
+    Args:
+        norm: The bound.
+        counts: Counts the updates that were scaled, as "clipped".
+        per_segment: Whether each of the m tensors of the model is clipped to ``norm / sqrt(m)`` instead.
+        segments: The lengths of the model's tensors.
     """
 
     norm: float
@@ -37,17 +40,22 @@ class Clip:
         bound = self.norm / sqrt(len(groups))
         clipped = torch.zeros(len(ids), dtype=torch.bool, device=parts[0].device)
         for group in groups:
-            # The square of a float32 cannot overflow in float64.
-            norms = [torch.linalg.vector_norm(part, dim=1, dtype=torch.float64) for part in group]
-            length = torch.linalg.vector_norm(torch.stack([norm.to(clipped.device) for norm in norms]), dim=0)
-            clipped |= length > bound
-            scale = torch.where(length > bound, bound / length, 1.0).float().unsqueeze(1)
-            for part in group:
-                part.mul_(scale.to(part.device))
+            clipped |= clip_rows(group, bound).to(clipped.device) > bound
         self.counts.add("clipped", int(clipped.sum()))
 
     def _parts(self, rows: Tensor) -> Sequence[Tensor]:
         return torch.split(rows, list(self.segments), 1) if self.per_segment else [rows]
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
-        """The aggregate of clipped updates stays as it is."""
+        """Leave the aggregate unchanged."""
+
+
+def clip_rows(parts: Sequence[Tensor], bound: float) -> Tensor:
+    """Clip the rows of tensors (B, n) jointly and in place, and return their former float64 norms (B,)."""
+    # The square of a float32 cannot overflow in float64.
+    by_part = [torch.linalg.vector_norm(part, dim=1, dtype=torch.float64) for part in parts]
+    norms: Tensor = torch.linalg.vector_norm(torch.stack([x.to(parts[0].device) for x in by_part]), dim=0)
+    scale = torch.where(norms > bound, bound / norms, 1.0).float().unsqueeze(1)
+    for part in parts:
+        part.mul_(scale.to(part.device))
+    return norms

@@ -87,8 +87,19 @@ class EncryptedSum(SecureSum):
         total = self._added(message)
         if transport.rank != self._adder:
             self.scheme.decrypt(total, exponents, integers, len(self.present), array)
-        first = min(self.present)
-        transport.broadcast(array, first)  # all are to hold the same bits, the adder too
+        self._spread(array)
+
+    def sum_integers(self, integers: NDArray[np.int32]) -> None:
+        here = self._transport.rank in self.present
+        total = self._added(self.scheme.encrypt_integers(integers) if here else b"")
+        if self._transport.rank != self._adder:
+            self.scheme.decrypt_integers(total, integers)
+        self._spread(integers)
+
+    def _spread(self, array: Floats | NDArray[np.int32]) -> None:
+        """Give the decrypted sum to every rank, including the adder, with identical bits."""
+        transport, first = self._transport, min(self.present)
+        transport.broadcast(array, first)
         if transport.rank == first:
             self._ledger.add("broadcast", array.nbytes * (transport.size - 1))
 

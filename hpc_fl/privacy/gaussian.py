@@ -1,12 +1,13 @@
-"""Discrete Gaussian noise, from the operating system's random source.
+"""Discrete Gaussian noise, keyed by the operating system's random source.
 
-Canonne, Kamath, Steinke: The Discrete Gaussian for Differential Privacy, NeurIPS 2020, algorithm 3: integers
-by a discrete Laplace distribution, of which some are refused. Chances are held to 53 bits.
+Canonne, Kamath, Steinke: The Discrete Gaussian for Differential Privacy, NeurIPS 2020, algorithm 3: rejection
+sampling from a discrete Laplace distribution. Probabilities are computed in float64.
 """
 
 from __future__ import annotations
 
 import secrets
+from math import floor
 from typing import Final
 
 import numpy as np
@@ -14,46 +15,68 @@ from numpy.typing import NDArray
 
 from hpc_fl.privacy.masks import Stream
 
-_AT_ONCE: Final = 1 << 15
-_FINE: Final = 2.0**-20
-"""The distance of two values that float32 noise can take, in deviations at most."""
+_CHUNK: Final = 1 << 14
+"""The number of 64-bit words that are drawn and processed at once, so that they stay in cache."""
+_ACCEPTED: Final = 0.7
+"""A little less than the share of proposals that are accepted when the standard deviation is large."""
 
 
 class Uniform:
-    """Numbers above 0 and below 1 that nobody can foresee."""
+    """A stream of cryptographically secure numbers in the interval (0, 1].
 
-    def __init__(self) -> None:
-        self._stream, self._next = Stream(secrets.token_bytes(32)), 0
+    Args:
+        key: The 32-byte AES key. None draws one from the operating system.
+    """
+
+    def __init__(self, key: bytes | None = None) -> None:
+        self._stream, self._next = Stream(key or secrets.token_bytes(32)), 0
 
     def __call__(self, count: int) -> NDArray[np.float64]:
-        """So many, 32,768 less a few at most."""
-        words = self._stream.words(self._next, 2 * count).view(np.uint64)
-        self._next += 2 * count
-        return ((words >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53
+        """Return the next ``count`` numbers."""
+        return _unit_interval(self.words(count))
+
+    def words(self, count: int) -> NDArray[np.uint64]:
+        """Return the next ``count`` 64-bit words."""
+        found = np.empty(count, np.uint64)
+        for start in range(0, count, _CHUNK):
+            part = found[start : start + _CHUNK].view(np.uint32)
+            part[:] = self._stream.words(self._next, len(part))
+            self._next += len(part)
+        return found
+
+
+def _unit_interval(words: NDArray[np.uint64]) -> NDArray[np.float64]:
+    """Map the upper 63 bits to (0, 1]. Small results keep more than 53 bits, which resolves the tails."""
+    numbers = (words >> np.uint64(1)).view(np.int64).astype(np.float64)
+    numbers += 0.5
+    numbers *= 2.0**-63
+    return numbers
 
 
 def discrete_gaussian(deviation: float, count: int) -> NDArray[np.int64]:
-    """``count`` integers x with chances in the ratio of exp(-x^2 / (2 deviation^2))."""
-    found, there, uniform = np.empty(count, np.int64), 0, Uniform()
-    scale = np.floor(deviation) + 1
-    while there < count:
-        size = min(_AT_ONCE - 8, 2 * (count - there) + 16)
-        magnitude = np.floor(-scale * np.log(uniform(size)))
-        negative = uniform(size) < 0.5
-        refused = (magnitude - deviation**2 / scale) ** 2 / (2 * deviation**2)
-        # Without the negative zeros, or 0 came twice as often.
-        taken = (uniform(size) < np.exp(-refused)) & ~(negative & (magnitude == 0))
-        values = np.where(negative, -magnitude, magnitude)[taken][: count - there]
-        found[there : there + len(values)] = values
-        there += len(values)
+    """Return ``count`` integers x with probabilities proportional to exp(-x^2 / (2 deviation^2))."""
+    found, filled, uniform = np.empty(count, np.int64), 0, Uniform()
+    scale = floor(deviation) + 1.0
+    while filled < count:
+        size = min(_CHUNK, int((count - filled) / _ACCEPTED) + 16)
+        words = uniform.words(size)
+        magnitudes = np.floor(-scale * np.log(_unit_interval(words)))
+        negative = (words & np.uint64(1)).view(np.int64)
+        acceptance = np.exp((magnitudes - deviation**2 / scale) ** 2 * (-0.5 / deviation**2))
+        # Negative zeros are rejected, or zero would be drawn twice as often.
+        accepted = (uniform(size) < acceptance) & (magnitudes >= negative)
+        values = np.compress(accepted, magnitudes.astype(np.int64) * (1 - 2 * negative))[: count - filled]
+        found[filled : filled + len(values)] = values
+        filled += len(values)
     return found
 
 
 def gaussian(deviation: float, count: int) -> NDArray[np.float32]:
-    """``count`` numbers that stand for Gaussian noise: multiples of one power of two, of which no last bits
-    give away what they were added to (Mironov: On Significance of the Least Significant Bits for
-    Differential Privacy, CCS 2012).
+    """Return ``count`` samples of discrete Gaussian noise on a grid of at most 2^-20 standard deviations.
+
+    Adding them to values that are not on the grid leaves those values visible in the last bits. Use
+    :class:`hpc_fl.privacy.mechanism.GaussianMechanism` for differential privacy.
     """
-    step = 2.0 ** np.floor(np.log2(deviation * _FINE))
+    step = 2.0 ** np.floor(np.log2(deviation * 2.0**-20))
     numbers: NDArray[np.float32] = (discrete_gaussian(deviation / step, count) * step).astype(np.float32)
     return numbers

@@ -7,13 +7,16 @@ the sum is right in expectation (Alistarh et al.: QSGD, NIPS 2017).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
-from hpc_fl.privacy.masks import Words
+if TYPE_CHECKING:
+    from hpc_fl.privacy.masks import Words  # needs the privacy extra
 
 BLOCK: Final = 256
 _AT_ONCE: Final = 1 << 16
@@ -99,6 +102,21 @@ def _times(x: Floats, scales: Floats, first: int, out: Floats) -> None:
     np.multiply(x[head:end].reshape(-1, BLOCK), scales[begun : begun + blocks, None], out=whole)
     if end < len(x):
         np.multiply(x[end:], scales[-1], out=out[end:])
+
+
+def sum_as_floats(integers: Tensor, add: Callable[[Tensor], None], ranks: int) -> None:
+    """Sum signed integers over the ranks exactly and in place, with a collective that only adds float32.
+
+    Args:
+        integers: A one-dimensional int32 or int64 tensor.
+        add: Sums a float32 tensor over the ranks in place.
+        ranks: The number of ranks. The integers are cut into digits whose sums stay below 2^24.
+    """
+    width = 24 - (ranks - 1).bit_length()
+    shifts = torch.arange(0, 8 * integers.element_size(), width)[:, None]
+    digits = (integers >> shifts & 2**width - 1).float()
+    add(digits.view(-1))
+    integers.copy_((digits.long() << shifts).sum(0))
 
 
 def exponents_of(x: Floats) -> NDArray[np.int8]:

@@ -1,13 +1,14 @@
-"""Noise that hides what any one party has brought: differential privacy for parties.
+"""Party-level differential privacy: noise that hides any one party's update.
 
 McMahan, Ramage, Talwar, Zhang: Learning Differentially Private Recurrent Language Models, ICLR 2018. Noise in
-shares, under masks: Kairouz, Liu, Steinke: The Distributed Discrete Gaussian Mechanism, ICML 2021.
+shares under secure aggregation: Kairouz, Liu, Steinke: The Distributed Discrete Gaussian Mechanism for
+Federated Learning with Secure Aggregation, ICML 2021.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from typing import ClassVar, Literal
 
 import torch
@@ -18,19 +19,33 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.multidevice import place_like
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.clip import Clip
+from hpc_fl.privacy.mechanism import GaussianMechanism, row_norms
+from hpc_fl.privacy.record import Event, PrivacyRecord
+from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
 
 @dataclass(eq=False)
 class Noise:
-    """Gaussian noise of ``multiplier`` times the norm to which ``clip`` holds every update.
+    """The transform that stands for Gaussian noise of ``multiplier`` times the norm of ``clip``.
 
-    ``where``: ``local``, each party adds it to its own update; ``central``, rank 0 draws it for the sum and
-    sends it to all; ``distributed``, each adds a share under its masks, which a secure sum sees to.
+    The mean is taken over the expected number of parties, because the actual number depends on each party.
+    :mod:`hpc_fl.exchange.private` has the exchanges that go with this transform and record its rounds.
 
-    The mean is over as many parties as were expected, not over those that came: their number would say
-    something about each.
+    Args:
+        multiplier: The standard deviation of the noise divided by the clipping norm.
+        clip: The transform that precedes this one.
+        transport: The ranks that take part.
+        ledger: Counts the bytes that are sent.
+        where: ``local`` adds noise to each update, ``central`` adds it to the sum on rank 0, and
+            ``distributed`` adds a share on each rank, under secure aggregation.
+        record: This rank's record of calls.
+        sampling: The secret rule for cohorts, if its draws amplify the guarantee.
+        in_sum: Whether the exchange adds the noise to an integer sum, which leaves nothing to do here.
+
+    Attributes:
+        non_finite: The hosted parties whose update local noise has replaced. The exchange clears the list.
     """
 
     multiplier: float
@@ -38,36 +53,79 @@ class Noise:
     transport: Transport
     ledger: Ledger
     where: Literal["local", "distributed", "central"] = "local"
+    _: KW_ONLY
+    record: PrivacyRecord = field(default_factory=PrivacyRecord)
+    sampling: SecretCohort | None = None
+    in_sum: bool = False
+    non_finite: list[int] = field(default_factory=list, init=False)
     round: ClassVar[Round] = Round()
+
+    def __post_init__(self) -> None:
+        if self.where != "local" and not self.in_sum:
+            self.record.no_bound("the updates are not summed as clipped integers, as under simulate.attack")
 
     @property
     def always(self) -> bool:
-        """Whether there is something to say when nobody took part, or that would be known."""
-        return self.where == "central"
+        """Whether a round without any update still changes the model, which hides that it had none."""
+        return True
+
+    @property
+    def norm(self) -> float:
+        """The bound on one party's contribution, including its vote on an adaptive norm."""
+        return self.clip.norm * (self.clip.more if isinstance(self.clip, AdaptiveClip) else 1.0)
 
     @property
     def deviation(self) -> float:
-        """Of the noise in a sum of updates."""
-        return self.multiplier * self.clip.norm * getattr(self.clip, "more", 1.0)
+        """The standard deviation of the noise that hides one update."""
+        return self.multiplier * self.norm
+
+    def event(self, round_: Round | None = None, participants: float | None = None) -> Event:
+        """Describe a round for the record. Sampling counts only if the cohort is the secret rule's draw.
+
+        Args:
+            round_: The round, or None for a forecast.
+            participants: See :class:`Event`.
+        """
+        rule = self.sampling
+        if rule is None or (round_ is not None and round_.cohort != rule(round_.number)):
+            return Event("party", self.multiplier, participants=participants)
+        if rule.rate is not None:
+            return Event("party", self.multiplier, rate=rule.rate, participants=participants)
+        drawn = rule.size, rule.parties
+        return Event("party", self.multiplier, "replace_one", drawn=drawn, participants=participants)
+
+    def mechanism(self, event: Event | None = None, min_step: float = 0.0) -> GaussianMechanism:
+        """Return the mechanism for the current clipping norm."""
+        return GaussianMechanism(self.norm, event or self.event(), self.record, min_step)
 
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
-        if self.where == "local":
-            for buffer in rows.values():
-                buffer.add_(self._drawn(self.deviation, buffer))
+        """Add local noise in place. A non-finite update becomes pure noise."""
+        if self.where != "local":
+            return
+        updates = list(rows.values())
+        finite = row_norms(updates).isfinite().tolist()
+        self.non_finite.extend(party for party, valid in zip(ids, finite, strict=True) if not valid)
+        # The exchange records one call for the whole cohort.
+        for update, noisy in zip(updates, self.mechanism().release_rows(updates, count=0), strict=True):
+            update.copy_(noisy)
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
-        for buffer in mixed.values():
-            buffer.mul_(len(self.round.counted) / self.round.expected)
-            if self.where == "central":
-                noise = torch.zeros(buffer.shape, dtype=buffer.dtype)
-                if self.transport.rank == 0:
-                    noise = self._drawn(self.deviation / self.round.expected, noise)
-                self.transport.broadcast(noise)
-                self.ledger.add("broadcast", dense_bytes(noise.numel(), self.transport.size) // 2)
-                buffer.add_(place_like(noise, buffer))
+        """Rescale the mean to the expected number of parties, and add central noise if nothing else has."""
+        if self.in_sum:
+            return
+        for mean in mixed.values():
+            if self.where == "local":
+                mean.mul_(len(self.round.cohort) / self.round.expected)
+            else:
+                total = self._with_central_noise(mean.cpu().double() * len(self.round.counted))
+                mean.copy_(place_like(total / self.round.expected, mean))
 
-    @staticmethod
-    def _drawn(deviation: float, like: Tensor) -> Tensor:
-        from hpc_fl.privacy.gaussian import gaussian  # the privacy extra
-
-        return place_like(torch.from_numpy(gaussian(deviation, like.numel())).reshape(like.shape), like)
+    def _with_central_noise(self, total: Tensor) -> Tensor:
+        """Round a floating-point sum to the grid and add rank 0's noise."""
+        mechanism = self.mechanism()
+        noisy = torch.zeros(len(total))
+        if self.transport.rank == 0:
+            noisy = mechanism.to_float((total / mechanism.step).round() + mechanism.noise(len(total)))
+        self.transport.broadcast(noisy)
+        self.ledger.add("broadcast", dense_bytes(len(noisy), self.transport.size) // 2)
+        return noisy

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, Protocol
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -50,17 +50,30 @@ Calls = Counter[tuple[Group, Event]]
 """How often each group was exposed to each event."""
 
 
+class Guard(Protocol):
+    """Enforces a budget on the calls that are about to be recorded."""
+
+    def affordable(self, calls: Mapping[Event, int], group: Group) -> bool:
+        """Return whether the calls fit into what is left of the budget."""
+        ...
+
+    def admit(self, event: Event, group: Group, count: int) -> None:
+        """Make sure that the calls are charged even after a crash, or raise if they exceed the budget."""
+        ...
+
+
 class PrivacyRecord:
     """Counts this rank's calls of the mechanism. All methods may be called from any thread.
 
     Attributes:
-        guard: Called with ``(group, event, new count)`` before a call is counted, and so before its result
-            exists. The privacy callback installs a guard that enforces the budget.
+        guard: Admits each call before it is counted, and so before its result exists. The privacy callback
+            installs it.
+        lock: Held while a call is admitted and counted.
     """
 
     def __init__(self) -> None:
-        self.guard: Callable[[Group, Event, int], None] | None = None
-        self._lock = threading.RLock()
+        self.guard: Guard | None = None
+        self.lock = threading.RLock()
         self._calls: Calls = Counter()
         self._forecasts: dict[tuple[str, Group], Mapping[Event, int]] = {}
         self._unbounded: dict[str, None] = {}
@@ -78,10 +91,15 @@ class PrivacyRecord:
         """
         if count <= 0:
             return
-        with self._lock:
+        with self.lock:
             if self.guard is not None:
-                self.guard(group, event, self._calls[group, event] + count)
+                self.guard.admit(event, group, count)
             self._calls[group, event] += count
+
+    def affordable(self, calls: Mapping[Event, int], group: Group = None) -> bool:
+        """Return whether the budget allows these calls. Ask before a release that is not part of a round."""
+        with self.lock:
+            return self.guard is None or self.guard.affordable(calls, group)
 
     def forecast(self, source: str, calls: Mapping[Event, int], group: Group = None) -> None:
         """Declare the most that one round can cost a group. This replaces the source's earlier forecast.
@@ -93,17 +111,17 @@ class PrivacyRecord:
             calls: An upper bound on the count of each event in one round.
             group: The units that the calls concern.
         """
-        with self._lock:
+        with self.lock:
             self._forecasts[source, group] = dict(calls)
 
     def no_bound(self, reason: str) -> None:
         """Declare that no epsilon holds for this run. ``reason`` is a clause that can follow "because"."""
-        with self._lock:
+        with self.lock:
             self._unbounded[reason] = None
 
     def calls(self) -> Calls:
         """Return a copy of the counts."""
-        with self._lock:
+        with self.lock:
             return self._calls.copy()
 
     def calls_of(self, group: Group) -> Counter[Event]:
@@ -117,7 +135,7 @@ class PrivacyRecord:
     def next_round(self) -> Calls:
         """Return the sum of all forecasts."""
         found: Calls = Counter()
-        with self._lock:
+        with self.lock:
             for (_, group), calls in self._forecasts.items():
                 found.update({(group, event): count for event, count in calls.items() if count})
         return found
@@ -125,7 +143,7 @@ class PrivacyRecord:
     @property
     def unbounded(self) -> tuple[str, ...]:
         """The reasons why no epsilon holds. Empty if there are none."""
-        with self._lock:
+        with self.lock:
             return tuple(self._unbounded)
 
 

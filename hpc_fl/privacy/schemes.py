@@ -17,9 +17,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.privacy.integers import Floats, Integers
+from hpc_fl.privacy.masks import Words
 
 _WORD: Final = 4
 _SLOTS: Final = 4096
+_SIGN: Final = np.uint32(2**31)
+_CKKS_UNIT: Final = 2.0**-12
+"""The value of the integer 1 under CKKS, whose error of about 2^-26 then disappears in rounding."""
 
 
 class Scheme(ABC):
@@ -56,6 +60,14 @@ class Scheme(ABC):
         self, message: bytes, exponents: NDArray[np.int8], integers: Integers, terms: int, out: Floats
     ) -> None:
         """Writes the sum of so many ``terms`` into ``out`` (n,)."""
+
+    @abstractmethod
+    def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
+        """Encrypt integers for an exact sum, which must fit into int32."""
+
+    @abstractmethod
+    def decrypt_integers(self, message: bytes, out: NDArray[np.int32]) -> None:
+        """Write the exact sum of the messages of :meth:`encrypt_integers` into ``out``."""
 
 
 class Paillier(Scheme):
@@ -104,10 +116,21 @@ class Paillier(Scheme):
         return _joined(by_p, by_q, pp, qq)
 
     def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: Integers) -> bytes:
-        words = integers.encode(x, exponents, 0, np.random.default_rng(0))
+        return self._encrypt_words(integers.encode(x, exponents, 0, np.random.default_rng(0)))
+
+    def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
+        words = np.pad(x, (0, -len(x) % self._each)).view(np.uint32) ^ _SIGN
+        return self._encrypt_words(words, self._offset)
+
+    @cached_property
+    def _offset(self) -> int:
+        """The plaintext with 2^31 in every word. Subtracting it makes the words signed."""
+        return int.from_bytes(np.full(self._each, _SIGN).tobytes(), "little")
+
+    def _encrypt_words(self, words: Words, offset: int = 0) -> bytes:
         found = []
         for start in range(0, len(words), self._each):
-            plain = int.from_bytes(words[start : start + self._each].tobytes(), "little")
+            plain = int.from_bytes(words[start : start + self._each].tobytes(), "little") - offset
             found.append(int((1 + plain * self._n) * self._noise() % self._square).to_bytes(self._bytes))
         return b"".join(found)
 
@@ -122,14 +145,20 @@ class Paillier(Scheme):
     def decrypt(
         self, message: bytes, exponents: NDArray[np.int8], integers: Integers, terms: int, out: Floats
     ) -> None:
+        integers.decode(self._decrypt_words(message)[: integers.words(len(out))], exponents, 0, terms, out)
+
+    def decrypt_integers(self, message: bytes, out: NDArray[np.int32]) -> None:
+        out[:] = (self._decrypt_words(message, self._offset)[: len(out)] ^ _SIGN).view(np.int32)
+
+    def _decrypt_words(self, message: bytes, offset: int = 0) -> Words:
         (p, _, by_p), (q, _, by_q) = self._primes
         plain = [
-            int(_joined(_fraction(one, p) * by_p % p, _fraction(one, q) * by_q % q, p, q))
+            (_joined(_fraction(one, p) * by_p % p, _fraction(one, q) * by_q % q, p, q) + offset) % self._n
             for one in self._numbers(message)
         ]
-        data = b"".join(one.to_bytes(_WORD * self._each, "little") for one in plain)
-        words = np.frombuffer(data, np.uint32)[: integers.words(len(out))]
-        integers.decode(words, exponents, 0, terms, out)
+        return np.frombuffer(
+            b"".join(int(one).to_bytes(_WORD * self._each, "little") for one in plain), np.uint32
+        )
 
 
 def _fraction(number: Any, p: Any) -> Any:
@@ -168,6 +197,16 @@ class Ckks(Scheme):
         return cls(tenseal.context_from(key))
 
     def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: Integers) -> bytes:
+        return self._encrypt(x)
+
+    def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
+        return self._encrypt(x * _CKKS_UNIT)
+
+    def decrypt_integers(self, message: bytes, out: NDArray[np.int32]) -> None:
+        values = np.concatenate([vector.decrypt() for vector in self._vectors(message)])
+        out[:] = np.rint(values[: len(out)] / _CKKS_UNIT)
+
+    def _encrypt(self, x: NDArray[Any]) -> bytes:
         import tenseal
 
         parts = (x[start : start + _SLOTS] for start in range(0, len(x), _SLOTS))

@@ -1,13 +1,13 @@
-"""A sum over the ranks of which no rank learns more than the sum.
+"""An allreduce under masks, from which no rank learns more than the sum.
 
-A rank's numbers become integers, and each word gets masks on it that cancel in the sum (:mod:`member`) before
-it leaves the rank. The sum goes round a ring (:mod:`hpc_fl.collectives.dense.ring`), in two halves::
+A rank converts its numbers to integers and adds masks that cancel in the sum (:mod:`member`). The words then
+pass through a ring (:mod:`hpc_fl.collectives.dense.ring`)::
 
-    adding      every rank puts its masks on a segment when it first needs it, while others travel
-    opening     the ranks give shares of what is left on the sum
-    spreading   a rank takes that off the part whose whole sum it has, and passes it on
+    reduce-scatter    a rank masks each segment when it first needs it, while others are in flight
+    opening           the ranks reveal shares of the masks that remain on the sum
+    allgather         a rank removes those masks from the chunk whose sum it holds, and passes the chunk on
 
-So each rank makes the words that are left once for a part of the buffer, not for all of it.
+Each rank therefore generates the remaining masks for one chunk, and not for the whole buffer.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, dense_bytes
 from hpc_fl.collectives.dense.ring import Course, Ring
 from hpc_fl.comm.transport import Transport
-from hpc_fl.privacy.gaussian import discrete_gaussian, gaussian
+from hpc_fl.privacy.gaussian import discrete_gaussian
 from hpc_fl.privacy.integers import Integers, exponents_of
 from hpc_fl.privacy.masks import Stream, Words
 from hpc_fl.privacy.member import SEALED, Member, Public, left_over
@@ -35,17 +35,27 @@ from hpc_fl.telemetry.ledger import Ledger
 _KEY: Final = 32
 _NO_NOISE: Final = 0.0, 0.0
 _AHEAD: Final = 16
-"""Segments under way at once. A rank masks so many before it looks at the first that arrives. (Four hosts at
+"""The number of segments in flight. A rank masks this many before it waits for the first one. (Four hosts at
 1 Gbit/s, 25 million elements, medians of three: 1.47 s with 64, 1.36 s with 32, 1.33 s with 16, 1.35 s with
 8.)
 """
 
 
 class SecureSum(Algorithm):
-    """Sums float32 buffers, as integers of ``bits``; see :class:`Algorithm`. Making one is collective.
+    """Sums float32 buffers as masked integers; see :class:`Algorithm`. Every rank must construct one.
 
-    ``threshold``: the share of the members without which no sum can be opened, more than a half. All keys
-    are drawn from the operating system's random source, for each call anew; ``seed`` only rounds.
+    Mask keys come from the operating system's random source and are drawn again for each call.
+
+    Args:
+        transport: The ranks that take part.
+        ledger: Counts the bytes that are sent.
+        threshold: The share of the members that is needed to open a sum. It must exceed one half.
+        bits: The width of each number. Below 32, numbers are rounded stochastically.
+        seed: The seed of stochastic rounding.
+
+    Attributes:
+        rounding_error: If set, ``allreduce`` writes into it what rounding below 32 bits took from this
+            rank's numbers.
     """
 
     name = "secure"
@@ -58,36 +68,44 @@ class SecureSum(Algorithm):
         self._channel = X25519PrivateKey.generate()
         self._channels = self._from_all(self._channel.public_key().public_bytes_raw())
         self._ring, self._noise = _MaskedRing(transport, ledger, ahead=_AHEAD), _NO_NOISE
+        self.rounding_error: Floats | None = None
         self.among(range(transport.size))
 
     def among(
         self, members: Collection[int], present: Collection[int] | None = None, round_: int = 0
     ) -> None:
-        """Says which ranks the next calls are for, the same on every rank: the ``members`` draw keys, and
-        those ``present`` (None: all of them) have something to add. The others pass on what is not theirs.
+        """Name the ranks of the next calls. Every rank must pass the same arguments.
+
+        Args:
+            members: The ranks that draw keys. The other ranks only forward messages.
+            present: The members that contribute a buffer, or None for all of them.
+            round_: The round, which seeds stochastic rounding.
         """
         self._members = sorted(members)
         self.present = frozenset(self._members if present is None else present)
         self._random = np.random.default_rng([self._seed, round_, self._transport.rank])
 
     def noisy(self, deviation: float, bound: float) -> None:
-        """The next call alone: this rank adds discrete Gaussian noise of its own, and every rank's numbers
-        are at most ``bound``, the same on all; the scale then says nothing about them.
+        """Add discrete Gaussian noise on this rank in the next call of ``allreduce``.
+
+        The call is not recorded. Runs use :meth:`sum_integers` on the output of the mechanism instead.
+
+        Args:
+            deviation: The standard deviation of this rank's noise.
+            bound: A public bound on every rank's numbers, so that the scale reveals nothing about them.
         """
         self._noise = deviation, bound
 
     @property
     def needed(self) -> int:
-        """How many members must have something to add, or the sum cannot be opened."""
+        """The number of members that must contribute before the sum can be opened."""
         return max(min(2, len(self._members)), ceil(self._threshold * len(self._members)))
 
     def _sum(self, array: Floats) -> None:
         """Agree on a fixed-point grid and sum ``array`` in place, with the noise set by :meth:`noisy`."""
         transport, (deviation, bound) = self._transport, self._noise
         self._noise = _NO_NOISE
-        if transport.size == 1:
-            if deviation:
-                array += gaussian(deviation, len(array))
+        if transport.size == 1 and not deviation:
             return
         integers, here = Integers(self._bits, transport.size), transport.rank in self.present
         if bound:
@@ -97,38 +115,61 @@ class SecureSum(Algorithm):
             exponents = exponents_of(array if here else np.zeros_like(array))
             transport.allreduce(exponents, "max")
             self._ledger.add("headers", dense_bytes(len(exponents), transport.size, 1))
-        self._sum_on_grid(array, integers, exponents, deviation)
+        if transport.size > 1:
+            self._sum_on_grid(array, integers, exponents, deviation)
+            return
+        words = integers.encode(array, exponents, 0, self._random)
+        add_noise(words, deviation)
+        integers.decode(words, exponents, 0, 1, array)
+
+    def sum_integers(self, integers: NDArray[np.int32]) -> None:
+        """Sum integers exactly and in place. The sum must fit into int32. Every rank must call this."""
+        if self._transport.size > 1:
+            self._sum_words(integers.view(np.uint32), lambda _: None, lambda _: None)
 
     def _sum_on_grid(
         self, array: Floats, integers: Integers, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
-        here = self._transport.rank in self.present
         in_place = integers.each == 1
         words = array.view(np.uint32) if in_place else np.empty(integers.words(len(array)), np.uint32)
+
+        def encode(part: slice) -> None:
+            first = part.start * integers.each
+            numbers = array[first : part.stop * integers.each]
+            words[part] = integers.encode(numbers, exponents, first, self._random)
+            if self.rounding_error is not None and not in_place:
+                integers.decode(words[part], exponents, first, 1, self.rounding_error)
+                rounded = self.rounding_error[first : first + len(numbers)]
+                np.subtract(numbers, rounded, out=rounded)
+            add_noise(words[part], deviation)
+
+        def decode(part: slice) -> None:
+            integers.decode(words[part], exponents, part.start * integers.each, len(self.present), array)
+
+        self._sum_words(words, encode, decode)
+
+    def _sum_words(
+        self, words: Words, encode: Callable[[slice], None], decode: Callable[[slice], None]
+    ) -> None:
+        """Sum ``words`` under masks. ``encode`` writes a part of them, and ``decode`` reads a summed part."""
+        here = self._transport.rank in self.present
         publics, member = self._share_secrets()
         masks = member.masks() if here and member is not None else []
 
         def fill(part: slice) -> None:
-            if not here:
+            if here:
+                encode(part)
+                _put_on(masks, words, part)
+            else:
                 words[part] = 0
-                return
-            first = part.start * integers.each
-            numbers = array[first : part.stop * integers.each]
-            words[part] = integers.encode(numbers, exponents, first, self._random)
-            add_noise(words[part], deviation)
-            _put_on(masks, words, part)
 
         course = self._ring.add(words, fill)
         left = self._open(publics, member if here else None)
-
-        def finish(part: slice) -> None:
-            integers.decode(words[part], exponents, part.start * integers.each, len(self.present), array)
-
-        self._ring.spread(words, course, partial(_put_on, left, words), finish)
+        self._ring.spread(words, course, partial(_put_on, left, words), decode)
 
     def _share_secrets(self) -> tuple[dict[int, Public], Member | None]:
-        """The public keys of the members; and this rank, if it is one, with shares of all their secrets."""
+        """Exchange keys and secret shares. Return the members' public keys, and this rank if it is one."""
         rank, size = self._transport.rank, self._transport.size
         member = Member(rank, self.needed, self._channel) if rank in self._members else None
         masks = self._from_all(bytes(_KEY) if member is None else member.public.mask)
@@ -145,7 +186,7 @@ class SecureSum(Algorithm):
         return publics, member
 
     def _open(self, publics: Mapping[int, Public], member: Member | None) -> list[tuple[Stream, bool]]:
-        """What takes off the masks that are left on the sum, by the shares of those who are present."""
+        """Reconstruct the masks that remain on the sum from the shares of the present members."""
         mine = {} if member is None else member.open(self.present)
         said = self._from_all(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
         opened = {
@@ -158,7 +199,7 @@ class SecureSum(Algorithm):
         return left_over(publics, self.present, opened, self.needed)
 
     def _from_all(self, mine: bytes) -> list[bytes]:
-        """As many bytes of every rank (collective)."""
+        """Gather equally long byte strings from all ranks (collective)."""
         table = np.empty((self._transport.size, len(mine)), np.uint8)
         self._transport.allgather(np.frombuffer(mine, np.uint8), table)
         self._ledger.add("headers", allgather_bytes_sent(len(mine), self._transport.size))
@@ -177,12 +218,10 @@ def _put_on(masks: Sequence[tuple[Stream, bool]], words: Words, part: slice) -> 
 
 
 class _MaskedRing(Ring):
-    """A ring for words, which are added modulo 2^32, in two halves."""
+    """A ring allreduce modulo 2^32 whose reduce-scatter and allgather are separate calls."""
 
     def add(self, words: Words, fill: Callable[[slice], None]) -> Course:
-        """Adds ``words`` over the ranks, after which each has the sum of one chunk. ``fill`` writes a part of
-        them, when it is needed for the first time.
-        """
+        """Reduce-scatter ``words``. ``fill`` writes each part of them just before it is first needed."""
         self._before = fill
         course = self._course(len(words))
         self._go_round(words, course, range(course.added))
@@ -195,15 +234,13 @@ class _MaskedRing(Ring):
         clear: Callable[[slice], None],
         finish: Callable[[slice], None],
     ) -> None:
-        """Brings the sums to all ranks; ``clear`` changes a part of them before, and ``finish`` is called for
-        each when it is here and needed no more.
-        """
+        """Allgather the sums. ``clear`` unmasks a part first, and ``finish`` gets each completed part."""
         self._before, self._finish = clear, finish
         self._go_round(words, course, range(course.added, course.items))
 
     def _source(self, array: NDArray[Any], course: Course, item: int) -> NDArray[Any]:
         part = course.sent(item)
-        if item % course.added < course.segments:  # of each half the first step
+        if item % course.added < course.segments:  # the first step of either half
             self._before(part)
         return array[part]
 
@@ -211,7 +248,7 @@ class _MaskedRing(Ring):
         if item < course.added:
             self._before(course.received(item))
         super()._arrived(array, course, item)
-        if item >= course.items - course.segments:  # it goes no further
+        if item >= course.items - course.segments:  # the last hop
             self._finish(course.received(item))
 
     def _left(self, array: NDArray[Any], course: Course, item: int) -> None:

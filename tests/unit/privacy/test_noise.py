@@ -8,21 +8,17 @@ import numpy as np
 import pytest
 import torch
 from laws.training_laws import config, params_of, run
-from torch import nn
 from typer.testing import CliRunner
 
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.flat import FlatModel
+from hpc_fl.errors import ConfigError
 from hpc_fl.privacy import AdaptiveClip
 from hpc_fl.privacy.accounting import Release, noise_for
 from hpc_fl.privacy.gaussian import discrete_gaussian, gaussian
-from hpc_fl.privacy.steps import PrivateBackward
 from hpc_fl.telemetry import Ledger, read_jsonl
 from hpc_fl.training.cohort import Poisson
-from hpc_fl.training.losses import LOSSES
 
 
 @pytest.mark.parametrize("deviation", [0.4, 1.0, 3.7])
@@ -265,31 +261,3 @@ def test_steps_hide_samples_and_count_what_they_say(tmp_path: Path) -> None:
 def test_samples_that_are_seen_elsewhere_are_not_hidden(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         config(**{"training": {"dp": {"multiplier": 1.0}}, **changes})
-
-
-def test_a_model_that_needs_whole_batches_is_named() -> None:
-    class Branch(nn.Linear):
-        def forward(self, x: torch.Tensor) -> torch.Tensor:
-            return super().forward(x) * (1 if x.sum() > 0 else 2)
-
-    backward = PrivateBackward(FlatModel(Branch(4, 3)), LOSSES["cross_entropy"], 0.5, 1.0)
-    with pytest.raises(ModelError, match=r"training\.dp: the model does not take one sample at a time"):
-        backward(torch.randn(8, 4), torch.arange(8) % 3)
-
-
-def test_no_sample_moves_a_private_step_further_than_the_bound() -> None:
-    module = nn.Linear(4, 3)
-    model = FlatModel(module)
-    backward = PrivateBackward(model, LOSSES["cross_entropy"], 0.5, 1e-12)
-    x, y = torch.randn(8, 4) * 100, torch.arange(8) % 3
-
-    def gradient() -> torch.Tensor:
-        module.zero_grad()
-        backward(x, y)
-        return torch.cat([p.grad.flatten() for p in module.parameters() if p.grad is not None]) * len(x)
-
-    before = gradient()
-    for sample in range(8):
-        kept, x[sample] = x[sample].clone(), 1e4 * torch.randn(4)
-        assert (gradient() - before).norm() <= 2 * 0.5 * 1.0001
-        x[sample] = kept

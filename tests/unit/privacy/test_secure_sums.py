@@ -258,10 +258,10 @@ def test_a_round_of_too_few_changes_nothing(tmp_path: Path) -> None:
     [
         ({"parties": 2}, "2 parties a round"),
         ({"cohort": {"name": "all", "first": 2}}, "2 parties a round"),
-        ({"exchange": {"aggregator": "median"}}, "aggregator: median, which has to see every party's update"),
-        ({"exchange": {"codec": "topk"}}, "expected codec identity or randomk"),
+        ({"exchange": {"aggregator": "median"}}, "has to see every party's update"),
+        ({"exchange": {"codec": "topk"}}, "codec identity or randomk"),
         ({"exchange": {"topology": "ring"}}, "exchange.topology"),
-        ({"strategy": {"name": "fedbuff", "buffer": 2}}, "do not wait for each other"),
+        ({"strategy": {"name": "fedbuff", "buffer": 2}}, "no party waits"),
         ({"exchange": {"secure": {"threshold": 0.4}}}, "exchange.secure.threshold"),
     ],
 )

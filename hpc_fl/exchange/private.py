@@ -1,0 +1,283 @@
+"""The exchanges of party-level differential privacy.
+
+The noise in a round's result never depends on who contributed. A party of the cohort that is late, has no
+samples or is not finite contributes a zero update, and its part of the noise is added all the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
+from math import nan, sqrt
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.collectives import Handle, dense_bytes
+from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.outbox import names_everywhere, share_facts
+from hpc_fl.exchange.secure import SumExchange, parties_needed
+from hpc_fl.privacy.adaptive_clip import AdaptiveClip
+from hpc_fl.privacy.noise import Noise
+from hpc_fl.privacy.record import Event
+from hpc_fl.state import PartyStates
+from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.training.context import Round
+
+if TYPE_CHECKING:
+    from hpc_fl.privacy.secure_sum import SecureSum
+
+_SOURCE: Final = "party_noise"
+_TAIL: Final = 12
+"""Room for this many standard deviations makes an overflow of the sum practically impossible."""
+_INT32: Final = 0.99 * 2**31
+
+
+def _noise_of(exchange: Exchange) -> Noise:
+    if (noise := exchange.transforms.noise) is None:
+        raise ValueError(f"{type(exchange).__name__} needs a Noise transform, but got none.")
+    return noise
+
+
+def _poison_failed(updates: Updates) -> None:
+    """Make the updates with a non-finite loss non-finite, so that the mechanism treats them as zero."""
+    for row in (~updates.losses.isfinite()).nonzero().flatten().tolist():
+        for rows in updates.buffers.values():
+            rows[row].fill_(nan)
+
+
+@dataclass(eq=False, kw_only=True)
+class NoisySumExchange(SumExchange):
+    """Sums clipped updates as integers, with central or distributed noise. All parties weigh the same.
+
+    See :class:`SumExchange` for further arguments. ``transforms`` must end with a :class:`Noise`.
+
+    Args:
+        expected: The expected number of parties in a round, by which the noisy sum is divided.
+        sum_integers: Sums an int32 or int64 host tensor over the ranks, in place and in the clear.
+        secure: Sums under masks or encryption instead, if given.
+        threshold: The threshold of secure aggregation. Distributed noise is scaled so that the shares of
+            this fraction of a cohort are enough.
+    """
+
+    expected: int
+    sum_integers: Callable[[Tensor], None]
+    secure: SecureSum | None = None
+    threshold: float = 1.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._noise = noise = _noise_of(self)
+        self._adaptive = noise.clip if isinstance(noise.clip, AdaptiveClip) else None
+        self._variance = 1.0
+        if noise.where == "distributed":
+            self._variance = max(1.0, self.expected / parties_needed(self.threshold, self.expected))
+        if self.transport.rank == 0:
+            hosted = min(self.expected, max(map(len, self.placement)))
+            noise.record.forecast(_SOURCE, {self._event(None, hosted / self.expected): 1})
+
+    def _event(self, round_: Round | None, known: float) -> Event:
+        """Describe a round in which one rank knows up to the fraction ``known`` of the noise's variance."""
+        noise, hidden = self._noise, 1 - self._variance * known
+        if noise.where == "central" or hidden < 1e-9:
+            return noise.event(round_)
+        return noise.event(round_, noise.multiplier * sqrt(hidden))
+
+    def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
+        super().serve(round_, ended)
+        self._context = round_
+
+    def _open(self, round_: int, total: float) -> None:
+        self._allocate(round_)
+        noise, cohort = self._noise, len(self._cohort)
+        if noise.sampling is not None and noise.sampling.rate is not None:
+            # The grid shows in the model, so it must not depend on the secret size of the cohort.
+            most = min(noise.sampling.parties, self.expected + _TAIL * sqrt(self.expected) + 2 * _TAIL)
+        else:
+            most = max(1, cohort)
+        self._bound = most * noise.norm + _TAIL * noise.deviation * sqrt(self._variance)
+        known = max(map(len, self._cohort_by_rank)) / cohort if cohort else 0.0
+        min_step = 0.0 if self.secure is None else self._bound / _INT32
+        self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
+        votes = [] if self._adaptive is None else [torch.zeros(())]
+        self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
+        self._came, self._loss = 0, 0.0
+        for name in self._sparse:
+            self._choose_indices(round_, name, self.sum_integers)
+
+    def _choose(self, updates: Updates) -> Updates:
+        _poison_failed(updates)
+        return super()._choose(updates)
+
+    @property
+    def _vote_weight(self) -> float:
+        """The factor that makes the noise on the votes of adaptive clipping as large as they require."""
+        assert self._adaptive is not None
+        return self._noise.deviation / self._adaptive.vote_std
+
+    def _add(self, updates: Updates) -> None:
+        rows = [updates.buffers[name] for name in self._buffers]
+        if self._adaptive is not None:
+            # One call covers the update and the vote, because both come from the same sampled cohort.
+            rows.append(self._adaptive.votes * self._vote_weight)
+        finite = self._sum.add(rows).isfinite().cpu().numpy()
+        self.left_out += [party for party, valid in zip(updates.party_ids, finite, strict=True) if not valid]
+        counted = finite & (updates.weights > 0)
+        self._came += int(counted.sum())
+        self._loss += float(updates.losses.cpu().numpy()[counted].sum())
+
+    def _travel(self, stop: bool) -> None:
+        mechanism = self._mechanism
+        mine = np.array([self._came, self._loss if self.secure is None else 0.0, 0.0], np.float64)
+        self._facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop)
+        if self.transport.rank == 0:
+            mechanism.record.add(mechanism.event)
+        came, loss, _ = self._facts.sums.sum(0).tolist()
+        self._came = round(came)
+        if self.secure is None:
+            self._loss, integers = loss, self._in_the_clear(self._sum.on_host())
+        else:
+            integers = self._securely(self.secure, self._sum.on_host())
+        sums = self._sum.shaped(mechanism.to_float(integers))
+        del self._sum
+        if self._adaptive is not None:
+            self._adaptive.receive(sums.pop().item() / self._vote_weight)
+        for buffer, total in zip(self._buffers.values(), sums, strict=True):
+            buffer.copy_(total.div_(self.expected))
+
+    def _in_the_clear(self, integers: Tensor) -> Tensor:
+        if self.transport.rank == 0:
+            integers += self._mechanism.noise(len(integers))
+        if self.transport.size > 1:
+            integers = integers.int() if self._bound / self._mechanism.step < _INT32 else integers
+            self.sum_integers(integers)
+        return integers
+
+    def _securely(self, secure: SecureSum, integers: Tensor) -> Tensor:
+        """Sum with all ranks that host a party of the cohort, and set the summed loss."""
+        if not self._members:
+            return self._with_central_noise(integers.int())
+        secure.among(self._members, self._members, self._context.number)
+        enough = self._came >= parties_needed(self.threshold, len(self._cohort))
+        losses = torch.tensor([self._loss if enough else nan], dtype=torch.float32)
+        if enough:
+            secure.allreduce(losses)
+        self._loss = losses.item()
+        # A refused round would show in the model. If too few parties came to reveal their sum to the ranks,
+        # central noise is therefore added in shares too, which gives the model the same distribution.
+        in_shares = self._noise.where == "distributed" or not enough
+        if in_shares and (hosted := len(self._cohort_by_rank[self.transport.rank])):
+            integers += self._mechanism.noise(len(integers), self._variance * hosted / len(self._cohort))
+        integers = integers.int()
+        secure.sum_integers(integers.numpy())
+        return integers if in_shares else self._with_central_noise(integers)
+
+    def _with_central_noise(self, integers: Tensor) -> Tensor:
+        if self.transport.rank == 0:
+            integers += self._mechanism.noise(len(integers), self._variance)
+        self.transport.broadcast(integers)
+        self.ledger.add("broadcast", dense_bytes(len(integers), self.transport.size) // 2)
+        return integers
+
+    def _result(self) -> Mixed:
+        return Mixed(
+            buffers=self._dense_buffers(counted=True),
+            weight=float(self._came),
+            loss=float(self._loss) / self._came if self._came else nan,
+            parties=self._came,
+            left_out=names_everywhere(self.transport, self.left_out) if self._facts.left_out else (),
+            stop=self._facts.stop,
+            dense_bytes=dense_bytes(sum(self.lengths.values()), self.transport.size),
+        )
+
+
+@dataclass(eq=False)
+class LocalNoiseExchange(Exchange):
+    """Sends a noisy update for every party of the cohort through another exchange, whatever its codec.
+
+    See :class:`Exchange` for further arguments. ``transforms`` must end with a local :class:`Noise`.
+
+    Args:
+        inner: The exchange that encodes and averages the noisy updates.
+        ledger: Counts the bytes that are sent.
+        hosted: The ids of the parties that this rank hosts.
+    """
+
+    inner: Exchange
+    _: KW_ONLY
+    ledger: Ledger
+    hosted: Sequence[int]
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._noise, self._hosted = _noise_of(self), frozenset(self.hosted)
+        # Against participants, who see every message, the bound covers the replacement of the update.
+        self._event = self._noise.event(participants=self._noise.multiplier / 2)
+        if self.transport.rank == 0:
+            self._noise.record.forecast(_SOURCE, {self._event: 1})
+
+    def serve(self, round_: Round, ended: Callable[[Sequence[int]], Round]) -> None:
+        self.inner.serve(round_, lambda _: replace(round_, counted=round_.cohort))
+        super().serve(round_, ended)
+        self._context = round_
+
+    def _gather(self, updates: Iterable[Updates], round_: int, total: float) -> None:
+        super()._gather(self._completed(updates), round_, len(self._context.cohort))
+
+    def _completed(self, updates: Iterable[Updates]) -> Iterator[Updates]:
+        """Yield the updates, and then a zero update for each hosted party of the cohort that had none."""
+        missing = {party for party in self._context.cohort if party in self._hosted}
+        for update in updates:
+            missing -= set(update.party_ids)
+            yield update
+            del update
+        for party in sorted(missing):
+            zeros = {name: layout.zeros().unsqueeze(0) for name, layout in self.layouts.items()}
+            yield Updates([party], zeros, np.zeros(1, np.float32), torch.zeros(1))
+
+    def _open(self, round_: int, total: float) -> None:
+        if self.transport.rank == 0:
+            self._noise.record.add(self._event)
+        self._came, self.inner.left_out = 0, []
+        self.inner._open(round_, total)
+
+    def _choose(self, updates: Updates) -> Updates:
+        _poison_failed(updates)
+        self._noise.non_finite.clear()
+        return self.inner._choose(updates)
+
+    def _add(self, updates: Updates) -> None:
+        ids, came = np.array(updates.party_ids), updates.weights > 0
+        failed = came & np.isin(ids, self._noise.non_finite)
+        self.left_out += ids[failed].tolist()
+        came &= ~failed
+        self._came += int(came.sum())
+        losses = torch.where(torch.from_numpy(came), updates.losses.cpu(), 0.0).to(updates.losses.device)
+        self.inner._add(replace(updates, weights=np.ones(len(ids), np.float32), losses=losses))
+
+    def _travel(self, stop: bool) -> None:
+        self.inner._travel(stop)
+
+    def _start(self, stop: bool) -> Sequence[Handle]:
+        return self.inner._start(stop)
+
+    def _result(self) -> Mixed:
+        mixed, mine = self.inner._result(), np.array([self._came, 0, 0], np.float64)
+        facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop=False)
+        failed = names_everywhere(self.transport, self.left_out) if facts.left_out else ()
+        came = round(facts.sums[:, 0].sum()) if mixed.weight > 0 else 0
+        return replace(
+            mixed,
+            weight=float(came),
+            loss=mixed.loss * mixed.weight / came if came else nan,
+            parties=came,
+            left_out=tuple(sorted({*failed, *mixed.left_out})),
+        )
+
+    def state(self) -> PartyStates:
+        return self.inner.state()
+
+    def restore(self, state: PartyStates) -> None:
+        self.inner.restore(state)
