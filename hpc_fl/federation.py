@@ -1,12 +1,7 @@
-"""The round loop: a round, its evaluation, its record, its checkpoint.
+"""The round loop: train, evaluate, record, checkpoint.
 
-    rounds.step      parties of the cohort train; what they have learned travels; the strategy applies it
-    rounds.evaluate  the model is measured on held-out samples, each rank a share of them
-    report           what the ranks measured becomes one record
-    checkpoint       each rank writes the state of its parties
-
-All of this is the same for every algorithm. A new one is a file in :mod:`hpc_fl.strategies`; another way
-for parties to meet, such as one model for all or one for each, is a file in :mod:`hpc_fl.rounds`.
+The loop is the same for every algorithm. Algorithms are in :mod:`hpc_fl.strategies`, the ways in which
+parties share a model in :mod:`hpc_fl.rounds`, and optional features in :mod:`hpc_fl.rounds.callbacks`.
 """
 
 from __future__ import annotations
@@ -15,26 +10,26 @@ import json
 import math
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
 
 from hpc_fl.assemble import Site
+from hpc_fl.assemble.callbacks import make_loop_callbacks
 from hpc_fl.assemble.checkpointer import Checkpointer
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.runtime import StopSignals
-from hpc_fl.config.pairing.parties import VERTICAL
-from hpc_fl.config.run import Stop
 from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import Mixed
 from hpc_fl.metrics import RoundRecords
-from hpc_fl.privacy.budget import PrivacyBudget
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot
 from hpc_fl.rounds import Rounds
-from hpc_fl.rounds.balance import Balance, Placement
-from hpc_fl.rounds.goal import Goal
+from hpc_fl.rounds.callbacks.audit import AuditLogging
+from hpc_fl.rounds.callbacks.base import Callback, PartyPlacement
+from hpc_fl.rounds.callbacks.group import CallbackGroup
+from hpc_fl.rounds.callbacks.privacy import PrivacyCallback
 from hpc_fl.telemetry.audit import Audit
 from hpc_fl.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, Recorder, RoundFinished
 from hpc_fl.training.evaluate import Scores
@@ -43,10 +38,18 @@ from hpc_fl.training.losses import LOSSES
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a run ended: ``stopped`` names the signal that ended it early, None when it completed; ``failure``
-    says why it could not go on; ``reached`` which goal of ``stop`` ended it; ``placement`` that parties are
-    to move there, and to go on. ``elapsed`` seconds and ``bytes_sent``, by all ranks, are what its rounds
-    took, those of earlier sessions included.
+    """How a run ended.
+
+    Attributes:
+        rounds_done: The number of completed rounds, including those before a resume.
+        stopped: The signal that ended the run early, or None.
+        scores: The last evaluation.
+        seconds: The wall time since the run was started or resumed.
+        failure: Why the run could not continue, or None.
+        reached: The early-stopping target or privacy budget that ended the run, or None.
+        elapsed: The wall time of all rounds, including those before a resume.
+        bytes_sent: The bytes that all ranks sent, including those before a resume.
+        placement: The placement with which the run is to continue, if load balancing moves parties.
     """
 
     rounds_done: int
@@ -57,7 +60,7 @@ class Outcome:
     reached: str | None = None
     elapsed: float = 0.0
     bytes_sent: int = 0
-    placement: Placement | None = None
+    placement: PartyPlacement | None = None
 
     @property
     def reason(self) -> str:
@@ -70,153 +73,148 @@ class Outcome:
 
 
 class Federation:
-    """A training by all parties. Made on every rank from equal parts; every rank must make the same calls.
+    """The round loop of one run. Every rank builds one from equal arguments and must make the same calls.
 
-    ``round`` counts the rounds that are done, and ``last`` is the one after which the run ends. ``module``:
-    what :meth:`run` has made.
+    Args:
+        site: The run's objects on this rank.
+        rounds: Executes single rounds.
+        checkpoints: Stores the checkpoints.
+        recorder: Receives the run's events.
+        callbacks: Further callbacks, which run after those that the configuration implies.
+
+    Attributes:
+        round: The number of completed rounds.
+        last: The number of rounds after which the run ends.
+        module: The trained module, once :meth:`run` has returned.
     """
 
     def __init__(
-        self, site: Site, rounds: Rounds, checkpoints: CheckpointStore | SeparateStores, recorder: Recorder
+        self,
+        site: Site,
+        rounds: Rounds,
+        checkpoints: CheckpointStore | SeparateStores,
+        recorder: Recorder,
+        callbacks: Iterable[Callback] = (),
     ) -> None:
         self.rounds, self.model = rounds, site.model
         measured = site.world, site.ledger, site.spans, site.counts, site.transport.size
         per_byte = site.parties.tokens_per_byte if site.work.loss is LOSSES["cross_entropy"] else None
         self.records = RoundRecords(*measured, servers=site.config.comm.servers, tokens_per_byte=per_byte)
+        self.checkpointer = Checkpointer(site, rounds, checkpoints)
+        configured = make_loop_callbacks(
+            site.config,
+            rounds,
+            site.parties,
+            site.online,
+            site.transport,
+            classifies=site.work.loss.classifies,
+            shared_folder=isinstance(checkpoints, CheckpointStore),
+            training_seconds=lambda: self.records.trained,
+        )
+        self.callbacks = CallbackGroup([*configured, *rounds.callbacks.members, *callbacks])
+        self.callbacks.register_state(rounds.registry)
         self.round, self.last = 0, site.config.rounds
         self.module: nn.Module = site.model.module
-        self._site, self._config, self._transport = site, site.config, site.world
-        self.checkpointer, self._recorder = Checkpointer(site, rounds, checkpoints), recorder
-        self._names = list(site.parties.store.names)
-        self._goal = Goal(site.config.stop or Stop(), site.work.loss.classifies)
-        self.privacy: PrivacyBudget | None = None
-        self.audit: Audit | None = None
+        self._config, self._transport, self._party = site.config, site.world, site.party
+        self._spans, self._recorder = site.spans, recorder
         self._best: float | None = None
         self._elapsed = 0.0
-        self._fruitless = 0
-        """Rounds in a row in which no party's update counted."""
-        parties, servers = site.parties, site.config.comm.servers
-        self._balance = (
-            Balance(site.transport, parties.sizes, parties.placement, servers)
-            if site.config.comm.balance and isinstance(checkpoints, CheckpointStore)
-            else None
-        )
 
     @property
     def params(self) -> Tensor:
-        """The agreed values (n,), the same bits on every rank; under gossip those of the consensus model when
-        it was evaluated last.
-        """
+        """The global model (n,), identical on every rank. Under gossip, the last evaluated average."""
         return self.rounds.params
 
+    @property
+    def privacy(self) -> PrivacyCallback | None:
+        """The privacy accountant, or None for a run without noise."""
+        return self.callbacks.find(PrivacyCallback)
+
+    @property
+    def audit(self) -> Audit | None:
+        """This rank's audit log, or None if it keeps none."""
+        callback = self.callbacks.find(AuditLogging)
+        return None if callback is None else callback.log
+
     def run(self, signals: StopSignals) -> Outcome:
-        """Runs the rounds that are left, or until the goal is reached, a signal asks to stop, or too many
-        rounds in a row changed nothing. A checkpoint ends it.
+        """Run the remaining rounds, or stop earlier if a callback or a signal asks for it.
+
+        The last round is always evaluated and saved in a checkpoint.
         """
-        began, stopped, failure = time.perf_counter(), None, None
+        began, stopped, failure, placement = time.perf_counter(), None, None, None
+        evaluate_every, save_every = self._config.evaluate.every, self._config.checkpoint.every
         self.begin()
-        ends = self.round >= self.last or self._reached is not None
-        if ends and self.privacy is not None and self._config.partition.name == VERTICAL:
-            self.privacy.count()  # there measuring tells of samples, too
-        scores, placement = self._evaluate() if ends else None, None
-        while not ends and placement is None:
+        done = self._complete
+        scores = self._evaluate() if done else None
+        while not done and placement is None:
             cohort, mixed = self.step(stop=signals.requested is not None)
-            if mixed.stop:
-                stopped = signals.requested or "a signal to another rank"
-            failure = self._why_failed(mixed)
-            over = self.round == self.last or self._reached is not None
-            ends = over or stopped is not None or failure is not None
-            measured = self._evaluate() if ends or self.round % self._config.evaluate.every == 0 else None
-            if measured is not None:
-                scores = measured
-                self._goal.add(measured)
-                ends = ends or self._goal.reached is not None
-            # The record first: after a kill between the two, resuming writes it again.
-            self.report(cohort, mixed, measured)
-            every = self._config.checkpoint.every
-            if ends or (every is not None and self.round % every == 0):
+            stopped = (signals.requested or "a signal to another rank") if mixed.stop else None
+            failure = self.callbacks.failure()
+            done = self._complete or stopped is not None or failure is not None
+            measured = None
+            if done or self.round % evaluate_every == 0:
+                scores = measured = self._evaluate()
+                self.callbacks.after_evaluation(measured)
+                done = done or self._complete
+            self.report(cohort, mixed, measured)  # before the checkpoint, so that a resume rewrites it
+            if done or (save_every is not None and self.round % save_every == 0):
                 self._checkpoint(measured)
-                if self._balance is not None and not ends:
-                    placement = self._balance.better(self.records.trained)
+                placement = None if done else self.callbacks.after_checkpoint()
+        self.rounds.halt()
+        self.callbacks.after_run()
         self.checkpointer.finish(self.round, self._meta())
         self.module = self.checkpointer.module
-        seconds = time.perf_counter() - began
+        seconds, reached = time.perf_counter() - began, self.callbacks.stop_reason()
         return Outcome(
-            self.round,
-            stopped,
-            scores,
-            seconds,
-            failure,
-            self._reached,
-            *self.records.cost(),
-            placement,
+            self.round, stopped, scores, seconds, failure, reached, *self.records.cost(), placement
         )
 
     @property
-    def _reached(self) -> str | None:
-        """Why the run may end before its last round, or must."""
-        return self._goal.reached or (None if self.privacy is None else self.privacy.spent)
+    def _complete(self) -> bool:
+        return self.round >= self.last or self.callbacks.stop_reason() is not None
 
     def begin(self) -> None:
-        """Starts the clocks of the records."""
+        """Start the timers of the records."""
         self.records.begin(self._elapsed)
 
     def step(self, *, stop: bool = False) -> tuple[tuple[int, ...], Mixed]:
-        """One round, without evaluation: the cohort, and what was exchanged.
+        """Run one round without evaluating it.
 
-        ``stop``: this rank asks all to stop; the answer is in the result, the same on every rank.
+        Args:
+            stop: Whether this rank asks all ranks to stop. The result's ``stop`` says whether any rank did.
+
+        Returns:
+            The round's cohort and the result of its exchange.
         """
-        if self._site.party is not None:  # the ranks of a party send to different others: all must ask alike
-            stop = self._site.party.agree(int(not stop)) == 0
-        if (cohort := self._site.online(self.round)) is not None:
-            self.rounds.renew(cohort)
-        if self.privacy is not None:
-            self.privacy.count()
-        done = self.rounds.step(self.round, stop=stop)
+        if self._party is not None:  # the ranks of a party exchange with different peers, and must agree
+            stop = self._party.agree(int(not stop)) == 0
+        self.callbacks.before_round(self.round)
+        cohort, mixed = self.rounds.step(self.round, stop=stop)
+        self.callbacks.after_round(self.round, cohort, mixed)
         self.round += 1
-        if self._balance is not None:
-            self._balance.add(done[0])
-        return done
-
-    def _why_failed(self, mixed: Mixed) -> str | None:
-        """Why the run cannot go on, after ``max_failed_rounds`` rounds in which nothing changed."""
-        self._fruitless = 0 if mixed.changes else self._fruitless + 1
-        most = self._config.max_failed_rounds
-        if most is not None and self._config.keeps_pace != "synchronous":  # of so many parties each
-            most *= -(-self._config.parties // self.rounds.cohort.expected())
-        if most is None or self._fruitless < most:
-            return None
-        return (
-            f"no party's update counted in {self._fruitless} rounds in a row, and the model did not change: "
-            "see the warnings above; where updates are not finite, a smaller training.optimizer.lr helps, "
-            "or training.clip_norm; where none came in time, a larger cohort.within (max_failed_rounds says "
-            "how many rounds may fail)"
-        )
+        return cohort, mixed
 
     def _evaluate(self) -> Scores:
-        with self._site.spans("evaluate"):
+        with self._spans("evaluate"):
             return self.rounds.evaluate()
 
     def report(self, cohort: tuple[int, ...], mixed: Mixed, scores: Scores | None) -> None:
-        """Gathers what the ranks measured in the round, and hands it to the sinks."""
+        """Gather the ranks' measurements of the last round into one record, and emit it on rank 0."""
         record = self.records.make(self.round, cohort, mixed, scores)
-        if self.audit is not None:
-            told = {} if self.privacy is None else self.privacy.record()
-            self.audit.add(self.round, self.records.of_round, told)
+        self.callbacks.after_record(self.round, self.records.of_round)
         causes = self._all_causes() if mixed.left_out else {}
         if record is None:
             return
         for name, value in self.rounds.measured().items():
-            record.setdefault(name, value)  # whatever an algorithm calls its own
-        if self.privacy is not None:
-            record |= self.privacy.record()
-        if self._reached is not None:
-            record["reached"] = self._reached
+            record.setdefault(name, value)  # a strategy's own names must not replace standard entries
+        record |= self.callbacks.metrics()
+        if (reached := self.callbacks.stop_reason()) is not None:
+            record["reached"] = reached
         if mixed.left_out:
             first = min(causes, default=mixed.left_out[0])
             reason = causes.get(first, "its update, or the sum of its rank's, is not finite")
             self._recorder.emit(PartyLeftOut(self.round, mixed.left_out, f"in party {first} {reason}"))
-        if not mixed.changes:
+        if not mixed.changes and (cohort or mixed.refused):
             why = "" if mixed.left_out else "no party of its cohort has samples, or none came in time"
             why = mixed.refused or why
             text = f"warning: round {self.round} changed nothing, no update counted"
@@ -224,7 +222,7 @@ class Federation:
         self._recorder.emit(RoundFinished(self.round, self.last, record))
 
     def _all_causes(self) -> dict[int, str]:
-        """Why parties were left out of the last round, by party, from all ranks."""
+        """Return the reason for each party, of any rank, that was excluded from the last round."""
         mine = json.dumps(list(self.rounds.causes.items())).encode()
         return {
             party: why for text in allgather_bytes(self._transport, mine) for party, why in json.loads(text)
@@ -232,10 +230,9 @@ class Federation:
 
     def _checkpoint(self, scores: Scores | None) -> None:
         began = time.perf_counter()
-        with self._site.spans("checkpoint"):
+        with self._spans("checkpoint"):
             value = None if scores is None else -scores.loss if scores.accuracy is None else scores.accuracy
-            # NaN is no score: nothing would ever be better.
-            before = -math.inf if self._best is None else self._best
+            before = -math.inf if self._best is None else self._best  # NaN never becomes the best
             best = self._config.checkpoint.best and value is not None and value > before
             self._best = value if best else self._best
             path = self.checkpointer.write(self.round, self._meta(), best=best)
@@ -249,16 +246,7 @@ class Federation:
         return self.checkpointer.snapshot(self.round, self._meta())
 
     def _meta(self) -> dict[str, Any]:
-        """Return the round loop's own state, as JSON."""
-        found = self._site.parties
-        meta: dict[str, Any] = {
-            "best": self._best,
-            "elapsed": self.records.elapsed,
-            "goal": self._goal.state(),
-        }
-        if self._names:
-            meta |= {"names": self._names, "classes": found.dataset.classes, "samples": found.sizes.tolist()}
-        return meta
+        return {"best": self._best, "elapsed": self.records.elapsed, **self.callbacks.checkpoint_meta()}
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None] = warnings.warn) -> None:
         """Continue from a checkpoint. Every rank must call this.
@@ -270,21 +258,13 @@ class Federation:
         Raises:
             CheckpointError: If the checkpoint is damaged, or belongs to parties with other names.
         """
-        had, away = snapshot.meta.get("names", []), self._config.cohort.within is not None
-        if had != (self._names[: len(had)] if away else self._names):
-            raise CheckpointError(
-                f"the run was begun by {', '.join(had) or 'parties without names'}, and now there are "
-                f"{', '.join(self._names) or 'none with names'}: go on with the same ones, or start a new run"
-            )
+        self.callbacks.restore_meta(snapshot.meta)
         best, elapsed = snapshot.meta.get("best"), snapshot.meta.get("elapsed")
-        goal = snapshot.meta.get("goal", self._goal.state())
-        if not isinstance(best, float | None) or not isinstance(elapsed, float) or not Goal.is_state(goal):
+        if not isinstance(best, float | None) or not isinstance(elapsed, float):
             raise CheckpointError(
-                f"the checkpoint of round {snapshot.round} has best={best!r}, elapsed={elapsed!r} and "
-                f"goal={goal!r}, not what a run notes there; remove it to go on from the one before"
+                f"the checkpoint of round {snapshot.round} is damaged: it has best={best!r} and "
+                f"elapsed={elapsed!r}. Remove it to resume from the one before."
             )
         self.round, self._best, self._elapsed = snapshot.round, best, elapsed
-        self._goal.restore(goal)
-        if (cohort := self._site.online.resumed(self.round)) is not None:
-            self.rounds.renew(cohort)
+        self.callbacks.on_resume(self.round)
         self.checkpointer.restore(snapshot, warn)

@@ -176,8 +176,18 @@ class From3(Step):
     """
 
     @staticmethod
+    def config(tree: Tree) -> None:
+        if isinstance(data := tree.get("data"), dict) and data.get("name") == "files":
+            _add(data, classes=None, ranges={}, categories={})
+        _add(tree.get("evaluate"), holdout=None)
+        if isinstance(training := tree.get("training"), dict):
+            _add(training.get("dp"), sampling="shuffle")
+
+    @staticmethod
     def missing_noise(config: Any) -> str | None:
         exchange = config.exchange
+        if exchange.noise is not None and config.partition.name == "vertical":
+            return "vertical training undercounted what one person affects, and added no noise on one rank"
         if config.training.dp is not None and config.in_real_time:
             return "training.dp neither clipped gradients nor added noise in this synchronisation mode"
         if exchange.noise is None or exchange.secure is None or exchange.secure.by == "masks":

@@ -20,7 +20,7 @@ from hpc_fl.assemble import Site, make_rounds, make_site
 from hpc_fl.assemble.before import NOTHING, known_before, may_be_away
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import make_decentralised
-from hpc_fl.assemble.privacy import make_budget
+from hpc_fl.assemble.privacy import make_privacy_callback
 from hpc_fl.assemble.student import Student
 from hpc_fl.comm import runtime
 from hpc_fl.comm.consortium import prove
@@ -29,23 +29,21 @@ from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config
 from hpc_fl.data import Dataset
-from hpc_fl.data.fingerprint import fingerprint
 from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.federation import Federation, Outcome
 from hpc_fl.flat import tensors_of
 from hpc_fl.formats import checkpoint_of_today
 from hpc_fl.metrics import peak_megabytes
 from hpc_fl.parallel import picture
-from hpc_fl.privacy.budget import PrivacyBudget
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot, common_folder
 from hpc_fl.resilience.agreement import on_root
 from hpc_fl.resilience.behind import read_behind
-from hpc_fl.resilience.files import replace_durably
 from hpc_fl.resilience.model_file import write_model
 from hpc_fl.resilience.original_parameters import OriginalParameters, repeatable
 from hpc_fl.resilience.space import require_space
 from hpc_fl.resilience.survival import survive
-from hpc_fl.rounds.balance import Placement
+from hpc_fl.rounds.callbacks.audit import AuditLogging
+from hpc_fl.rounds.callbacks.base import Callback, PartyPlacement
 from hpc_fl.rundir import DATA, GIVEN, RunDir, agree_on_folder
 from hpc_fl.telemetry.audit import Audit
 from hpc_fl.telemetry.events import Notice, Recorder, RunFinished, RunStarted, Sink, StagesRan
@@ -134,7 +132,7 @@ def train(
             prove(transport, asked.comm.key)
             runtime.set_threads(transport, asked.comm.threads)
 
-            def make(placement: Placement | None, held: ExitStack) -> Session:
+            def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
                 nonlocal folder
                 session = Session(
                     asked,
@@ -163,12 +161,12 @@ def train(
 
 
 def run_sessions(
-    make: Callable[[Placement | None, ExitStack], Session], signals: StopSignals | None = None
+    make: Callable[[PartyPlacement | None, ExitStack], Session], signals: StopSignals | None = None
 ) -> Result:
     """The end of a run, whose sessions ``make`` makes: another one whenever parties are to move to other
     ranks. It is given where they are to be, and what holds the run folder until the session is over.
     """
-    placement: Placement | None = None
+    placement: PartyPlacement | None = None
     while True:
         with ExitStack() as held:
             session = make(placement, held)
@@ -214,7 +212,7 @@ class Session:
         run_dir: Path | str | None = None,
         resume: bool = False,
         held: ExitStack | None = None,
-        placement: Placement | None = None,
+        placement: PartyPlacement | None = None,
     ) -> None:
         transport = with_staging(transport)
         objects = {"model": model, "data": dataset}
@@ -247,6 +245,18 @@ class Session:
         snapshot = read(transport, self.parties.store.party_ids) if resume else None
         if resume and snapshot is None:
             self._notes.append(f"no checkpoint in {path}: starting from the first round")
+        rounds = make_rounds(self.site)
+        privacy = make_privacy_callback(  # reads the stored run before its files are rewritten
+            self.site.config,
+            self.site.record,
+            transport,
+            folder=self._folder,
+            keeps_files=near.rank == 0,
+            resume=resume,
+            snapshot=snapshot,
+            scores_are_private=self.parties.test is None,
+            warn=self._warn,
+        )
         if near.rank == 0:
             write_beginning(self._folder, self.site, given)
         if (linked := self.parties.linked) is not None and linked.own is not None:
@@ -256,13 +266,11 @@ class Session:
         self._recorder = Recorder(
             make_sinks(self._folder, self.site.config, after) if transport.rank == 0 else []
         )
-        self.federation = Federation(self.site, make_rounds(self.site), checkpoints, self._recorder)
-        audited = agreed.telemetry.audit
-        if agreed.data.local if audited is None else audited:
-            account = self._folder.sent(transport.rank)
-            self.federation.audit = Audit(account, what_is_sent(self.site))
-        self._missing_noise = on_root(transport, self._folder.missing_noise) if resume else None
-        self.federation.privacy = self._open_budget(transport)
+        callbacks: list[Callback] = [] if privacy is None else [privacy]
+        if agreed.data.local if agreed.telemetry.audit is None else agreed.telemetry.audit:
+            log = Audit(self._folder.sent(transport.rank), what_is_sent(self.site))
+            callbacks.append(AuditLogging(log, dict if privacy is None else privacy.metrics))
+        self.federation = Federation(self.site, rounds, checkpoints, self._recorder, callbacks)
         if snapshot is not None:
             self._resume(snapshot)
 
@@ -287,22 +295,6 @@ class Session:
     def parties(self) -> Parties:
         """Who has which data, and the rows of this rank's parties."""
         return self.site.parties
-
-    def _open_budget(self, transport: Transport) -> PrivacyBudget | None:
-        """Return the accountant, continued from earlier sessions, or None where no epsilon holds."""
-        if self._missing_noise is not None:
-            self._warn(
-                f"this run began with a release in which {self._missing_noise}. Noise is added from now "
-                "on, but the epsilons recorded so far are invalid, no epsilon is reported any more, and "
-                "privacy.epsilon is not enforced. Start a new run for a privacy guarantee."
-            )
-            return None
-        account = self._folder.releases
-        released = on_root(transport, lambda: int(account.read_text()) if account.exists() else 0)
-        budget = make_budget(self.site, released)
-        if budget is not None and transport.rank == 0:
-            budget.keep = lambda rounds: replace_durably(account, str(rounds).encode())
-        return budget
 
     def _warn(self, text: str) -> None:
         """Record a warning, and show it even when the progress display is off."""
@@ -364,10 +356,7 @@ class Session:
             summary["student"] = f"{score}, {self._student.model.n:,} of {self.site.model.n:,} numbers"
             if self.site.world.rank == 0:
                 write_model(tensors_of(self._student.model.module), self._folder.student)
-        if (privacy := self.federation.privacy) is not None:
-            summary["privacy"] = str(privacy)
-        elif self._missing_noise is not None:
-            summary["privacy"] = f"no guarantee: in earlier rounds, {self._missing_noise}"
+        summary |= self.federation.callbacks.summary()
         if outcome.reached is not None:
             took = f"{format_seconds(outcome.elapsed)}, {format_bytes(outcome.bytes_sent)} sent"
             summary["ended"] = f"{outcome.reached}: round {outcome.rounds_done}, {took}"
@@ -411,7 +400,7 @@ def write_beginning(folder: RunDir, site: Site, given: tuple[str, ...]) -> None:
         "ranks": site.world.size,
         "threads": torch.get_num_threads(),
         GIVEN: list(given),
-        DATA: None if changing else fingerprint(site.parties.dataset),
+        DATA: None if changing else site.parties.fingerprint(),
     }
     folder.create(site.config, facts)
     if site.parties.recipe is not None and not folder.recipe.exists():

@@ -18,10 +18,9 @@ from hpc_fl.assemble.model import BuiltModule
 from hpc_fl.assemble.parts import make_decentralised, make_strategy
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
-from hpc_fl.config.pairing.exchange import expected_in_a_round
 from hpc_fl.errors import CodecError
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.privacy.steps import samples_at_once
+from hpc_fl.privacy.per_sample import samples_at_once
 from hpc_fl.strategies import MODEL, Own
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import numbers_kept
@@ -218,7 +217,7 @@ class RunBuffers:
             return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
         if self._gossip:
             return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
-        updates, exchanging = expected_in_a_round(config), 0.0
+        updates, exchanging = config.expected_updates, 0.0
         if self._secure_sparse:
             exchanging = self._active  # New residuals wait until the sum has succeeded.
         elif exchange.own_elements:
@@ -280,7 +279,7 @@ class RunBuffers:
             return ceil(
                 self.hosted * (config.cohort.options().get("candidates") or config.parties) / config.parties
             )
-        return ceil(self.hosted * expected_in_a_round(config) / config.parties)
+        return ceil(self.hosted * config.expected_updates / config.parties)
 
     @cached_property
     def _trained(self) -> dict[str, torch.Tensor]:

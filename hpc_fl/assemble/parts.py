@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from hpc_fl import data, strategies, topology
+from hpc_fl.assemble.data_privacy import split_rule
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -31,11 +32,9 @@ COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
     ),
     "uniform": lambda section, config, _: Drawn(config.parties, section.size, config.seed),
     "poisson": lambda section, config, _: Poisson(config.parties, section.rate, config.seed),
-    "weighted": lambda section, config, sizes: Drawn(config.parties, section.size, config.seed, sizes),
+    "weighted": lambda section, config, sizes: _by_size(config, section.size, sizes),
     "clustered": lambda section, config, sizes: Clustered(section.size, config.seed, sizes),
-    "power_of_choice": lambda section, config, sizes: Drawn(
-        config.parties, section.candidates, config.seed, sizes
-    ),
+    "power_of_choice": lambda section, config, sizes: _by_size(config, section.candidates, sizes),
     "norm": lambda section, config, _: Drawn(
         config.parties, section.candidates or config.parties, config.seed
     ),
@@ -82,10 +81,18 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
     return partial(made_by, **{name: run[name] for name in run.keys() & known.keys()} | section.options())
 
 
-def read_data(config: Config, round_: int = 0) -> data.Dataset | data.LocalData:
+def read_data(
+    config: Config, round_: int = 0, *, legacy_split: bool = False
+) -> data.Dataset | data.LocalData:
     """The configured data, as this rank finds them then; rows are read when they are asked for."""
     made = component(
-        config.data, "data", data, seed=config.seed, round_=round_, grows=bool(config.data.online)
+        config.data,
+        "data",
+        data,
+        seed=config.seed,
+        round_=round_,
+        grows=bool(config.data.online),
+        split=split_rule(config, legacy=legacy_split),
     )
     return data.function(made.func, made.keywords)
 
@@ -130,6 +137,18 @@ def _require(strategy: object, kind: type, section: Named, instead: str) -> None
             f"strategy.name: {section.name} makes a {type(strategy).__name__}; expected "
             + (instead if other else f"a subclass of hpc_fl.strategies.{kind.__name__}")
         )
+
+
+def _by_size(config: Config, size: int, sizes: Int64Array) -> Drawn:
+    """Draw parties in proportion to their samples, without also weighting them by their samples.
+
+    Strategies whose server state is a weighted sum of party states keep the plain weights, and so does CoCoA.
+    Their fixed point does not depend on who is drawn.
+    """
+    strategy, solver = config.strategy, config.training.solver
+    paired = (strategy.spec.by_share and strategy.name != "fednova") or (solver and solver.name == "cocoa")
+    by_samples = strategy.options().get("weighting", "samples") != "equal"
+    return Drawn(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
 
 
 def make_cohort(config: Config, sizes: Int64Array) -> Cohort:

@@ -4,7 +4,6 @@ is decided here, and nowhere later.
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
@@ -15,14 +14,17 @@ from torch import nn
 from hpc_fl import data
 from hpc_fl.assemble.before import NOTHING, Before
 from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
+from hpc_fl.assemble.dp_sgd import with_calibrated_noise
 from hpc_fl.assemble.exchange_context import ExchangeContext
+from hpc_fl.assemble.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.assemble.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.assemble.footprint import RunBuffers
 from hpc_fl.assemble.model import flatten_whole
 from hpc_fl.assemble.online import Online
-from hpc_fl.assemble.pace import make_pace
 from hpc_fl.assemble.parties import Parties, make_parties
 from hpc_fl.assemble.parts import make_cohort, make_schedule, read_data, takes
+from hpc_fl.assemble.privacy import make_secret_cohort
+from hpc_fl.assemble.scheduler import in_virtual_time
 from hpc_fl.assemble.stages import (
     data_on,
     divide_ranks,
@@ -32,20 +34,20 @@ from hpc_fl.assemble.stages import (
     require_apart,
     unsharded_warning,
 )
-from hpc_fl.assemble.work import make_executor, make_work, steps_of_each, with_speeds
+from hpc_fl.assemble.work import make_work, steps_of_each, with_speeds
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.aggregators import Robust
-from hpc_fl.config.pairing import problems_of_counts
-from hpc_fl.config.pairing.exchange import expected_in_a_round
+from hpc_fl.config.compatibility import check_party_counts
 from hpc_fl.config.strategies import DECENTRALISED
+from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import ConfigError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.split import host_memory_warning
+from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.resilience import require_writable
 from hpc_fl.slots import running_statistics
 from hpc_fl.telemetry.ledger import Ledger
@@ -89,9 +91,16 @@ class Site:
     online: Online
     stages: Split | None
     spans: Spans
+    executors: ExecutorContext
+    drawn: Cohort
     ledger: Ledger = field(default_factory=Ledger)
     counts: Ledger = field(default_factory=Ledger)
     build_fallback: str | None = None
+
+    @property
+    def record(self) -> PrivacyRecord:
+        """This rank's record of the noise mechanism's calls."""
+        return self.executors.record
 
     def exchange_context(self) -> ExchangeContext:
         """Return the part of the run that exchanges and their transforms are built from."""
@@ -104,6 +113,9 @@ class Site:
             ledger=self.ledger,
             counts=self.counts,
             spans=self.spans,
+            record=self.record,
+            cohort=self.drawn,
+            buffers=self.buffers,
         )
 
     def facts(self) -> dict[str, str]:
@@ -161,7 +173,7 @@ class Site:
                 f"one rank: nothing travels, so {exchange.codec.name} encodes nothing; "
                 "exchange.collective=allgather encodes each party's update"
             )
-        there, rule = expected_in_a_round(self.config), exchange.aggregator
+        there, rule = self.config.expected_updates, exchange.aggregator
         if isinstance(rule, Robust) and rule.is_mean(there):
             yield (
                 f"warning: exchange.aggregator: {rule.name} leaves out none of {there} updates (bucket: "
@@ -230,7 +242,7 @@ def make_site(
     def read(round_: int) -> data.Dataset | data.LocalData:
         if callable(dataset):
             return data.function(dataset, {"round_": round_} if takes(dataset, "round_") else {})
-        return dataset or read_data(asked, round_)
+        return dataset or read_data(asked, round_, legacy_split=before.legacy_split)
 
     parties = make_parties(asked, read(0), transport, device, placement, before)
     built = build_within_memory(
@@ -254,20 +266,46 @@ def make_site(
         )
         parties = data_on(parties, flat.device)
     require_writable(flat.state_dict())
-    drawn = make_cohort(_with_secret(config, world), parties.sizes)
-    cohort = make_pace(config, drawn, parties.sizes, transport)
+    record = PrivacyRecord()
+    for reason in parties.unbounded:
+        record.no_bound(reason)
+    secret = make_secret_cohort(config, world)
+    drawn = secret or make_cohort(config, parties.sizes)
+    cohort = in_virtual_time(config, drawn, parties.sizes, transport)
     buffers = LocalBuffers(flat)
     work = make_work(config, built.trial, parties, transport)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)
         work = replace(work, steps=replace(work.steps, each=steps_of_each(config.training)))
     require_apart(config, flat, work.loss, parties.dataset)
-    ledger = Ledger()
-    executor, choice = make_executor(
-        config, flat, parties.store, work, buffers, transport, cohort, stages, parties.sizes, ledger
+    config = with_calibrated_noise(config, work, parties.sizes, cohort, record, transport)
+    choice = choose_executor(
+        config,
+        flat,
+        parties.store,
+        work,
+        transport,
+        sizes=parties.sizes,
+        expected=cohort.expected(),
+        split=stages is not None,
     )
+    config, ledger = _with_executor(config, choice), Ledger()
+    executors = ExecutorContext(
+        config=config,
+        store=parties.store,
+        sizes=parties.sizes,
+        stages=stages,
+        transport=transport,
+        ledger=ledger,
+        record=record,
+    )
+
+    def after_reload(sizes: Int64Array) -> Cohort:
+        executors.forecast(work)
+        return secret or make_cohort(config, sizes)
+
     return Site(
-        config=_with_executor(config, choice),
+        config=config,
         world=world,
         transport=transport,
         party=party,
@@ -276,13 +314,15 @@ def make_site(
         buffers=buffers,
         cohort=cohort,
         work=work,
-        executor=executor,
+        executor=make_executor(executors, flat, work, buffers),
+        executors=executors,
+        drawn=drawn,
         executor_choice=choice,
         own_model=model is not None,
         why_codec=why_codec,
         schedule=make_schedule(config, transport, parties.placement),
         ledger=ledger,
-        online=Online(config, read, parties, transport, flat.device),
+        online=Online(config, read, parties, transport, flat.device, after_reload, record),
         stages=stages,
         spans=spans,
         build_fallback=built.fallback,
@@ -301,19 +341,9 @@ def _decided(
         tree["exchange"]["codec"] = {"name": found.codec, **found.options}
         why = found.why
     config = make_config(tree)
-    if problem := next(problems_of_counts(config), None):
+    if problem := next(check_party_counts(config), None):
         raise ConfigError(problem)
     return config, why
-
-
-def _with_secret(config: Config, transport: Transport) -> Config:
-    """With noise, a seed for the cohorts that nobody outside knows, and no file holds: who takes part is then
-    a part of what hides a party.
-    """
-    if config.exchange.noise is None:
-        return config
-    seed = broadcast_bytes(transport, secrets.token_bytes(7))
-    return config.model_copy(update={"seed": int.from_bytes(seed)})
 
 
 def _with_executor(config: Config, choice: auto.Choice) -> Config:

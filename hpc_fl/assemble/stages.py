@@ -18,7 +18,7 @@ from hpc_fl.assemble.parties import Parties
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.data import Dataset, PartyStore
+from hpc_fl.data import Dataset
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
@@ -124,16 +124,10 @@ def make_stages(
 
 def data_on(parties: Parties, device: torch.device) -> Parties:
     """Return ``parties`` with their samples on ``device``."""
-
-    def moved(store: PartyStore) -> PartyStore:
-        read = None if store.whole else lambda ids: moved(store.of(ids))
-        x, y = store.x.to(device), store.y.to(device)
-        return PartyStore(x, y, store.party_ids, store.counts, store.names, read=read)
-
     if parties.store.x.device == device:
         return parties
-    store = moved(parties.store)
-    judged = store if parties.judged is parties.store else moved(parties.judged)
+    store = parties.store.to(device)
+    judged = store if parties.judged is parties.store else parties.judged.to(device)
     return replace(parties, store=store, judged=judged)
 
 

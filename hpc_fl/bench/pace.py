@@ -23,7 +23,8 @@ from hpc_fl.compression import Identity
 from hpc_fl.config.load import DIGITS
 from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
-from hpc_fl.rounds.pace import Asynchronous, Times
+from hpc_fl.rounds.asynchronous.durations import Durations
+from hpc_fl.rounds.asynchronous.virtual_time import VirtualAsynchronous
 from hpc_fl.telemetry.jsonl import read_jsonl
 from hpc_fl.telemetry.track import say, track
 
@@ -89,10 +90,10 @@ def _real(_: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def _arrivals(_: BenchmarkOptions) -> Iterator[list[Record]]:
     """Who comes next, of a million parties of whom a thousand are under way."""
-    times, count = Times((1.0,), 1, "exponential"), 20_000
-    pace = Asynchronous(range(MILLION), times, under_way=1000, buffer=10, seed=0)
+    times, count = Durations((1.0,), 1, "exponential"), 20_000
+    pace = VirtualAsynchronous(range(MILLION), times, concurrency=1000, buffer=10, seed=0)
     began = time.perf_counter()
-    pace.version(count // 10 - 1)
+    pace.arrivals(count // 10 - 1)
     took = 1e6 * (time.perf_counter() - began) / count
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     yield [

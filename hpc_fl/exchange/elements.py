@@ -27,6 +27,11 @@ class OwnElements(Plain):
     agreed: Tensor
     parties: PartyStates
 
+    def bind(self, params: Tensor, parties: PartyStates) -> bool:
+        """Receive the global model and the parties' state. Return whether parties are evaluated on theirs."""
+        self.agreed, self.parties = params, parties
+        return type(self) is OwnElements
+
     def start(self, parties: Sequence[int]) -> list[Tensor]:
         """Return the model (n,) with which each of these parties starts its local training."""
         found = []

@@ -13,6 +13,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any, Final
 
+from hpc_fl.released.renamed import MovedModules
+
 _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.assemble.parts": {"assemble.model": "CASTS make_model"},
     "hpc_fl.assemble.stages": {"assemble.memory": "plan_stages"},
@@ -52,7 +54,11 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     },
     "hpc_fl.parallel.plan": {"parallel.planner": "BALANCES make_plan"},
     "hpc_fl.resilience.files": {"released.forms": "read_tensors"},
-    "hpc_fl.rounds": {"released.forms": "part"},
+    "hpc_fl.rounds": {
+        "released.forms": "part",
+        "rounds.deadline": "Clock=RoundDeadline",
+        "rounds.global_model": "AgreedRounds=GlobalModelRounds",
+    },
     "hpc_fl.strategies": {
         "state": "PartyStates State",
         "strategies.decentralised": "Gossip=Decentralised MASS",
@@ -182,7 +188,7 @@ class _Finder:
         return spec
 
 
-sys.meta_path.insert(0, _Finder())
+sys.meta_path[:0] = _Finder(), MovedModules()
 sys.modules["hpc_fl.build"] = _build = ModuleType("hpc_fl.build", "A package that is gone.")
 vars(sys.modules["hpc_fl"])["build"] = _build
 restore(_build)

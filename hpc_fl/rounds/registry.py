@@ -22,7 +22,7 @@ from torch import Tensor
 
 from hpc_fl.errors import CheckpointError
 from hpc_fl.resilience.lazy import copy_into, materialize
-from hpc_fl.rounds.kept import Kept
+from hpc_fl.rounds.rollback import PartyStateRollback
 from hpc_fl.state import PartyStates, State, part_of, part_of_parties, parties_together, together
 
 T = TypeVar("T")
@@ -106,7 +106,7 @@ class StateRegistry:
         self._tensors: dict[str, _Entry[Tensor]] = {}
         self._shared: dict[str, _Entry[State]] = {}
         self._parties: dict[str, _Entry[PartyStates]] = {}
-        self.rollback = Kept()
+        self.rollback = PartyStateRollback()
 
     def add_tensor(
         self, name: str, save: Callable[[], Tensor], load: Callable[[Tensor], object] | None = None

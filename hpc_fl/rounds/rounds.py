@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,7 @@ from torch import nn
 
 from hpc_fl.exchange import Mixed, Transforms
 from hpc_fl.flat import FlatModel
+from hpc_fl.rounds.callbacks.group import CallbackGroup
 from hpc_fl.rounds.placement import model_placement, optimizer_placement
 from hpc_fl.rounds.registry import Placement, RoundState, StateRegistry
 from hpc_fl.telemetry.spans import Spans
@@ -25,6 +26,7 @@ class Rounds(ABC):
 
     Attributes:
         hosted: The ids of the parties whose data this rank holds, in ascending order.
+        callbacks: The callbacks that act inside a round. The round loop calls their other methods.
         params: The global model (n,) that was evaluated last, bitwise identical on every rank.
         causes: The reason for each hosted party that was excluded from the last round.
         registry: All state that outlives a round. A subclass registers its components when it is built.
@@ -36,6 +38,7 @@ class Rounds(ABC):
     executor: Executor
     buffers: LocalBuffers
     spans: Spans
+    callbacks: CallbackGroup = field(default_factory=CallbackGroup)
 
     def __post_init__(self) -> None:
         self.params = self.model.values.clone()

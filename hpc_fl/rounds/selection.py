@@ -41,6 +41,10 @@ class Selection:
     shared: dict[str, Tensor] = field(default_factory=dict, init=False)
     parties: PartyStates = field(default_factory=dict, init=False)
 
+    def silent(self, cohort: Sequence[int]) -> frozenset[int]:
+        """Return the parties of the last round's cohort that trained but sent nothing."""
+        return frozenset() if self.sent is None else frozenset(cohort) - self.sent
+
     def before(self, drawn: tuple[int, ...], params: Tensor) -> tuple[int, ...]:
         """Who trains, ascending. ``params`` (n,): the agreed values."""
         return drawn

@@ -75,7 +75,8 @@ class StreamingRounds(Rounds):
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
         cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
         counts = self.samples * self.tokens
-        weights, everybody = strategy.weights(counts[list(cohort)]), strategy.weights(counts).sum()
+        weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
+        everybody = strategy.weights(counts).sum()
         context = round_of(self.work, round_, cohort, self.samples, weights, float(everybody))
         came, total = frozenset(cohort), float(weights.sum())
 
@@ -107,7 +108,8 @@ class StreamingRounds(Rounds):
         for party, own in self._own.items():
             for trained in self.executor.train([party], own.model, round_):
                 own.model += trained.update[0]
-                own.weights = self.streams.strategy.weights(trained.samples * self.tokens)
+                base = self.streams.strategy.weights(trained.samples * self.tokens)
+                own.weights = self.cohort.weights(round_, [party], base)
                 own.losses = trained.loss.clone()
 
     def _left_out(self, party: int, update: Tensor) -> None:

@@ -3,7 +3,8 @@
 Sun, Chen, Bian, Liu, Liu: Ensemble-Compression: A New Method for Parallel Training of Deep Neural Networks,
 ECML PKDD 2017, where parties' own samples get the ensemble's answers. Lin, Kong, Stich, Jaggi: Ensemble
 Distillation for Robust Model Fusion in Federated Learning, NeurIPS 2020, algorithm 1, where others that
-everybody has get them. What it does after the parameters are averaged is in :mod:`hpc_fl.rounds.distil`.
+everybody has get them. What it does after the parameters are averaged is in
+:mod:`hpc_fl.rounds.callbacks.distillation`.
 """
 
 from dataclasses import dataclass

@@ -1,6 +1,7 @@
 """Which parties take part in a round: drawn alike on every rank, without communication."""
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -10,6 +11,7 @@ from hpc_fl.counter import below, columns_of, key
 from hpc_fl.errors import ConfigError
 from hpc_fl.training.seeding import Stream
 
+_NEWTON_STEPS: Final = 100
 _AHEAD: Final = 16
 _DRAWS: Final = 1 << 16
 """So many rounds, or numbers, are drawn at once."""
@@ -26,9 +28,12 @@ class Cohort(Protocol):
         """How many parties a round has (the mean, where it varies)."""
         ...
 
-    def draws(self, round_: int) -> dict[int, int] | None:
-        """Where parties are drawn with replacement, and weigh as much each time: how often each was."""
-        return None
+    def weights(self, round_: int, parties: Sequence[int], base: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the aggregation weights of some of the round's parties, given the strategy's weights.
+
+        A rule that prefers large parties adjusts the weights, so that their size does not count twice.
+        """
+        return base
 
 
 class Drawn(Cohort):
@@ -37,10 +42,19 @@ class Drawn(Cohort):
     ``weights`` (parties,) gives the chance of each to be drawn first (its number of samples, say); None draws
     uniformly: of many parties by drawing numbers until ``size`` differ, so that the others cost nothing.
     Weighted draws use the exponential-keys method (Efraimidis, Spirakis: Weighted random sampling with a
-    reservoir, 2006). Raises :class:`ConfigError` when fewer than ``size`` parties can be drawn.
+    reservoir, 2006). With ``unbiased``, each party's weight is divided by its probability of being
+    drawn. Raises :class:`ConfigError` when fewer than ``size`` parties can be drawn.
     """
 
-    def __init__(self, parties: int, size: int, seed: int, weights: NDArray[np.int64] | None = None) -> None:
+    def __init__(
+        self,
+        parties: int,
+        size: int,
+        seed: int,
+        weights: NDArray[np.int64] | None = None,
+        *,
+        unbiased: bool = False,
+    ) -> None:
         eligible = parties if weights is None else int(np.count_nonzero(weights))
         if size > eligible:
             raise ConfigError(
@@ -48,6 +62,7 @@ class Drawn(Cohort):
             )
         self._parties, self._size, self._seed = parties, size, seed
         self._rates = None if weights is None else weights / weights.sum()
+        self._factors = _inverse_inclusion(weights, size) if unbiased and weights is not None else None
         # A few rounds are drawn at once: with few parties it takes as long as one.
         self._ahead = max(1, min(_AHEAD, _DRAWS // parties))
         self._few = weights is None and parties > _DRAWS and 2 * size <= parties
@@ -84,6 +99,27 @@ class Drawn(Cohort):
     def expected(self) -> int:
         return self._size
 
+    def weights(self, round_: int, parties: Sequence[int], base: NDArray[np.float32]) -> NDArray[np.float32]:
+        return base if self._factors is None else base * self._factors[list(parties)]
+
+
+def _inverse_inclusion(weights: NDArray[np.int64], size: int) -> NDArray[np.float32]:
+    """Return a factor for each party that is inversely proportional to its probability of being drawn.
+
+    The probability is close to 1 - exp(-weight * t), where t makes the probabilities sum to ``size`` (Rosén:
+    Asymptotic Theory for Order Sampling, 1997). The factors keep the expected total weight of a cohort.
+    """
+    if size >= np.count_nonzero(weights):
+        return np.ones(len(weights), np.float32)
+    values, counts = np.unique(weights, return_counts=True)
+    t = 0.0
+    for _ in range(_NEWTON_STEPS):  # the sum is concave in t, so the steps approach the root from below
+        t += (size + counts @ np.expm1(-values * t)) / (counts @ (values * np.exp(-values * t)))
+    probabilities = -np.expm1(-weights * t)
+    mean = weights @ probabilities / weights.sum()
+    factors: NDArray[np.float32] = (mean / np.where(weights > 0, probabilities, 1.0)).astype(np.float32)
+    return factors
+
 
 class Poisson(Cohort):
     """Each party with a chance of ``rate``, whoever else is drawn; a round may be without any."""
@@ -110,8 +146,10 @@ class Clustered(Cohort):
         self._order = np.argsort(-sizes, kind="stable")
         self._ends, self._total = size * np.cumsum(sizes[self._order]), int(sizes.sum())
         self._size, self._seed = size, seed
+        self.draws = lru_cache(4)(self._draws)
 
-    def draws(self, round_: int) -> dict[int, int]:
+    def _draws(self, round_: int) -> dict[int, int]:
+        """Return how often each party of the round was drawn."""
         name = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
         uniforms = (columns_of(name, self._size)[0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
         places = (uniforms * self._total).astype(np.int64) + np.arange(self._size) * self._total
@@ -121,6 +159,10 @@ class Clustered(Cohort):
 
     def __call__(self, round_: int) -> tuple[int, ...]:
         return tuple(self.draws(round_))
+
+    def weights(self, round_: int, parties: Sequence[int], base: NDArray[np.float32]) -> NDArray[np.float32]:
+        draws = self.draws(round_)
+        return np.array([draws[party] for party in parties], np.float32)
 
     def expected(self) -> int:
         return self._size

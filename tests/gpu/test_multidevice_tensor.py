@@ -7,7 +7,8 @@ from laws import multidevice_laws as laws
 
 from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice import DeviceLayout, concatenate, layout_of
-from hpc_fl.rounds.prune import Pruning
+from hpc_fl.rounds.callbacks.pruning import Pruning
+from hpc_fl.training.context import Round
 
 pytestmark = pytest.mark.gpus(2)
 GPUS = ("cuda:0", "cuda:1")
@@ -50,5 +51,5 @@ def test_arithmetic_and_reductions_move_only_scalars_and_never_wait():
 def test_pruning_uses_one_threshold_for_both_gpus_and_breaks_ties_by_index():
     model = FlatModel(torch.nn.Sequential(*(torch.nn.Linear(2, 2, False, device) for device in GPUS)))
     model.load(torch.tensor([1.0, -2, 1, 1, 3, 2, -4, 2]))
-    Pruning(model=model, keep=0.5, rounds=1)(model.values, 0)
+    Pruning(model=model, keep=0.5, rounds=1).after_server_step(model.values, Round())
     assert model.values.tolist() == [0, -2, 0, 0, 3, 2, -4, 0]

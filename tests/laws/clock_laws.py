@@ -13,7 +13,7 @@ from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange import DenseExchange, Mixed, Updates
-from hpc_fl.rounds import Clock
+from hpc_fl.rounds import RoundDeadline
 from hpc_fl.session import Session
 from hpc_fl.telemetry import Ledger
 from hpc_fl.training.executor import Trained
@@ -33,7 +33,7 @@ def train(ids: Sequence[int], begun: list[int], group: int, seconds: float) -> I
 
 
 def round_of(
-    transport: Transport, clock: Clock, group: int = 1, seconds: float = 0.0
+    transport: Transport, clock: RoundDeadline, group: int = 1, seconds: float = 0.0
 ) -> tuple[Mixed, set[int], set[int]]:
     """A round's result, and of all ranks the parties that count and those that began."""
     exchange = DenseExchange(
@@ -63,7 +63,7 @@ def round_of(
 def law_exactly_the_first_count(transport: Transport) -> None:
     """In every round, whether parties finish at the same moment, one by one or in groups."""
     for first in (1, 2, 5, PARTIES):
-        clock = Clock(transport, first=first)
+        clock = RoundDeadline(transport, first=first)
         for group in (1, 3, PARTIES):
             for seconds in (0.0, 0.001 * transport.rank):
                 _, counted, begun = round_of(transport, clock, group, seconds)
@@ -73,19 +73,19 @@ def law_exactly_the_first_count(transport: Transport) -> None:
 
 
 def law_nobody_waits_for_more_than_there_are(transport: Transport) -> None:
-    clock = Clock(transport, first=PARTIES + 1)
+    clock = RoundDeadline(transport, first=PARTIES + 1)
     assert round_of(transport, clock)[1] == set(range(PARTIES))
     clock.close()
 
 
 def law_a_whole_cohort_is_the_rule(transport: Transport) -> None:
-    assert round_of(transport, Clock(transport))[1] == set(range(PARTIES))
+    assert round_of(transport, RoundDeadline(transport))[1] == set(range(PARTIES))
 
 
 def law_after_the_deadline_nobody_counts_and_nothing_fails(transport: Transport) -> None:
     """The last rank is slow."""
     slow = transport.rank == transport.size - 1
-    clock = Clock(transport, within=1.0)
+    clock = RoundDeadline(transport, within=1.0)
     mixed, counted, begun = round_of(transport, clock, seconds=1.5 if slow else 0.0)
     expected = {party for party in range(PARTIES) if party % transport.size != transport.size - 1}
     assert counted == expected

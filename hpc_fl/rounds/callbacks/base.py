@@ -15,19 +15,24 @@ from hpc_fl.training.context import Round
 from hpc_fl.training.evaluate import Scores
 from hpc_fl.training.executor import StepHook, Trained
 
+PartyPlacement = tuple[Sequence[int], ...]
+"""The ids of the parties that each rank hosts."""
+
 
 class Callback:
     """An optional feature of a run. Every method does nothing unless it is overridden.
 
     Every rank has the same callbacks in the same order and calls the same methods, so a method may
     communicate. The exceptions are :meth:`step_hook` and :meth:`on_trained`, which concern hosted parties
-    only. Rounds are numbered from 0. The calls of one round are, in order::
+    only, and :meth:`metrics`, which only rank 0 calls.
+
+    Rounds are numbered from 0. The calls of one round are, in order::
 
         before_round
             step_hook, on_trained, after_server_step    (only in modes that have a global model)
         after_round
         after_evaluation                                (only in rounds that are evaluated)
-        metrics, after_record
+        after_record, metrics
         checkpoint_meta, after_checkpoint               (only in rounds that are saved)
     """
 
@@ -40,6 +45,9 @@ class Callback:
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
         """Load the entries of :meth:`checkpoint_meta`, which a checkpoint of an older release may lack."""
+
+    def on_resume(self, rounds_done: int) -> None:
+        """Run after :meth:`restore_meta`, before the checkpoint's tensors are restored."""
 
     def before_round(self, round_: int) -> None:
         """Run before any party trains in the round."""
@@ -64,11 +72,12 @@ class Callback:
         """Return the entries to add to the round's record."""
         return {}
 
-    def after_record(self, rounds_done: int, metrics: Mapping[str, Any]) -> None:
-        """Run when the round has been measured. ``metrics`` holds the entries of all callbacks."""
+    def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
+        """Run when the round has been measured. ``bytes_sent`` holds this rank's bytes by kind."""
 
-    def after_checkpoint(self) -> None:
-        """Run when a checkpoint has been written and further rounds follow."""
+    def after_checkpoint(self) -> PartyPlacement | None:
+        """Run after each checkpoint but the last. Return a placement to restart the run with it."""
+        return None
 
     def stop_reason(self) -> str | None:
         """Return why the run is complete before its last round, or None. This must not communicate.
@@ -76,6 +85,13 @@ class Callback:
         The loop asks before the first round, and after each round and evaluation.
         """
         return None
+
+    def failure(self) -> str | None:
+        """Return why the run cannot continue after the last round, or None. This must not communicate."""
+        return None
+
+    def after_run(self) -> None:
+        """Run when the loop has ended without an exception and background training has stopped."""
 
     def summary(self) -> Mapping[str, str]:
         """Return the rows to add to the table at the end of the run."""

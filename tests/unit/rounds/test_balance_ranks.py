@@ -16,7 +16,8 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
-from hpc_fl.rounds.balance import Balance, Placement
+from hpc_fl.rounds.callbacks.balancing import LoadBalancing
+from hpc_fl.rounds.callbacks.base import PartyPlacement
 from hpc_fl.session import Session, run_sessions
 from hpc_fl.telemetry import read_jsonl
 
@@ -33,11 +34,12 @@ def test_parties_go_where_they_are_trained_sooner() -> None:
     """Rank 1 is three times as fast; the last rank serves the others."""
     sizes = np.array([40, 10, 10, 10, 10, 20, 20])
 
-    def rank(transport: Transport) -> Placement | None:
-        balance = Balance(transport, sizes, ((0, 1), (2, 3, 4, 5, 6), ()), servers=1)
-        assert balance.better(0.0) is None  # nobody has trained yet
-        balance.add(range(7))
-        return balance.better([5.0, 2.5, 0.0][transport.rank])
+    def rank(transport: Transport) -> PartyPlacement | None:
+        seconds = iter([0.0, [5.0, 2.5, 0.0][transport.rank]])
+        balance = LoadBalancing(transport, sizes, ((0, 1), (2, 3, 4, 5, 6), ()), 1, seconds.__next__)
+        assert balance.after_checkpoint() is None  # nobody has trained yet
+        balance.after_round(0, range(7), None)
+        return balance.after_checkpoint()
 
     first, *others = run_ranks(3, rank)
     assert first is not None
@@ -56,7 +58,7 @@ def test_a_run_goes_on_with_the_same_bits_where_parties_have_moved(tmp_path: Pat
         )  # fmt: skip
         folder, sessions = tmp_path / str(balance), []
 
-        def make(placement: Placement | None, held: ExitStack) -> Session:
+        def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
             resume = placement is not None
             session = Session(asked, transport, run_dir=folder, resume=resume, placement=placement, held=held)
             sessions.append(session)

@@ -13,7 +13,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config.run import Stop
 from hpc_fl.errors import ConfigError
 from hpc_fl.report.folder import read_run
-from hpc_fl.rounds.goal import Goal
+from hpc_fl.rounds.callbacks.early_stopping import EarlyStopping
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
 from hpc_fl.training.evaluate import Scores
@@ -23,12 +23,12 @@ ROUNDS = 6
 
 def goal_after(stop: Stop, *scores: tuple[float, float | None]) -> str | None:
     """What is reached after evaluations with these losses and accuracies, half of them in a resumed run."""
-    goal = Goal(stop, classifies=scores[0][1] is not None)
+    goal = EarlyStopping(stop, classifies=scores[0][1] is not None)
     for loss, accuracy in scores:
-        before, goal = goal, Goal(stop, goal.classifies)
-        goal.restore(before.state())
-        goal.add(Scores(loss, accuracy, None))
-    return goal.reached
+        before, goal = goal, EarlyStopping(stop, goal.classifies)
+        goal.restore_meta(before.checkpoint_meta())
+        goal.after_evaluation(Scores(loss, accuracy, None))
+    return goal.stop_reason()
 
 
 @pytest.mark.parametrize(
@@ -98,4 +98,4 @@ def test_a_run_ends_with_the_first_evaluation_that_reaches_its_goal_and_goes_on_
 
 def test_an_accuracy_that_regression_does_not_have_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"stop\.accuracy: got 0\.9 .* expected stop\.loss"):
-        Goal(Stop(accuracy=0.9), classifies=False)
+        EarlyStopping(Stop(accuracy=0.9), classifies=False)

@@ -10,7 +10,7 @@ import torch
 from laws.training_laws import config
 
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.rounds import AgreedRounds, GossipRounds
+from hpc_fl.rounds import GlobalModelRounds, GossipRounds
 from hpc_fl.session import Session
 from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies import FedAvg
@@ -108,7 +108,7 @@ def test_what_an_algorithm_keeps_of_it_is_as_it_was(
         tmp_path, training={"batch_size": 5, "epochs": 1, "executor": executor}, cohort=cohort, parties=5
     )
     rounds = session.federation.rounds
-    assert isinstance(rounds, AgreedRounds)
+    assert isinstance(rounds, GlobalModelRounds)
     rounds.strategy = Remembering()
     counted: list[int] = []
     for number in range(4):

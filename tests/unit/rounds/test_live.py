@@ -9,7 +9,7 @@ import torch
 from laws.training_laws import params_of, run
 from torch.nn.functional import cross_entropy
 
-from hpc_fl.assemble.pace import buffer_of
+from hpc_fl.assemble.scheduler import buffer_size
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
@@ -88,9 +88,9 @@ def test_more_arrivals_than_parties_with_samples_are_refused(simulate: Any, tmp_
 def test_more_first_parties_than_have_samples_are_refused() -> None:
     """Those without labels that count never arrive, and would be waited for."""
     first_four = make_config({"cohort": {"name": "all", "first": 4, "late": "next"}})
-    assert buffer_of(first_four, 4) == 4
+    assert buffer_size(first_four, 4) == 4
     with pytest.raises(ConfigError, match=r"cohort\.first: got 4, expected at most 3, the parties with"):
-        buffer_of(first_four, 3)
+        buffer_size(first_four, 3)
 
 
 def test_one_rank_learns_and_goes_on(tmp_path: Path) -> None:

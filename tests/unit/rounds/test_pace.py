@@ -17,7 +17,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.data import Dataset, from_arrays
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.rounds.pace import Asynchronous, Bounded, Synchronous, Times
+from hpc_fl.rounds.asynchronous.durations import Durations
+from hpc_fl.rounds.asynchronous.virtual_time import VirtualAsynchronous, VirtualSSP, VirtualSynchronous
 from hpc_fl.telemetry import read_jsonl
 from hpc_fl.training.cohort import Listed
 
@@ -59,13 +60,13 @@ def point(folder: Path, transport: Transport | None = None, *, resume: bool = Fa
 
 
 def test_a_slow_party_arrives_with_an_old_version() -> None:
-    """The picture in hpc_fl/rounds/pace.py."""
-    pace = Asynchronous(range(3), Times((1.0, 1.0, 3.5), 0), under_way=3, buffer=2, seed=0)
-    found = [pace.version(number) for number in range(4)]
+    """The picture in hpc_fl/rounds/asynchronous/virtual_time.py."""
+    pace = VirtualAsynchronous(range(3), Durations((1.0, 1.0, 3.5), 0), concurrency=3, buffer=2, seed=0)
+    found = [pace.arrivals(number) for number in range(4)]
     assert [one.parties for one in found] == [(0, 1), (0, 1), (0, 1), (0, 2)]
     assert [one.seconds for one in found] == [1.0, 2.0, 3.0, 4.0]
-    assert dict(found[3].began) == {0: 3, 2: 0}
-    assert found[2].training == {0, 3}
+    assert dict(found[3].started) == {0: 3, 2: 0}
+    assert found[2].in_flight == {0, 3}
 
 
 @given(
@@ -77,83 +78,88 @@ def test_arrivals_keep_their_laws(periods: list[float], under_way: int, buffer: 
     parties = len(periods)
     under_way = min(under_way, parties)
     buffer = min(buffer, under_way)
-    pace = Asynchronous(range(parties), Times(periods, 3, law), under_way, buffer, 3)
-    again = Asynchronous(range(parties), Times(periods, 3, law), under_way, buffer, 3)
-    last = again.version(29)  # asked for at once
+    pace = VirtualAsynchronous(range(parties), Durations(periods, 3, law), under_way, buffer, 3)
+    again = VirtualAsynchronous(range(parties), Durations(periods, 3, law), under_way, buffer, 3)
+    last = again.arrivals(29)  # asked for at once
     seconds, training = 0.0, frozenset[int]()
     for number in range(30):
-        version = pace.version(number)
+        version = pace.arrivals(number)
         assert len(version.parties) == len(set(version.parties)) == buffer
         assert version.seconds >= seconds
-        assert set(version.began.values()) <= training | {number}
-        assert len(version.training) <= under_way
-        seconds, training = version.seconds, version.training
+        assert set(version.started.values()) <= training | {number}
+        assert len(version.in_flight) <= under_way
+        seconds, training = version.seconds, version.in_flight
     assert version == last
 
 
 @given(some.lists(some.floats(0.1, 9), min_size=2, max_size=6), some.integers(0, 4))
 @settings(max_examples=40)
 def test_nobody_is_further_ahead_than_the_bound(periods: list[float], bound: int) -> None:
-    pace, done = Bounded(range(len(periods)), Times(periods, 0), bound), [0] * len(periods)
+    pace, done = VirtualSSP(range(len(periods)), Durations(periods, 0), bound), [0] * len(periods)
     for number in range(60):
-        (party,) = pace.version(number).parties
+        (party,) = pace.arrivals(number).parties
         done[party] += 1
         assert max(done) - min(done) <= bound + 1  # the rounds that are over; one may be under way
     assert min(done) > 0
 
 
 def test_the_first_are_those_that_arrive_first() -> None:
-    times = Times((3.0, 1.0, 2.0, 9.0), 0, links=(0.0, 0.0, 5.0, 0.0))
+    times = Durations((3.0, 1.0, 2.0, 9.0), 0, links=(0.0, 0.0, 5.0, 0.0))
     everybody = Listed([range(4)])
-    assert Synchronous(everybody, times).version(0).seconds == 9.0
-    first = Synchronous(everybody, times, first=2)
-    assert [first.version(0).parties, first.version(1).parties] == [(0, 1), (0, 1)]
-    assert first.version(1).seconds == 6.0
-    late = Synchronous(everybody, times, within=4.0).version(0)
+    assert VirtualSynchronous(everybody, times).arrivals(0).seconds == 9.0
+    first = VirtualSynchronous(everybody, times, first=2)
+    assert [first.arrivals(0).parties, first.arrivals(1).parties] == [(0, 1), (0, 1)]
+    assert first.arrivals(1).seconds == 6.0
+    late = VirtualSynchronous(everybody, times, within=4.0).arrivals(0)
     assert (late.parties, late.seconds) == ((0, 1), 4.0)
 
 
 @pytest.mark.parametrize(("counts", "share"), [(True, 0.49), (False, 0.58)])
 def test_the_first_eight_of_ten_do_not_wait_long(counts: bool, share: float) -> None:
     """With exponential times. Who is late finishes first; where that is lost, a round takes longer."""
-    everybody, times = Listed([range(10)]), Times((1.0,), 1, "exponential")
-    whole = Synchronous(everybody, times).version(2999).seconds
-    first = Synchronous(everybody, times, first=8, counts=counts).version(2999)
+    everybody, times = Listed([range(10)]), Durations((1.0,), 1, "exponential")
+    whole = VirtualSynchronous(everybody, times).arrivals(2999).seconds
+    first = VirtualSynchronous(everybody, times, first=8, keep_late=counts).arrivals(2999)
     assert first.seconds / whole == pytest.approx(share, abs=0.02)
     assert len(first.parties) == 8
 
 
 def test_of_those_that_arrive_together_chance_takes_some() -> None:
-    pace = Synchronous(Listed([range(4)]), Times((1.0,), 3), first=2)
-    counted = [party for number in range(600) for party in pace.version(number).parties]
+    pace = VirtualSynchronous(Listed([range(4)]), Durations((1.0,), 3), first=2)
+    counted = [party for number in range(600) for party in pace.arrivals(number).parties]
     assert all(counted.count(party) == pytest.approx(300, abs=45) for party in range(4))
 
 
 def test_who_was_late_once_comes_back() -> None:
     """Party 3 needs 10 s for its first round, and is then as quick as the others."""
-    times = Times((1.0,), 0, trace=((1.0,), (1.0,), (1.5,), (10.0, *[1.2] * 50)))
-    pace = Synchronous(Listed([range(4)]), times, first=3)
-    first = next(number for number in range(40) if 3 in pace.version(number).parties)
+    times = Durations((1.0,), 0, trace=((1.0,), (1.0,), (1.5,), (10.0, *[1.2] * 50)))
+    pace = VirtualSynchronous(Listed([range(4)]), times, first=3)
+    first = next(number for number in range(40) if 3 in pace.arrivals(number).parties)
     assert first <= 10
 
 
 def test_parties_without_samples_are_never_awaited() -> None:
-    for pace in (Asynchronous([0, 2], Times((1.0,), 0), 2, 1, 0), Bounded([0, 2], Times((1.0,), 0), 1)):
-        assert {party for number in range(9) for party in pace.version(number).parties} == {0, 2}
+    for pace in (
+        VirtualAsynchronous([0, 2], Durations((1.0,), 0), 2, 1, 0),
+        VirtualSSP([0, 2], Durations((1.0,), 0), 1),
+    ):
+        assert {party for number in range(9) for party in pace.arrivals(number).parties} == {0, 2}
 
 
 def test_a_lead_of_four_rounds_doubles_the_steps() -> None:
     """Exponential times, 10 parties."""
     steps = {}
     for bound in (0, 4):
-        pace = Bounded(range(10), Times((1.0,), 1, "exponential"), bound)
-        steps[bound] = next(number for number in range(20_000) if pace.version(number).seconds > 300)
+        pace = VirtualSSP(range(10), Durations((1.0,), 1, "exponential"), bound)
+        steps[bound] = next(number for number in range(20_000) if pace.arrivals(number).seconds > 300)
     assert steps[4] >= 2 * steps[0]
 
 
 def test_a_million_parties_cost_no_more_than_ten() -> None:
-    pace = Asynchronous(range(1_000_000), Times((1.0,), 1, "exponential"), under_way=1000, buffer=10, seed=0)
-    assert len({party for number in range(300) for party in pace.version(number).parties}) > 2980
+    pace = VirtualAsynchronous(
+        range(1_000_000), Durations((1.0,), 1, "exponential"), concurrency=1000, buffer=10, seed=0
+    )
+    assert len({party for number in range(300) for party in pace.arrivals(number).parties}) > 2980
 
 
 def test_late_work_counts_in_the_next_round(tmp_path: Path) -> None:
@@ -203,7 +209,7 @@ def test_admm_reaches_the_optimum_however_often_parties_arrive(pace: Any, tmp_pa
 
 @pytest.mark.parametrize("law", ["exponential", "lognormal"])
 def test_drawn_times_have_their_mean(law: str) -> None:
-    times = Times((2.0,), 5, law, spread=0.4)
+    times = Durations((2.0,), 5, law, spread=0.4)
     drawn = [times.of(0, turn) for turn in range(4000)]
     assert np.mean(drawn) == pytest.approx(2.0, rel=0.05)
     assert len(set(drawn)) == 4000
@@ -211,11 +217,11 @@ def test_drawn_times_have_their_mean(law: str) -> None:
 
 def versions(strategy: dict[str, Any], buffer: int, rounds: int) -> float:
     """The same by hand, with all models kept."""
-    pace, models = Asynchronous(range(3), Times((1.0, 1.5, 4.0), 0), 3, buffer, 0), [3.0]
+    pace, models = VirtualAsynchronous(range(3), Durations((1.0, 1.5, 4.0), 0), 3, buffer, 0), [3.0]
     for number in range(rounds):
-        version, x, moves = pace.version(number), models[-1], []
+        version, x, moves = pace.arrivals(number), models[-1], []
         for party in version.parties:
-            age, start = number - version.began[party], models[version.began[party]]
+            age, start = number - version.started[party], models[version.started[party]]
             counts = (age + 1) ** -0.5
             if strategy["name"] == "fedasync":
                 moves.append(0.6 * counts * (local(start, party) - x))

@@ -11,9 +11,10 @@ from torch import nn
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.flat import FlatModel
-from hpc_fl.rounds.prune import Pruning
+from hpc_fl.rounds.callbacks.pruning import Pruning
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
+from hpc_fl.training.context import Round
 
 
 def pruned(folder: Path, name: str, rounds: int = 6, **more: Any) -> Session:
@@ -74,7 +75,7 @@ def test_a_round_in_which_nothing_counted_only_delays_it() -> None:
     model = FlatModel(nn.Linear(8, 5))
     pruning, params = Pruning(model=model, keep=0.2, rounds=3), model.values.clone()
     for round_ in (0, 1, 3):  # the last round of the schedule is missing
-        pruning(params, round_)
+        pruning.after_server_step(params, Round(number=round_))
     assert pruning.left == pytest.approx(0.2)
 
 

@@ -21,7 +21,7 @@ from hpc_fl.data import Dataset, embedded, from_arrays
 from hpc_fl.errors import ConfigError
 from hpc_fl.models import Ensemble, mlp
 from hpc_fl.resilience.model_file import export_model
-from hpc_fl.rounds import AgreedRounds
+from hpc_fl.rounds.callbacks.distillation import Distillation
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
 
@@ -207,7 +207,6 @@ def test_answers_to_several_labels_are_not_classes(tmp_path: Path) -> None:
     """A softmax would take scores that are all higher for the same answer."""
     data, strategy = {"name": f"{__name__}:several_labels"}, {"name": "distil", "steps": 3}
     session = run(solo(), tmp_path, data=data, partition="shuffle", strategy=strategy)
-    assert isinstance(session.federation.rounds, AgreedRounds)
-    distiller, scores = session.federation.rounds.distiller, torch.zeros(4, 3)
+    distiller, scores = session.federation.callbacks.find(Distillation), torch.zeros(4, 3)
     assert distiller is not None
     assert distiller._pupil._distance(scores, scores + 2) == pytest.approx(4 * 4.0)

@@ -17,7 +17,7 @@ from hpc_fl.training.executor import Trained
 from hpc_fl.training.seeding import Stream
 
 
-class Clock:
+class RoundDeadline:
     """Closes a round when its whole cohort has come; before that, when ``first`` parties of all ranks have,
     or ``within`` seconds after its start. Then no party begins any more, and those under way come too late.
     Made on every rank (collective).

@@ -14,15 +14,18 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.exchange.outbox import finite_rows
 from hpc_fl.flat import FlatModel
+from hpc_fl.rounds.callbacks.base import Callback
 from hpc_fl.rounds.pupil import Pupil, Samples, samples_of_parties
 from hpc_fl.strategies.distil import Distil
 from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.telemetry.spans import Spans
+from hpc_fl.training.context import Round
 from hpc_fl.training.executor import LocalWork, Trained
 from hpc_fl.training.measure import Measure
 
 
 @dataclass(eq=False, kw_only=True)
-class Distiller:
+class Distillation(Callback):
     """Brings one model to the answers of the parties' models, each weighed like its update.
 
     ``placement``: each rank's party ids; ``sizes``: samples of every party; ``shared``: the samples that all
@@ -35,6 +38,7 @@ class Distiller:
     work: LocalWork
     transport: Transport
     ledger: Ledger
+    spans: Spans
     placement: Sequence[Sequence[int]]
     sizes: NDArray[np.int64]
     store: PartyStore
@@ -51,20 +55,21 @@ class Distiller:
             temperature=self.options.temperature,
         )
 
-    def take(self, trained: Trained, received: Tensor, weights: NDArray[np.float32]) -> None:
+    def on_trained(self, trained: Trained, params: Tensor, weights: NDArray[np.float32]) -> None:
         """Keep each party's model and weight as a teacher, unless its update or loss is not finite."""
         sound = (finite_rows(trained.update).cpu() & trained.loss.isfinite().cpu()).tolist()
         for party, row, weight, good in zip(trained.party_ids, trained.update, weights, sound, strict=True):
             if good and weight > 0:
-                self._taken[party] = float(weight), received + row
+                self._taken[party] = float(weight), params + row
 
-    def __call__(self, params: Tensor, cohort: Sequence[int], round_: int) -> None:
-        """Changes ``params`` (n,) in place, alike on all ranks. Every rank must call it."""
-        samples = self._samples()
-        answers = self._answers(samples.x, cohort)
-        self.model.load(params)
-        self._pupil.learn(samples, answers, round_)
-        params[: self.model.trainable] = self.model.params
+    def after_server_step(self, params: Tensor, round_: Round) -> None:
+        """Train the global model on the teachers' mean outputs."""
+        with self.spans("train"):
+            samples = self._samples()
+            answers = self._answers(samples.x, round_.cohort)
+            self.model.load(params)
+            self._pupil.learn(samples, answers, round_.number)
+            params[: self.model.trainable] = self.model.params
 
     def _samples(self) -> Samples:
         if self.shared is None:

@@ -1,0 +1,1 @@
+"""Schedulers, which decide whose updates form a round and from which model version each party starts."""
