@@ -1,8 +1,7 @@
-"""What a party does in a round: configuration -> loss, batches, optimiser, executor."""
+"""Builds a party's local work from the configuration: the loss, the batches and the optimiser."""
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from typing import Final
 
@@ -13,38 +12,39 @@ from torch import Tensor
 from hpc_fl import data
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import find, make_strategy, no_rows
-from hpc_fl.assemble.stages import backward_of
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.pairing.parties import VERTICAL
 from hpc_fl.config.torch_names import WARMUP_COSINE
 from hpc_fl.config.training import Training
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
 from hpc_fl.flat import FlatModel
-from hpc_fl.models.checks import Trial, linear_layer
-from hpc_fl.parallel import Split
-from hpc_fl.privacy.dp_sgd import PrivateBackward
-from hpc_fl.privacy.packages import require_packages
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.models.checks import Trial
 from hpc_fl.training import auto
 from hpc_fl.training.batches import LocalSteps
-from hpc_fl.training.cocoa import Cocoa
-from hpc_fl.training.cohort import Cohort
-from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
-from hpc_fl.training.loop import Backward, LoopExecutor
+from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.losses import IGNORED, LOSSES, ONE_CLASS, Balanced, CustomLoss, Loss
-from hpc_fl.training.measure import Measure, read_samples, share_of
+from hpc_fl.training.measure import read_samples, share_of
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import numbers_kept
 from hpc_fl.training.targets import Target
 
-_LOOKED_AT: Final = 100
-"""Parties whose targets are checked before the start, where rows are read only when parties train."""
+_CHECKED_PARTIES: Final = 100
+"""The number of parties whose targets are checked before the start, if rows are read lazily."""
 
 
 def make_work(config: Config, trial: Trial, parties: Parties, transport: Transport) -> LocalWork:
-    """What a party does in a round; raises where its samples, how many they are, or the model's outputs
-    (``trial``) do not allow it.
+    """Build the local work of a round. Every rank must call this.
+
+    Args:
+        config: The configuration.
+        trial: The result of a trial forward pass of the model.
+        parties: The parties and their samples.
+        transport: The ranks that train.
+
+    Raises:
+        ConfigError: If the loss, the batch size or the schedule does not suit the run.
+        DataError: If a party has too few samples, or a target that the loss cannot take.
+        ModelError: If the model's outputs cannot enter the loss.
     """
     loss = make_loss(config, parties.dataset)
     check_outputs(trial.outputs.float(), loss, parties.dataset)
@@ -93,7 +93,7 @@ def make_work(config: Config, trial: Trial, parties: Parties, transport: Transpo
 
 
 def targets_of(recipe: data.Recipe | None, loss: Loss) -> tuple[Target, ...]:
-    """Those of which the record says more than loss and accuracy."""
+    """Return the targets for which the record has more scores than loss and accuracy."""
     if (
         recipe is None
         or (recipe.classes or 2) > 2
@@ -104,7 +104,7 @@ def targets_of(recipe: data.Recipe | None, loss: Loss) -> tuple[Target, ...]:
 
 
 def _balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
-    """Raises :class:`ConfigError` where samples have no single class, or are not in memory."""
+    """Return the class-balanced loss, from the exact class counts of all ranks."""
     classes = parties.dataset.classes
     single = parties.store.y.dim() == 1 and classes is not None
     if loss is not LOSSES["cross_entropy"] or not single or not parties.store.whole:
@@ -116,13 +116,13 @@ def _balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
 
 
 def optimizer_of(section: Training) -> OptimizerSpec:
-    """The local optimiser, without its schedule."""
+    """Return the local optimiser, without its schedule."""
     rest = None if section.rest is None else OptimizerSpec(section.rest.name, section.rest.options())
     return OptimizerSpec(section.optimizer.name, section.optimizer.options(), rest=rest)
 
 
 def steps_of_each(section: Training) -> tuple[int, ...] | None:
-    """By party, where steps go by speed and that is known."""
+    """Return each party's local steps if they follow known speeds, else None."""
     if section.speeds is None or section.steps is None:
         return None
     fastest = max(section.speeds)
@@ -132,7 +132,18 @@ def steps_of_each(section: Training) -> tuple[int, ...] | None:
 def with_speeds(
     config: Config, model: FlatModel, parties: Parties, work: LocalWork, transport: Transport
 ) -> Config:
-    """``config`` with how fast each party is: as its rank, which is measured now. Every rank must call it."""
+    """Measure each rank's speed and store it for the rank's parties. Every rank must call this.
+
+    Args:
+        config: The configuration.
+        model: The model, whose values are the same afterwards.
+        parties: The parties and their placement.
+        work: The local work of a round.
+        transport: The ranks that train.
+
+    Returns:
+        The configuration with ``training.speeds``, relative to the fastest party.
+    """
     mine = np.array([auto.steps_a_second(model, parties.store, work)])
     by_rank = np.zeros(transport.size)
     transport.allgather(mine, by_rank)
@@ -143,85 +154,17 @@ def with_speeds(
     return config.model_copy(update={"training": config.training.model_copy(update={"speeds": speeds})})
 
 
-def make_executor(
-    config: Config,
-    model: FlatModel,
-    store: data.PartyStore,
-    work: LocalWork,
-    buffers: LocalBuffers,
-    transport: Transport,
-    cohort: Cohort,
-    stages: Split | None,
-    sizes: data.source.Int64Array,
-    ledger: Ledger,
-) -> tuple[Executor, auto.Choice]:
-    """Return the configured executor and the reason for choosing it. Every rank must call this.
-
-    Limits torch to one thread where the measurement, or the resumed run, found that to be enough.
-    """
-    name: str = config.training.executor
-    solver = config.training.solver
-    if solver is not None:
-        linear_layer(model.module, f"training.solver: {solver.name}")
-    if solver is not None and solver.name == "cocoa":
-        if work.loss is not LOSSES["mse"]:
-            raise ConfigError("training.solver: cocoa is for regression by the squared error (loss: mse)")
-        measure = Measure(model, work.loss, transport, ledger)
-        dual = Cocoa(model, store, sizes, solver.options()["l2"], measure)
-        return dual, auto.Choice(LoopExecutor.name, "exact solutions of the dual problem")
-    if stages is not None or config.training.dp is not None:
-        pipelined = f"{config.parallel.total} stages, batch by batch"
-        choice = auto.Choice(
-            LoopExecutor.name, "gradients of single samples" if stages is None else pipelined
-        )
-        return make_loop_executor(config, model, store, work, buffers, stages), choice
-    apart = config.in_real_time or config.streams or max(config.sends_apart.values()) > 1
-    if config.partition.name == VERTICAL or apart:
-        name = LoopExecutor.name  # parties take each step together, or one after the other
-    if name == "auto":
-        share = max(1, -(-cohort.expected() // transport.size))
-        chosen = auto.choose(
-            model,
-            store,
-            work,
-            transport,
-            cohort=share,
-            rounds=config.rounds,
-            sparing=config.comm.threads is None and "OMP_NUM_THREADS" not in os.environ,
-            progress=config.telemetry.progress,
-        )
-    else:
-        chosen = auto.Choice(name, "as configured", config.comm.threads)
-    if chosen.threads is not None:
-        torch.set_num_threads(chosen.threads)
-    if chosen.name == LoopExecutor.name:
-        return make_loop_executor(config, model, store, work, buffers, stages), chosen
-    return auto.make(chosen.name, model, store, work, buffers), chosen
-
-
-def make_loop_executor(
-    config: Config,
-    model: FlatModel,
-    store: data.PartyStore,
-    work: LocalWork,
-    buffers: LocalBuffers,
-    stages: Split | None,
-) -> LoopExecutor:
-    """Build a sequential executor with the configured backward pass: DP-SGD, pipelined or plain.
-
-    Every sequential executor whose updates are sent comes from here, whichever thread runs it.
-    """
-    backward: Backward | None = None
-    if (private := config.training.dp) is not None:
-        require_packages()
-        backward = PrivateBackward(model, work.loss, private.norm, private.multiplier)
-    elif stages is not None:
-        backward = backward_of(model, stages, work)
-    return LoopExecutor(model, store, work, buffers, backward)
-
-
 def check_outputs(outputs: Tensor, loss: Loss, dataset: data.Dataset) -> None:
-    """Raises :class:`ModelError` where the outputs of a few samples cannot enter the loss."""
+    """Check that the model's outputs can enter the loss.
+
+    Args:
+        outputs: The model's outputs for two samples.
+        loss: The loss.
+        dataset: The data set, whose first targets are compared with the outputs.
+
+    Raises:
+        ModelError: If the shapes do not match, or the loss changes its targets in place.
+    """
     classes = dataset.classes
     targets = read_samples(dataset.train, np.arange(2) % len(dataset.train), outputs.device)[1]
     given = f"the model gives outputs of shape {tuple(outputs.shape[1:])} for a sample"
@@ -244,10 +187,7 @@ def check_outputs(outputs: Tensor, loss: Loss, dataset: data.Dataset) -> None:
 
 
 def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:
-    """2 where the model cannot train on a single sample, as BatchNorm over (b, C) cannot; else 1.
-
-    Raises :class:`ConfigError` or :class:`DataError` where there would be such a batch nevertheless.
-    """
+    """Return ``smallest``, the fewest samples that the model trains on, unless a batch would have fewer."""
     if smallest > 1 and config.training.batch_size == 1:
         raise ConfigError("training.batch_size: got 1, but the model's BatchNorm needs 2 or more samples")
     small = np.flatnonzero((parties.sizes > 0) & (parties.sizes < smallest)).tolist()
@@ -261,8 +201,13 @@ def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:
 
 
 def make_loss(config: Config, dataset: data.Dataset) -> Loss:
-    """The configured loss; "auto" is cross-entropy for classes, binary cross-entropy for several labels a
-    sample, mean squared error for regression.
+    """Return the configured loss.
+
+    ``auto`` is cross-entropy for classes, binary cross-entropy for multi-label data, and the mean squared
+    error for regression.
+
+    Raises:
+        ConfigError: If the named loss does not suit the data set's targets.
     """
     name, kind = config.training.loss, no_rows(dataset)[1].dtype.kind
     usual = "cross_entropy" if dataset.classes is not None else "mse" if kind == "f" else "bce"
@@ -275,15 +220,13 @@ def make_loss(config: Config, dataset: data.Dataset) -> Loss:
 
 
 def _check_targets(loss: Loss, parties: Parties, transport: Transport) -> None:
-    """Raises :class:`DataError` where a target of this rank's parties, or of its share of the held-out
-    samples, is not one that the loss can take.
-    """
+    """Raise :class:`DataError` if the loss cannot take one of this rank's training or held-out targets."""
     dataset, labels = parties.dataset, loss is LOSSES["bce"]
     if dataset.train.labels is not None or not (labels or dataset.classes):
         return  # the data set itself has looked at labels (n,); a regression takes any number
     held_out = read_samples(dataset.test, share_of(dataset.test, transport), torch.device("cpu"))[1]
     top, ignored = (1, 0) if dataset.classes is None else (dataset.classes - 1, IGNORED)
-    some = parties.store.of(parties.store.party_ids[:_LOOKED_AT])  # or all, where they are in memory
+    some = parties.store.of(parties.store.party_ids[:_CHECKED_PARTIES])  # or all, where they are in memory
     for part, y in (("training", some.y), ("held-out", held_out)):
         wrong = y[~((y >= 0) & (y <= top) | (y == ignored))]
         if len(wrong):

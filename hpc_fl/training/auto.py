@@ -18,7 +18,6 @@ from hpc_fl.flat import FlatModel
 from hpc_fl.telemetry.track import say
 from hpc_fl.training.batched import MAX_BYTES, VmapExecutor
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
-from hpc_fl.training.hogwild import HogwildExecutor
 from hpc_fl.training.loop import LoopExecutor
 
 WORTH_MEASURING: Final = 60.0
@@ -82,15 +81,6 @@ def choose(
     model.load(received)
     kept.keep(asdict(choice))
     return choice
-
-
-def make(
-    choice: str, model: FlatModel, store: PartyStore, work: LocalWork, buffers: LocalBuffers
-) -> Executor:
-    """The executor of that name."""
-    if choice == VmapExecutor.name:
-        return VmapExecutor(model, store, work)
-    return {one.name: one for one in (LoopExecutor, HogwildExecutor)}[choice](model, store, work, buffers)
 
 
 def _batches(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
