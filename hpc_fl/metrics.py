@@ -146,7 +146,7 @@ class RoundRecords:
             "train_loss": mixed.loss,
             "left_out": list(mixed.left_out),
             **{name: number for name, number in counted.items() if name in self._used},
-            **({} if scores is None else scores.record()),
+            **({} if scores is None else scores.record() | scores.party_labels()),
             **({} if scores is None or self._bits is None else {"bits_per_byte": scores.loss * self._bits}),
             "bytes_sent": {
                 kind: by_rank for kind, by_rank in zip(KINDS, sent, strict=True) if kind in self._used

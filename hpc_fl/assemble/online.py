@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 
 from hpc_fl import data
 from hpc_fl.assemble.before import Before
 from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import make_cohort
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import layout
@@ -41,8 +40,8 @@ class Online:
     parties: Parties
     transport: Transport
     device: torch.device
-    cohort_for: Callable[[Int64Array], Cohort] | None = None
-    record: PrivacyRecord = field(default_factory=PrivacyRecord)
+    cohort_for: Callable[[Int64Array], Cohort]
+    record: PrivacyRecord
 
     def __call__(self, round_: int) -> Cohort | None:
         """Read the data if that is due before round ``round_``, counted from 0. Every rank must call this.
@@ -83,6 +82,4 @@ class Online:
         for reason in found.unbounded:
             self.record.no_bound(reason)
         parties.become(found)
-        if self.cohort_for is None:
-            return make_cohort(self.config, parties.sizes)
         return self.cohort_for(parties.sizes)

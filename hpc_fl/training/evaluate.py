@@ -57,11 +57,17 @@ class Scores:
 
     def record(self) -> dict[str, Any]:
         """Return the scores as keys of a metrics record, without those that do not apply."""
-        found = {field: getattr(self, field) for field in self.__slots__ if field != "told"}
-        found[f"party_{self.party_scores_on}_accuracy"] = self.party_accuracy
-        if self.party_accuracy is None and self.by_party is None:
-            del found["party_scores_on"]
+        found = {
+            name: getattr(self, name) for name in self.__slots__ if name not in ("told", "party_scores_on")
+        }
         return {k: v for k, v in found.items() if v is not None} | dict(self.told or {})
+
+    def party_labels(self) -> dict[str, Any]:
+        """Return the record keys that say whether the parties' scores are training or test scores."""
+        if self.party_accuracy is None:
+            return {} if self.by_party is None else {"party_scores_on": self.party_scores_on}
+        on = self.party_scores_on
+        return {"party_scores_on": on, f"party_{on}_accuracy": self.party_accuracy}
 
 
 @dataclass(eq=False)

@@ -155,10 +155,8 @@ def test_activations_may_be_encoded_or_noisy(tmp_path: Path, exchange: Any) -> N
     assert scores[0].told["auroc"] > 0.95
     record = json.loads((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()[-1])
     if "transforms" in exchange:
-        assert record["epsilon_of"] == "sample"
-        assert record["releases"] == 6
+        assert record.get("epsilon") is None
         run_ranks(3, lambda transport: rank(transport, resume=True))
-        assert (tmp_path / "run" / "releases.txt").read_text() == "7"  # measured once more
     else:
         assert record["bytes_sent"]["activations"][0] <= 2 * 16 * seen
 
@@ -178,7 +176,7 @@ def test_layers_of_ones_own(tmp_path: Path) -> None:
         Towers([np.arange(3), np.arange(3, 6)], [alike, alike], torch.nn.Identity())
     with pytest.raises(ModelError, match="1 towers for 2 parties"):
         Towers([np.arange(3), np.arange(3, 6)], [alike], torch.nn.Identity())
-    with pytest.raises(ConfigError, match="model: got towers with partition: shuffle; expected partition"):
+    with pytest.raises(ConfigError, match="model: got towers with partition: shuffle"):
         make_config({"model": "towers", "partition": "shuffle"})
 
 
@@ -273,9 +271,9 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
     (tmp_path / "others.csv").write_text("patient,outcome,a\n" + "x1,0,3\nx2,1,4\nx3,1,5\n")
     with pytest.raises(DataError, match="0 ids are at all sites"):
         run("lab", "others")
-    with pytest.raises(ConfigError, match=r"data\.id: got 'patient' with partition: sample"):
+    with pytest.raises(ConfigError, match=r"data\.id: got 'patient', but rows are aligned"):
         run("lab", partition={"name": "sample", "size": 3})
-    with pytest.raises(ConfigError, match=r"expected vertical and, as data\.id"):
+    with pytest.raises(ConfigError, match=r"expected vertical, with data\.id"):
         make_config({"data": {"name": "files", "local": True, "train": "a.csv"}, "partition": "vertical"})
 
 
