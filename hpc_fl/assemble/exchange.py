@@ -88,6 +88,7 @@ def make_exchange(
         "layouts": layouts,
         "device": model.device,
         "spans": context.spans,
+        "sparse": config.exchange.codec.spec.selects,
     }
     if tracked := tracked_buffers(config, strategy):
         damping = damping_of(context, parameters)

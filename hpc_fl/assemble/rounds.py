@@ -8,6 +8,7 @@ from math import prod
 from typing import Any, TypeVar
 
 from hpc_fl import data
+from hpc_fl.assemble.aggregation import is_robust
 from hpc_fl.assemble.callbacks import make_distillation, make_pruning
 from hpc_fl.assemble.exchange import make_exchange
 from hpc_fl.assemble.executor import make_executor
@@ -23,6 +24,7 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import PayloadExchange
 from hpc_fl.exchange.elements import OwnElements
+from hpc_fl.robust.consensus import RobustConsensusEvaluator
 from hpc_fl.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.rounds.callbacks.base import Callback
 from hpc_fl.rounds.callbacks.duality_gap import DualityGap
@@ -122,12 +124,13 @@ def _model_callbacks(site: Site, strategy: Strategy) -> Iterator[Callback]:
 def _gossip(site: Site) -> GossipRounds:
     assert site.schedule is not None
     strategy, context = make_decentralised(site.config), site.exchange_context()
+    consensus = RobustConsensusEvaluator if is_robust(site.config) else ConsensusEvaluator
     return GossipRounds(
         samples=site.parties.sizes,
         work=site.work,
         strategy=strategy,
         exchange=make_gossip_exchange(context, strategy, site.schedule),
-        evaluator=_evaluator(ConsensusEvaluator, site, parties=site.config.parties),
+        evaluator=_evaluator(consensus, site, parties=site.config.parties),
         transforms=make_transforms(context, site.model.shared_segments),
         **_common_arguments(site),
     )

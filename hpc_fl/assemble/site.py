@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from hpc_fl import data
+from hpc_fl.assemble.aggregation import make_local_buffers
 from hpc_fl.assemble.before import NOTHING, Before
 from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
 from hpc_fl.assemble.dp_sgd import with_calibrated_noise
@@ -272,7 +273,7 @@ def make_site(
     secret = make_secret_cohort(config, world)
     drawn = secret or make_cohort(config, parties.sizes)
     cohort = in_virtual_time(config, drawn, parties.sizes, transport)
-    buffers = LocalBuffers(flat)
+    buffers = make_local_buffers(config, flat)
     work = make_work(config, built.trial, parties, transport)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)

@@ -1,4 +1,4 @@
-"""A smaller model that answers as the run's model does: made after the last round."""
+"""Distils the trained model into a smaller student after the last round."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from typing import Final
 import torch
 from torch import nn
 
+from hpc_fl.assemble.aggregation import is_robust
 from hpc_fl.assemble.model import make_model
 from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.work import check_outputs
 from hpc_fl.config.run import StudentSection
 from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice.forward import DeviceDispatcher
-from hpc_fl.rounds.pupil import Pupil, samples_of_parties
+from hpc_fl.rounds.student import StudentTrainer, samples_of_parties
 from hpc_fl.slots import fitting_input
 from hpc_fl.training.evaluate import Evaluator, Scores
 from hpc_fl.training.executor import LocalBuffers
@@ -25,7 +26,7 @@ _BATCH: Final = 256
 
 @dataclass(frozen=True)
 class Student:
-    """``model`` before and after it has learned. Making one is collective."""
+    """The student ``model`` of a run. Every rank must create one."""
 
     site: Site
     section: StudentSection
@@ -33,7 +34,7 @@ class Student:
 
     @classmethod
     def of(cls, site: Site, section: StudentSection) -> Student:
-        """Raises :class:`ModelError` for a module that cannot take the data."""
+        """Build the student, or raise :class:`ModelError` if its module cannot take the data."""
         config, dataset = site.config.model_copy(update={"model": section.model}), site.parties.dataset
         model, trial = make_model(config, dataset, site.world, site.model.device, None)
         check_outputs(trial.outputs.float(), site.work.loss, dataset)
@@ -52,14 +53,15 @@ class Student:
         with torch.no_grad():
             batches = torch.split(samples.x, _BATCH) if len(samples.x) else ()
             answers = [forward(fitting_input(teacher, x)).float() for x in batches]
-        pupil = Pupil(
+        trainer = StudentTrainer(
             model=model,
             work=site.work,
             measure=measure,
             steps=self.section.steps,
             temperature=self.section.temperature,
+            robust_over=site.transport if is_robust(site.config) else None,
         )
-        pupil.learn(samples, torch.cat(answers) if answers else samples.x, 0)
+        trainer.learn(samples, torch.cat(answers) if answers else samples.x, 0)
         model.collect_buffers()
         statistics = model.values[model.trainable :].clone()
         measure.reduce(statistics, "allreduce")

@@ -113,6 +113,7 @@ class Exchange(ABC):
         damping: By buffer, a factor by which updates are scaled before they are encoded.
         failing: The parties with ids below this number report a NaN loss. This is the ``nan`` attack on a run
             that shares no parameters.
+        sparse: Whether the codec sends only some elements of an update.
 
     Attributes:
         left_out: The parties of this rank that the current call has excluded so far. The producer of the
@@ -129,6 +130,7 @@ class Exchange(ABC):
     tracked: Collection[str] = ()
     damping: Mapping[str, float] = field(default_factory=dict)
     failing: int = 0
+    sparse: bool = False
     left_out: list[int] = field(default_factory=list, init=False)
     _ended: Callable[[Sequence[int]], Round] = field(default_factory=lambda: lambda _: Round(), init=False)
 

@@ -29,6 +29,7 @@ MOVED: Final[dict[str, dict[str, str]]] = {
         )
     },
     "rounds.prune": {"rounds.callbacks.pruning": ""},
+    "rounds.pupil": {"rounds.student": "Pupil=StudentTrainer"},
 }
 """For each old module: the modules that hold its contents now, each with its renamed names as OLD=NEW."""
 

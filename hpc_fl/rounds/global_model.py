@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from hpc_fl.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.flat import STATISTICS
 from hpc_fl.multidevice import concatenate
 from hpc_fl.rounds.asynchronous.scheduler import Scheduler
@@ -123,6 +124,7 @@ class GlobalModelRounds(Rounds):
         self._register_local_training(self.work.optimizer)
         self._register_transforms(exchange.transforms)
         registry.add_parties("exchange", exchange.state, exchange.restore)
+        registry.add_shared("statistics", exchange.shared_state, exchange.restore_shared)
         self.scheduler.register_state(registry, model_placement(model))
         placement = model_placement(model, self.selection.host_state)
         registry.add_shared_dict("selection", self.selection.shared, placement)
@@ -144,15 +146,19 @@ class GlobalModelRounds(Rounds):
             agreed=self.params,
             expected=self.cohort.expected(),
             ages=self.scheduler.staleness(round_),
+            robust=self.exchange.robust,
+            sparse=self.exchange.sparse,
         )
         strategy = serving(self.strategy, context)
         self.exchange.serve(
             context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
         )
         updates = self.selection.after(self._updates(strategy, mine, round_), cohort, round_)
+        before = {party: dict(self._party_state.get(party, {})) for party in mine if self.exchange.tracked}
         mixed = self.exchange(updates, round_, total=total, stop=stop)
         # A party that the selection did not ask to send has trained all the same.
         self._rollback.end(mine, frozenset(mixed.counted) | self.selection.silent(cohort))
+        self._reconcile(strategy, before, mixed.deliveries)
         self.local_models.arrived(mixed.buffers["update"])
         if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
             self._server_step(strategy, context, mixed, total)
@@ -160,11 +166,22 @@ class GlobalModelRounds(Rounds):
         self.scheduler.end_round(round_, self.params, self._background_hook)
         return cohort, mixed
 
+    def _reconcile(self, strategy: Strategy, before: PartyStates, deliveries: Mapping[int, Delivery]) -> None:
+        """Make each party's state reflect what the server applies, where the exchange altered its update."""
+        for party, delivery in deliveries.items():
+            if delivery.forged:  # A simulated attacker keeps the state of its true update.
+                continue
+            if strategy.paired:
+                own = self._party_state.setdefault(party, {})
+                own.update(strategy.reconcile(before[party], delivery, self._server_state))
+            self.selection.reconcile(party, delivery)
+
     def _server_step(self, strategy: Strategy, context: Round, mixed: Mixed, total: float) -> None:
         """Apply the aggregate to the global model, identically on every rank."""
         means = {name: mean for name, mean in mixed.buffers.items() if name != STATISTICS}
         self.selection.complete(means, mixed.weight / total if total else 0.0)
-        ended = replace(context, counted=mixed.counted)
+        applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
+        ended = replace(context, counted=mixed.counted, applied=applied)
         with self.spans("decode"), unmoved(self._without_gradient(mixed.buffers)):
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)

@@ -1,6 +1,4 @@
-"""Choosing parties by what they find: before they train, by their loss, or after it, by the size of their
-update.
-"""
+"""Client selection by the parties' losses before they train, or by their updates afterwards."""
 
 from __future__ import annotations
 
@@ -16,6 +14,7 @@ from torch import Tensor
 from hpc_fl.counter import extend_keys, key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.exchange import Updates
+from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.exchange.outbox import finite_rows
 from hpc_fl.flat import STATISTICS, FlatModel
 from hpc_fl.state import PartyStates
@@ -28,11 +27,14 @@ Numbers = NDArray[np.float64]
 
 @dataclass(kw_only=True)
 class Selection:
-    """What narrows down the drawn parties; here nothing. Every rank must call its methods; all choose alike.
+    """Narrows the drawn cohort. This base class keeps all of it.
 
-    ``sent``: who has sent something in the last round, whose weighted sum stands for that of all ranks'
-    parties; None: all. ``shared`` and ``parties``: what it keeps, on all ranks alike and of the parties
-    hosted here, for checkpoints.
+    Every rank must call the methods, and all ranks make the same choice.
+
+    Attributes:
+        sent: The parties that sent an update in the last round, or None if all did.
+        shared: State for checkpoints that is identical on every rank.
+        parties: State for checkpoints of each hosted party.
     """
 
     host_state: ClassVar[tuple[str, ...]] = ()
@@ -46,23 +48,27 @@ class Selection:
         return frozenset() if self.sent is None else frozenset(cohort) - self.sent
 
     def before(self, drawn: tuple[int, ...], params: Tensor) -> tuple[int, ...]:
-        """Who trains, ascending. ``params`` (n,): the agreed values."""
+        """Return the parties that train, in ascending order, given the global model ``params`` (n,)."""
         return drawn
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
-        """What those who have trained send."""
+        """Yield what the trained parties send."""
         yield from updates
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
-        """Changes the ``means`` over those who sent, which are this ``share`` of all weight, to what stands
-        for all who trained.
-        """
+        """Turn the senders' ``means`` into estimates for the cohort, given their share of its weight."""
+
+    def reconcile(self, party: int, delivery: Delivery) -> None:
+        """Correct a party's record of its ``update``, if it keeps one, by what the exchange changed."""
+        if (known := self.parties.get(party, {}).get("update")) is not None:
+            known.add_(delivery.applied["update"] - delivery.reported["update"])
 
 
 @dataclass(kw_only=True)
 class HighestLoss(Selection):
-    """Cho, Wang, Joshi: Towards Understanding Biased Client Selection in Federated Learning, AISTATS 2022
-    (power-of-choice): of those drawn, the ``size`` whose samples the agreed model knows least.
+    """Power-of-choice: trains the ``size`` drawn parties on which the global model has the highest loss.
+
+    Cho, Wang, Joshi: Towards Understanding Biased Client Selection in Federated Learning, AISTATS 2022.
     """
 
     size: int
@@ -93,7 +99,7 @@ class HighestLoss(Selection):
 
 @dataclass(kw_only=True)
 class _Held(Selection):
-    """Holds updates until all parties have trained, 4n bytes each, and measures them."""
+    """Holds all updates of a round, 4n bytes each, to compare their norms."""
 
     measure: Measure
 
@@ -106,9 +112,9 @@ class _Held(Selection):
         places, found = {party: place for place, party in enumerate(cohort)}, np.zeros((2, len(cohort)))
         for one in held:
             rows = torch.cat([buffer for name, buffer in one.buffers.items() if name != STATISTICS], 1)
-            sound = finite_rows(rows) & one.losses.isfinite().to(rows.device)
-            lengths = rows.norm(dim=1).where(sound, 0.0).cpu().numpy() * one.weights
-            found[:, [places[party] for party in one.party_ids]] = lengths, ~sound.cpu().numpy()
+            valid = finite_rows(rows) & one.losses.isfinite().to(rows.device)
+            lengths = rows.norm(dim=1).where(valid, 0.0).cpu().numpy() * one.weights
+            found[:, [places[party] for party in one.party_ids]] = lengths, ~valid.cpu().numpy()
         self.measure.reduce(found, "control")
         return places, found[0], found[1] > 0
 
@@ -119,9 +125,10 @@ def _hold(updates: Iterable[Updates]) -> list[Updates]:
 
 @dataclass(kw_only=True)
 class ByNorm(_Held):
-    """Chen, Horvath, Richtarik: Optimal Client Sampling for Federated Learning, TMLR 2022: of those that have
-    trained, about ``size`` send, the likelier the longer their weighted update is; it counts 1/p as much, so
-    that the sum is that of all in the mean.
+    """Samples about ``size`` senders with probabilities that grow with the norm of their weighted update.
+
+    An update sent with probability p is weighted by 1/p, so the sum is unbiased. Chen, Horvath, Richtarik:
+    Optimal Client Sampling for Federated Learning, TMLR 2022.
     """
 
     size: int
@@ -129,14 +136,14 @@ class ByNorm(_Held):
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         held = _hold(updates)
-        places, norms, unsound = self._lengths(held, cohort)
-        chances = np.maximum(likely(norms, self.size), unsound)  # what is not finite is left out by name
+        places, norms, invalid = self._lengths(held, cohort)
+        probabilities = np.maximum(likely(norms, self.size), invalid)  # The exchange reports non-finite ones.
         names = extend_keys(np.array(key(self.seed, Stream.SELECTION, round_), np.uint64), np.array(cohort))
-        sends = names.astype(np.float64) * 2.0**-64 < chances
+        sends = names.astype(np.float64) * 2.0**-64 < probabilities
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
         for one in held:
             rows = np.array([places[party] for party in one.party_ids])
-            yield from _some(one, sends[rows], chances[rows])
+            yield from _some(one, sends[rows], probabilities[rows])
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
         for mean in means.values():
@@ -145,13 +152,14 @@ class ByNorm(_Held):
 
 @dataclass(kw_only=True)
 class Predicted(_Held):
-    """Ribero, Vikalo: Communication-Efficient Federated Learning via Optimal Client Sampling, 2020: how a
-    party's update changes is taken for an Ornstein-Uhlenbeck process, which is expected to be ``persistence``
-    times what it was. The ``size`` parties that are furthest from what was expected say by how much. Of the
-    others the expected updates count, whose weighted mean all ranks have.
+    """Predicts each party's update, and has the ``size`` parties with the largest errors send a correction.
 
-    ``persistence`` is that of the last round, by least squares over all parties. Kept: ``mean`` (n,) and
-    ``persistence``, 1 at first; by party ``update`` (n,), its last as the others know it.
+    Updates are modelled as an Ornstein-Uhlenbeck process: the prediction is ``persistence`` times the last
+    known update, with ``persistence`` fitted by least squares over all parties in the previous round. Ribero,
+    Vikalo: Communication-Efficient Federated Learning via Optimal Client Sampling, 2020.
+
+    The shared state is ``mean`` (n,), the weighted mean of the known updates, and ``persistence``, which
+    starts at 1. Each party holds its known ``update`` (n,).
     """
 
     size: int
@@ -169,8 +177,8 @@ class Predicted(_Held):
         self.measure.reduce(products, "control")
         if products[1] > 0:
             self.shared["persistence"].fill_(min(1.0, max(0.0, products[0] / products[1])))
-        places, errors, unsound = self._lengths(held, cohort)
-        sends = unsound.copy()
+        places, errors, invalid = self._lengths(held, cohort)
+        sends = invalid.copy()
         sends[np.argsort(-errors, kind="stable")[: self.size]] = True
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
         if "mean" in self.shared:
@@ -178,28 +186,30 @@ class Predicted(_Held):
         for one in held:
             rows = np.array([places[party] for party in one.party_ids])
             for party, row, place in zip(one.party_ids, one.buffers["update"], rows, strict=True):
-                if sends[place] and not unsound[place]:
+                if sends[place] and not invalid[place]:
                     self.parties[party]["update"] += row
             yield from _some(one, sends[rows], np.ones(len(rows)))
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
-        news = means["update"]
-        known = self.shared.setdefault("mean", torch.zeros_like(news))
-        news.copy_(known.add_(news, alpha=share))
+        differences = means["update"]
+        known = self.shared.setdefault("mean", torch.zeros_like(differences))
+        differences.copy_(known.add_(differences, alpha=share))
 
 
 @dataclass(kw_only=True)
 class Lazy(Selection):
-    """Sun, Chen, Giannakis, Yang, Yang: Lazily Aggregated Quantized Gradient Innovation for Communication-
-    Efficient Federated Learning, IEEE TPAMI 2022 (LAQ, equation 13): a party sends by what its update differs
-    from the one that the others know, if that is much, and else nothing. The means of the last ``memory``
-    rounds say what is much: with p the party's share of all weight, and M parties,
+    """Has a party send the difference from its last known update, and only if that difference is large.
 
-        (M p |difference|)^2 > threshold * mean of |mean update|^2
+    With p the party's share of all weight and M parties, a party sends if::
 
-    In each round another party sends in any case, so that none is silent for more than M rounds. ``shares``:
-    p of every party. Kept: ``mean`` (n,) and ``moved`` (memory,); by party ``update`` (n,), as the others
-    know it.
+        (M p |difference|)^2 > threshold * mean of |mean update|^2 over the last ``memory`` rounds
+
+    One party in turn always sends, so none is silent for more than M rounds. Sun, Chen, Giannakis, Yang,
+    Yang: Lazily Aggregated Quantized Gradient Innovation for Communication-Efficient Federated Learning, IEEE
+    TPAMI 2022 (LAQ, equation 13).
+
+    ``shares`` holds p for every party. The shared state is ``mean`` (n,) and ``moved`` (memory,). Each party
+    holds its known ``update`` (n,).
     """
 
     threshold: float
@@ -210,7 +220,7 @@ class Lazy(Selection):
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         moved = self.shared.setdefault("moved", torch.zeros(self.memory))
-        much = np.sqrt(self.threshold * moved.mean().item()) / len(cohort)
+        limit = np.sqrt(self.threshold * moved.mean().item()) / len(cohort)
         places, sends = {party: place for place, party in enumerate(cohort)}, np.zeros(len(cohort))
         sends[round_ % len(cohort)] = 1
         for one in updates:
@@ -220,7 +230,7 @@ class Lazy(Selection):
                 known = self.parties.setdefault(party, {"update": torch.zeros_like(row)})["update"]
                 # If either is not finite, the party sends, and the exchange excludes and reports it.
                 length = float(row.sub_(known).norm()) + 0 * float(loss)
-                if sends[place] or not self.shares[party] * length <= much:
+                if sends[place] or not self.shares[party] * length <= limit:
                     sends[place] = 1
                     known += row if np.isfinite(length) else 0
             yield from _some(one, sends[rows] > 0, np.ones(len(rows)))
@@ -228,33 +238,34 @@ class Lazy(Selection):
         self.sent = frozenset(party for party, place in places.items() if sends[place])
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
-        news = means["update"]
-        known = self.shared.setdefault("mean", torch.zeros_like(news))
-        news.copy_(known.add_(news, alpha=share))
+        differences = means["update"]
+        known = self.shared.setdefault("mean", torch.zeros_like(differences))
+        differences.copy_(known.add_(differences, alpha=share))
         self.shared["moved"] = self.shared["moved"].roll(1)
-        self.shared["moved"][0] = news.square().sum()
+        self.shared["moved"][0] = differences.square().sum()
 
 
 def likely(norms: Numbers, size: int) -> Numbers:
-    """The probabilities that make the variance of the sum least, where ``size`` are chosen in the mean:
-    equation 7 there. Those whose update is zero are not chosen.
+    """Return the sampling probabilities of least variance for ``size`` expected senders (equation 7).
+
+    A party whose update is zero is never chosen.
     """
     count, order = len(norms), np.argsort(norms)
     if size >= np.count_nonzero(norms):
         return (norms > 0).astype(np.float64)
     sums = np.cumsum(norms[order])
-    left = size - count + np.arange(1, count + 1)  # of the size, for the smallest 1, 2, ... norms
+    left = size - count + np.arange(1, count + 1)  # the senders left for the smallest 1, 2, ... norms
     fits = (left > 0) & (left * norms[order] <= sums)
     last = int(np.flatnonzero(fits)[-1])
     found: Numbers = np.minimum(1.0, norms * left[last] / sums[last])
     return found
 
 
-def _some(updates: Updates, chosen: NDArray[np.bool_], chances: Numbers) -> Iterator[Updates]:
-    """The ``chosen`` rows, each weighing as much more as its chance was small."""
+def _some(updates: Updates, chosen: NDArray[np.bool_], probabilities: Numbers) -> Iterator[Updates]:
+    """Yield the ``chosen`` rows, with their weights divided by their probabilities."""
     rows: list[int] = np.flatnonzero(chosen).tolist()
     if rows:
         ids = [updates.party_ids[row] for row in rows]
-        weights = (updates.weights[rows] / chances[rows]).astype(np.float32)
+        weights = (updates.weights[rows] / probabilities[rows]).astype(np.float32)
         buffers = {name: buffer[rows] for name, buffer in updates.buffers.items()}
         yield Updates(ids, buffers, weights, updates.losses[rows])

@@ -6,6 +6,9 @@ paper keeps -alpha s_i and -alpha s), and p_i the party's share of all parties' 
 
     local steps follow g + alpha (x_i - x + s_i)
     s <- s + sum_i p_i (x_i - x)      x <- x + mean of x_i - x + s
+
+Under a sparse codec, only the elements that some party has sent take the step. Otherwise an element would
+move by the same s in every round until it is sent again, which diverges.
 """
 
 from dataclasses import dataclass
@@ -28,4 +31,4 @@ class FedDyn(FedDynSpec, Dual):
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         state[WAY].add_(update, alpha=self.round.share)
-        params.add_(update).add_(state[WAY])
+        params.add_(update).add_(state[WAY].masked_fill(update == 0, 0) if self.round.sparse else state[WAY])

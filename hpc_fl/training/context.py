@@ -56,7 +56,9 @@ class Round:
         ages: Each cohort party's staleness, in versions of the global model.
         agreed: The global model (n,) at the start of the round.
         expected: The mean size of a cohort.
+        applied: After the exchange, each counted hosted party's tracked rows as the server accepted them.
         robust: Whether a robust rule aggregates the updates.
+        sparse: Whether the codec sends only some elements, so that a zero in the aggregate means unsent.
         optimizer: The local optimiser with its schedule.
     """
 
@@ -72,7 +74,9 @@ class Round:
     ages: Mapping[int, int] = field(default_factory=dict)
     agreed: Tensor | None = field(default=None, compare=False, repr=False)
     expected: float = 1.0
+    applied: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict, compare=False, repr=False)
     robust: bool = False
+    sparse: bool = False
     optimizer: OptimizerSpec | None = field(default=None, compare=False, repr=False)
 
     def scheduled(self, lr: float) -> float:

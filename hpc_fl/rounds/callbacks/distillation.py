@@ -1,4 +1,4 @@
-"""What follows the averaging of parameters in a round of :mod:`hpc_fl.strategies.distil`."""
+"""The distillation that follows the averaging in each round of :mod:`hpc_fl.strategies.distil`."""
 
 from __future__ import annotations
 
@@ -14,23 +14,39 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.exchange.outbox import finite_rows
 from hpc_fl.flat import FlatModel
+from hpc_fl.robust.consensus import median_over_ranks
+from hpc_fl.robust.median import FEWEST_FOR_MEDIAN, Median
 from hpc_fl.rounds.callbacks.base import Callback
-from hpc_fl.rounds.pupil import Pupil, Samples, samples_of_parties
+from hpc_fl.rounds.student import Samples, StudentTrainer, samples_of_parties
 from hpc_fl.strategies.distil import Distil
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import LocalWork, Trained
+from hpc_fl.training.losses import LOSSES
 from hpc_fl.training.measure import Measure
 
 
 @dataclass(eq=False, kw_only=True)
 class Distillation(Callback):
-    """Brings one model to the answers of the parties' models, each weighed like its update.
+    """Trains the averaged model to match the outputs of the round's party models, the teachers.
 
-    ``placement``: each rank's party ids; ``sizes``: samples of every party; ``shared``: the samples that all
-    ranks have, or None: then those of ``store``. With ``shared`` the answers travel, once a round; without it
-    the models do, as "broadcast".
+    A teacher is the global model plus the party's update as the server accepted it, so clipping, robust rules
+    and simulated attacks apply to it too. The target is the weighted mean of the teachers' outputs, or their
+    coordinate-wise median under a robust rule.
+
+    Attributes:
+        options: The strategy, with the number of steps and the temperature.
+        model: The working model.
+        work: The optimiser, the loss and the batch size.
+        transport: The ranks that take part.
+        ledger: Counts the bytes that are sent.
+        spans: The timers.
+        placement: The ids of the parties that each rank hosts.
+        sizes: The number of samples of every party.
+        store: The samples of the hosted parties.
+        shared: Samples that every rank has, for which the teachers' outputs are sent. With None, the parties'
+            own samples are used, and every teacher is broadcast.
     """
 
     options: Distil
@@ -43,11 +59,12 @@ class Distillation(Callback):
     sizes: NDArray[np.int64]
     store: PartyStore
     shared: Tensor | None
-    _taken: dict[int, tuple[float, Tensor]] = field(default_factory=dict, init=False)
+    _teachers: dict[int, tuple[float, Tensor]] = field(default_factory=dict, init=False)
+    _start: Tensor | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self._measure = Measure(self.model, self.work.loss, self.transport, self.ledger)
-        self._pupil = Pupil(
+        self._student = StudentTrainer(
             model=self.model,
             work=self.work,
             measure=self._measure,
@@ -56,20 +73,36 @@ class Distillation(Callback):
         )
 
     def on_trained(self, trained: Trained, params: Tensor, weights: NDArray[np.float32]) -> None:
-        """Keep each party's model and weight as a teacher, unless its update or loss is not finite."""
-        sound = (finite_rows(trained.update).cpu() & trained.loss.isfinite().cpu()).tolist()
-        for party, row, weight, good in zip(trained.party_ids, trained.update, weights, sound, strict=True):
-            if good and weight > 0:
-                self._taken[party] = float(weight), params + row
+        """Keep each party's model and weight, unless its update or loss is not finite."""
+        if self._start is None:
+            self._start = params[: self.model.shared].clone()
+        finite = (finite_rows(trained.update).cpu() & trained.loss.isfinite().cpu()).tolist()
+        for party, row, weight, valid in zip(trained.party_ids, trained.update, weights, finite, strict=True):
+            if valid and weight > 0:
+                self._teachers[party] = float(weight), params + row
 
     def after_server_step(self, params: Tensor, round_: Round) -> None:
-        """Train the global model on the teachers' mean outputs."""
+        """Train the global model on the teachers' combined outputs."""
         with self.spans("train"):
+            self._keep_accepted(round_)
             samples = self._samples()
-            answers = self._answers(samples.x, round_.cohort)
+            self.model.module.eval()
+            if round_.robust:
+                targets = self._median_outputs(samples.x, round_.counted, params)
+            else:
+                targets = self._mean_outputs(samples.x, round_.counted)
             self.model.load(params)
-            self._pupil.learn(samples, answers, round_.number)
+            self._student.robust_over = self.transport if round_.robust else None
+            self._student.learn(samples, targets, round_.number)
             params[: self.model.trainable] = self.model.params
+
+    def _keep_accepted(self, round_: Round) -> None:
+        """Drop the teachers whose update did not count, and give the others their accepted update."""
+        start, self._start = self._start, None
+        self._teachers = {party: one for party, one in self._teachers.items() if party in round_.counted}
+        for party, (_, teacher) in self._teachers.items():
+            if start is not None and party in round_.applied:
+                teacher[: len(start)].copy_(start + round_.applied[party]["update"])
 
     def _samples(self) -> Samples:
         if self.shared is None:
@@ -78,11 +111,32 @@ class Distillation(Callback):
         return Samples(self.shared, np.where(rows % self.transport.size == self.transport.rank, rows, -1))
 
     @torch.no_grad()
-    def _answers(self, x: Tensor, cohort: Sequence[int]) -> Tensor:
-        """The weighted mean of the outputs of all models taken, for each of ``x``."""
-        self.model.module.eval()
+    def _median_outputs(self, x: Tensor, parties: Sequence[int], averaged: Tensor) -> Tensor:
+        """Return the median of the teachers' outputs. The ``averaged`` model fills up to three teachers."""
+        outputs = [self._comparable_outputs(x, model) for _, model in self._models(parties)]
+        own = self._comparable_outputs(x, averaged)
+        if self.shared is None or self.transport.rank == 0:
+            outputs += [own] * (FEWEST_FOR_MEDIAN - len(parties))
+        rows = torch.stack(outputs) if outputs else own.new_empty(0, *own.shape)
+        if self.shared is None:
+            return Median()(rows, torch.ones(len(rows))).to(x.device)
+        median = median_over_ranks(self.transport, rows.flatten(1), self.ledger, "broadcast")
+        assert median is not None
+        return median.view_as(own).to(x.device)
+
+    def _comparable_outputs(self, x: Tensor, values: Tensor) -> Tensor:
+        """Return a model's outputs in host memory. Logits are normalised, since their offset is arbitrary."""
+        if not len(x):
+            return torch.zeros(0)
+        self.model.load(values)
+        outputs = torch.cat([*self._measure.outputs(x)]).float().cpu()
+        return outputs.log_softmax(-1) if self.work.loss is LOSSES["cross_entropy"] else outputs
+
+    @torch.no_grad()
+    def _mean_outputs(self, x: Tensor, parties: Sequence[int]) -> Tensor:
+        """Return the weighted mean of the teachers' outputs for ``x``."""
         weight, total = torch.zeros(1, dtype=torch.float64), torch.zeros(0)
-        for share, model in self._models(cohort):
+        for share, model in self._models(parties):
             self.model.load(model)
             outputs = torch.cat([*self._measure.outputs(x)]) * share if len(x) else torch.zeros(0)
             total = total + outputs if len(total) else outputs
@@ -95,19 +149,19 @@ class Distillation(Callback):
             self._measure.reduce(weight, "headers")
         return (total / weight.item()).float().to(x.device)
 
-    def _models(self, cohort: Sequence[int]) -> Iterator[tuple[float, Tensor]]:
+    def _models(self, parties: Sequence[int]) -> Iterator[tuple[float, Tensor]]:
         """Yield the weight and flat values of each teacher that this rank evaluates.
 
-        With shared samples, these are the rank's own parties. Otherwise every model of the cohort is
+        With shared samples, these are the rank's own parties. Otherwise the model of each of ``parties`` is
         broadcast and yielded in host memory.
         """
-        taken, self._taken = self._taken, {}
+        teachers, self._teachers = self._teachers, {}
         if self.shared is not None:
-            yield from taken.values()
+            yield from teachers.values()
             return
         hosts = {party: rank for rank, ids in enumerate(self.placement) for party in ids}
-        for party in cohort:
-            share, model = taken.pop(party, (0.0, torch.zeros(self.model.n)))
+        for party in parties:
+            share, model = teachers.pop(party, (0.0, torch.zeros(self.model.n)))
             message = torch.cat([model.cpu(), torch.tensor([share])])
             self.transport.broadcast(message, hosts[party])
             self.ledger.add("broadcast", message.nbytes if self.transport.rank == hosts[party] else 0)

@@ -209,4 +209,4 @@ def test_answers_to_several_labels_are_not_classes(tmp_path: Path) -> None:
     session = run(solo(), tmp_path, data=data, partition="shuffle", strategy=strategy)
     distiller, scores = session.federation.callbacks.find(Distillation), torch.zeros(4, 3)
     assert distiller is not None
-    assert distiller._pupil._distance(scores, scores + 2) == pytest.approx(4 * 4.0)
+    assert distiller._student._distance(scores, scores + 2) == pytest.approx(4 * 4.0)

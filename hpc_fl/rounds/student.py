@@ -12,9 +12,11 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
+from hpc_fl.comm.transport import Transport
 from hpc_fl.counter import below, key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
+from hpc_fl.robust.consensus import median_over_ranks
 from hpc_fl.robust.norms import norm
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalWork
@@ -51,7 +53,7 @@ def samples_of_parties(store: PartyStore, sizes: NDArray[np.int64]) -> Samples:
 
 
 @dataclass(eq=False, kw_only=True)
-class Pupil:
+class StudentTrainer:
     """Knowledge distillation (Hinton, Vinyals, Dean: Distilling the Knowledge in a Neural Network, 2015).
 
     Each step draws a batch from the samples of all ranks. Every rank computes the gradient of the samples
@@ -63,8 +65,9 @@ class Pupil:
         measure: Sums over the ranks.
         steps: The number of steps.
         temperature: Softens the class probabilities of student and teacher.
-        robust: Whether to bound the influence of each party's samples. A step then draws equally many samples
-            from each of up to 16 parties, and clips each party's gradient to the median norm.
+        robust_over: The ranks, if the influence of each party's samples is to be bounded. A step then draws
+            equally many samples from each of up to 16 parties, clips each party's gradient to the median
+            norm, and takes the median of their BatchNorm statistics.
     """
 
     model: FlatModel
@@ -72,7 +75,7 @@ class Pupil:
     measure: Measure
     steps: int
     temperature: float
-    robust: bool = False
+    robust_over: Transport | None = None
 
     def learn(self, samples: Samples, answers: Tensor, round_: int) -> None:
         """Train the model in place, identically on all ranks. Every rank must call it.
@@ -95,7 +98,7 @@ class Pupil:
         batch = min(self.work.steps.batch_size or total, total)
         for step in range(self.steps):
             stream = key(self.work.seed, Stream.DISTIL, round_, step)
-            if self.robust and samples.sizes is not None:
+            if self.robust_over is not None and samples.sizes is not None:
                 grads = self._bounded_gradient(samples, samples.sizes, answers, stream, batch)
             else:
                 grads = self._gradient(samples, answers, below(total, stream, np.arange(1), batch)[0])
@@ -126,17 +129,38 @@ class Pupil:
         parties: list[int] = eligible[order[:_PARTIES_PER_ROBUST_STEP]].tolist()
         each = max(-(-batch // len(parties)), batch if self._norms else 1)  # BatchNorm needs whole batches.
         gradients, norms = dict[int, Tensor](), np.zeros(len(parties))
+        model, statistics = self.model, self.model.values[self.model.trainable :]
+        before, reports = statistics.clone(), list[Tensor]()
         for place, party in enumerate(parties):
             if samples.mine[starts[party]] >= 0:
                 chosen = starts[party] + below(int(sizes[party]), key(stream, party), np.arange(1), each)[0]
                 gradient = self._gradient(samples, answers, chosen)
+                if model.buffer_segments:
+                    model.collect_buffers()
+                    reports.append(statistics.cpu().clone())
+                    self._set_statistics(before)
                 if gradient.isfinite().all():
                     gradients[place], norms[place] = gradient.clone(), norm(gradient)
+        if model.buffer_segments:
+            self._set_statistics(self._median_of(reports, len(before)))
         self.measure.reduce(norms, "control")
         bound, mean = median(norms.tolist()), torch.zeros_like(self.model.params)
         for place, gradient in gradients.items():
             mean.add_(gradient, alpha=min(1.0, bound / (norms[place] or 1.0)) / len(parties))
         return mean
+
+    def _median_of(self, reports: list[Tensor], length: int) -> Tensor:
+        assert self.robust_over is not None
+        result = median_over_ranks(
+            self.robust_over, torch.stack(reports) if reports else torch.zeros(0, length)
+        )
+        assert result is not None
+        return result
+
+    @torch.no_grad()
+    def _set_statistics(self, values: Tensor) -> None:
+        self.model.values[self.model.trainable :].copy_(values)
+        self.model.publish()
 
     def _distance(self, outputs: Tensor, answers: Tensor) -> Tensor:
         """Return the batch's summed KL divergence of softened classes, or else its squared error."""
