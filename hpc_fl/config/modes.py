@@ -114,7 +114,12 @@ _ASYNCHRONOUS: Final = (
     | o.MAJORITY_RULES
     | {"pace=asynchronous", "strategy=admm"}
 )
-_SSP: Final = _GLOBAL_MODEL | o.PUSH_PULL | choices("strategy", "fedavg fedprox admm") | {"pace=ssp"}
+_SSP: Final = (
+    (_GLOBAL_MODEL - {"simulate.attack=a_little"})  # A single update has no spread to hide in.
+    | o.PUSH_PULL
+    | choices("strategy", "fedavg fedprox admm")
+    | {"pace=ssp"}
+)
 _VIRTUAL: Final = _ANY_EXECUTOR | {"simulate"}
 
 DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
@@ -161,11 +166,7 @@ DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
     Mode.VIRTUAL_LATE_NEXT: Declaration(
         "simulate, cohort.late: next, and cohort.first or cohort.within",
         "a round closes early on a simulated clock and late updates count in a later round",
-        _LATE_NEXT
-        | _VIRTUAL
-        | o.DEADLINES
-        | o.DRAWN_COHORTS
-        | {"cohort=clustered", "strategy=diloco", "training.solver=cocoa"},
+        _LATE_NEXT | _VIRTUAL | o.DEADLINES | o.DRAWN_COHORTS | {"cohort=clustered", "strategy=diloco"},
     ),
     Mode.VIRTUAL_ASYNCHRONOUS: Declaration(
         "simulate, and pace: asynchronous or strategy fedasync or fedbuff",
@@ -175,7 +176,7 @@ DECLARATIONS: Final[Mapping[Mode, Declaration]] = {
     Mode.VIRTUAL_SSP: Declaration(
         "simulate and pace: ssp",
         "updates arrive on a simulated clock and each one is applied alone",
-        _SSP | _VIRTUAL | {"training.solver=cocoa", "parallel.party_ranks"},
+        _SSP | _VIRTUAL | {"parallel.party_ranks"},
     ),
     Mode.STREAMING: Declaration(
         "strategy: diloco with fragments or delay",

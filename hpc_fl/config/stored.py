@@ -75,6 +75,8 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
         yield "exchange.sparse.global_k", False
     if mode is Mode.OVERLAP and exchange.own_elements:
         yield "exchange.overlap", False
+    if mode is Mode.VIRTUAL_LATE_NEXT and getattr(config.training.solver, "name", None) == "cocoa":
+        yield "cohort.late", "drop"  # The first late update ended such a run.
     if config.strategy.name == "adpsgd" and exchange.gossip.radius is not None:
         yield "exchange.gossip.radius", None
     if attack is not None:

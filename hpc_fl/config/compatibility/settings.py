@@ -33,7 +33,7 @@ def show(value: object) -> str:
     if isinstance(value, Named):
         return repr(value.name)
     if isinstance(value, Section):
-        return str(value.model_dump(mode="json", exclude_defaults=True))
+        return str(value.model_dump(mode="json", exclude_unset=True))
     if value is None or isinstance(value, bool):
         return "null" if value is None else str(value).lower()
     return repr(list(value) if isinstance(value, tuple) else value)

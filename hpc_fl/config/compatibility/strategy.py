@@ -69,7 +69,7 @@ def check_party_models(config: RunSchema) -> Iterator[str]:
         )
     if config.exchange != ExchangeSection():
         yield (
-            f"exchange: got {config.exchange.model_dump(exclude_defaults=True)} with strategy: ensemble, "
+            f"exchange: got {config.exchange.model_dump(exclude_unset=True)} with strategy: ensemble, "
             "which sends no updates. Remove the exchange section."
         )
 

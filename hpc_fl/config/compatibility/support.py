@@ -35,18 +35,18 @@ def check_support(config: RunSchema) -> Iterator[str]:
 def _selection(config: RunSchema) -> str:
     """Name the settings by which ``config`` selects its mode."""
     cohort, mode = config.cohort, config.mode
-    if mode is Mode.SYNCHRONOUS:
-        return "pace: synchronous"
     if mode is Mode.GOSSIP and config.exchange.topology is not None:
         return f"exchange.topology: {config.exchange.topology.name}"
-    if mode in (Mode.VERTICAL, Mode.STREAMING, Mode.OVERLAP, Mode.VIRTUAL_SYNCHRONOUS):
+    if mode in (Mode.VERTICAL, Mode.STREAMING, Mode.OVERLAP):
         return DECLARATIONS[mode].selected_by
     if config.keeps_pace != "synchronous":
         chosen = f"strategy: {config.strategy.name}" if config.pace is None else f"pace: {config.keeps_pace}"
     elif cohort.late == "next":
         chosen = "cohort.late: next"
-    else:
+    elif cohort.first or cohort.within:
         chosen = f"cohort.first: {cohort.first}" if cohort.first else f"cohort.within: {cohort.within}"
+    else:
+        chosen = "pace: synchronous"
     return f"{chosen} and simulate" if mode.virtual_time else chosen
 
 

@@ -61,7 +61,7 @@ def test_speeds_are_measured_once_and_kept(tmp_path: Path) -> None:
         ({"steps_by": "speed"}, "training.steps: got null with training.steps_by: speed"),
         (
             {"steps_by": "speed", "steps": 5, "speeds": [1.0, 2.0]},
-            "got 2; expected one for each of 10 parties",
+            "got 2 values; expected one for each of the 10 parties",
         ),
         ({"speeds": [1.0] * 10}, "with training.steps_by: speed"),
     ],

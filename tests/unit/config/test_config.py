@@ -73,7 +73,7 @@ MISTAKES = [
     (["data.name=mnist"], ["data.root", "missing"]),
     (["cohort.name=uniform", "cohort.size=30"], ["cohort.size", "30", "at most 10"]),
     (["cohort.first=30"], ["cohort.first", "30", "at most 10"]),
-    (["cohort.within=3", "exchange.topology=ring"], ["cohort.within", "3", "ring", "null"]),
+    (["cohort.within=3", "exchange.topology=ring"], ["cohort.within", "3", "ring", "Remove"]),
     (["cohort.name=fixed", "cohort.rounds=[[0,10]]"], ["cohort.rounds.0", "below 10"]),
     (["model=resnet18", "training.executor=vmap"], ["training.executor", "model.norm"]),
     (["training.loss=mse_"], ["training.loss", "'mse_'"]),

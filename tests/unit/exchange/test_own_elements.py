@@ -125,8 +125,8 @@ def test_a_tenth_of_the_bytes_serves_parties_as_well(tmp_path: Path) -> None:
         ({"cohort": {"name": "norm", "size": 2}}, "cohort: norm"),
         ({"exchange": {**PERSONAL, "error_feedback": True}}, "error_feedback"),
         ({"exchange": {**PERSONAL, "collective": "sparse"}}, "collective: sparse"),
-        ({"exchange": {**PERSONAL, "topology": "ring"}}, "where all have their own"),
-        ({"exchange": {"codec": "onebit", "error_feedback": {"local": True}}}, "chooses no elements"),
+        ({"exchange": {**PERSONAL, "topology": "ring"}}, "gossip mode does not implement"),
+        ({"exchange": {"codec": "onebit", "error_feedback": {"local": True}}}, "selects no elements"),
         ({"exchange": {"codec": "topk", "error_feedback": {"local": True, "decay": 0.5}}}, "error_feedback"),
     ],
 )

@@ -51,10 +51,10 @@ def test_nobody_waits_for_the_slowest_with_a_server(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
-        ({"exchange": {"collective": "allgather"}}, "which is in their place"),
-        ({"exchange": {"topology": "ring"}}, "which is in their place"),
-        ({"exchange": {"codec": "lowrank"}}, "which encodes whole buffers"),
-        ({"partition": "vertical", "model": "logistic"}, "all ranks are needed"),
+        ({"exchange": {"collective": "allgather"}}, "servers replace the collective"),
+        ({"exchange": {"topology": "ring"}}, "gossip mode does not implement"),
+        ({"exchange": {"codec": "lowrank"}}, "cannot encode one server's shard"),
+        ({"partition": "vertical", "model": "logistic"}, "vertical mode does not implement"),
     ],
 )
 def test_what_has_no_servers_is_refused(changes: dict[str, Any], line: str) -> None:

@@ -101,9 +101,9 @@ def test_a_run_counts_whom_it_has_clipped(exchange: dict[str, Any], tmp_path: Pa
     [
         (
             {"aggregator": "median", "collective": "dense"},
-            "exchange.aggregator: .* auto or allgather",
+            "exchange.aggregator: .* Set exchange.collective: allgather",
         ),
-        ({"aggregator": "median", "topology": "ring"}, "exchange.aggregator: given with exchange.topology"),
+        ({"aggregator": "median", "topology": "ring"}, "exchange.aggregator: .* with exchange.topology"),
         ({"transforms": [{"name": "clip", "norm": 0}]}, "exchange.transforms.*norm"),
         ({"transforms": ["blur"]}, "exchange.transforms.*clip"),
     ],

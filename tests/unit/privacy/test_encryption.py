@@ -86,5 +86,5 @@ def test_who_adds_up_has_no_part_in_the_sum() -> None:
 
     with pytest.raises(PrivacyError, match="parties of its own"):
         run_ranks(2, rank)
-    with pytest.raises(ConfigError, match="expected 0 with masks, and 1"):
+    with pytest.raises(ConfigError, match="Use 1 and 32"):
         config(exchange={"secure": {"by": "paillier", "bits": 8}}, comm={"servers": 1})

@@ -76,5 +76,5 @@ def test_a_run_goes_on_with_the_same_bits_where_parties_have_moved(tmp_path: Pat
 
 
 def test_parties_that_cannot_move_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"without checkpoint\.every"):
+    with pytest.raises(ConfigError, match=r"Set checkpoint\.every"):
         make_config({"comm": {"balance": True}, "checkpoint": {"every": None}})

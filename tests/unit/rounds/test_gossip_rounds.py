@@ -49,24 +49,24 @@ def test_a_party_whose_work_is_not_finite_is_named_and_harms_nobody(tmp_path: Pa
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"strategy": "sgp"}, "strategy.name: got 'sgp' without exchange.topology"),
-        ({"strategy": "fedadam", "exchange": {"topology": "ring"}}, "there is no server"),
-        ({"strategy": {"name": "fedavg", "lr": 0.5}, "exchange": {"topology": "ring"}}, "fedavg as it is"),
+        ({"strategy": "sgp"}, "strategy.name: got 'sgp' .* use gossip mode"),
+        ({"strategy": "fedadam", "exchange": {"topology": "ring"}}, "there is no global model"),
+        ({"strategy": {"name": "fedavg", "lr": 0.5}, "exchange": {"topology": "ring"}}, "no server step"),
         ({"exchange": {"topology": "nonsense"}}, "exchange.topology"),
         ({"exchange": {"topology": "one_peer_exponential", "codec": "topk"}}, "the same neighbours"),
-        ({"exchange": {"topology": "ring", "codec": "signsgd"}}, "which it cannot mix"),
-        ({"exchange": {"topology": "ring", "codec": "auto"}}, "which it cannot mix"),
+        ({"exchange": {"topology": "ring", "codec": "signsgd"}}, "no mixing method supports"),
+        ({"exchange": {"topology": "ring", "codec": "auto"}}, "no mixing method supports"),
         ({"exchange": {"topology": "ring", "codec": "topk", "gossip": {"method": "dense"}}}, "gossip.method"),
-        ({"exchange": {"topology": "ring", "gossip": {"step": 0.5}}}, "takes whole steps"),
-        ({"exchange": {"topology": "ring", "warmup": 3}}, "is for an allreduce"),
-        ({"exchange": {"topology": "ring", "error_feedback": True}}, "is for an allreduce"),
-        ({"exchange": {"gossip": {"step": 0.5}}}, "without exchange.topology"),
+        ({"exchange": {"topology": "ring", "gossip": {"step": 0.5}}}, "takes a full step"),
+        ({"exchange": {"topology": "ring", "warmup": 3}}, "gossip mode does not implement"),
+        ({"exchange": {"topology": "ring", "error_feedback": True}}, "gossip mode does not implement"),
+        ({"exchange": {"gossip": {"step": 0.5}}}, "use gossip mode"),
         (
             {"exchange": {"topology": "ring", "codec": "topk", "gossip": {"step": 1.5}}},
             "exchange.gossip.step",
         ),
-        ({"strategy": "sgp", "exchange": {"topology": "hierarchical"}}, "expected dpsgd"),
-        ({"strategy": "adpsgd", "exchange": {"topology": "exponential"}}, "an undirected topology"),
+        ({"strategy": "sgp", "exchange": {"topology": "hierarchical"}}, "Use dpsgd"),
+        ({"strategy": "adpsgd", "exchange": {"topology": "exponential"}}, "a static undirected topology"),
         (
             {"strategy": "adpsgd", "exchange": {"topology": "ring", "gossip": {"weights": "uniform"}}},
             "has its own",
@@ -77,7 +77,7 @@ def test_a_party_whose_work_is_not_finite_is_named_and_harms_nobody(tmp_path: Pa
                 "exchange": {"topology": "ring"},
                 "training": {"optimizer": "Adam"},
             },
-            "expected SGD",
+            "Use SGD",
         ),
         ({"strategy": "d2", "exchange": {"topology": "exponential"}}, "needs symmetric weights"),
         ({"strategy": "sgp", "exchange": {"topology": "ring", "codec": "topk"}}, "doubly stochastic weights"),
@@ -122,7 +122,7 @@ def test_what_a_refusal_of_choco_expects_is_taken(instead: dict[str, Any]) -> No
         "cohort": {"name": "uniform", "size": 2},
         "exchange": {"topology": "ring", "codec": "topk"},
     }
-    with pytest.raises(ConfigError, match="expected cohort: all and another strategy than sgp, or exchange"):
+    with pytest.raises(ConfigError, match="Use cohort: all and a strategy other than sgp, or exchange"):
         make_config(refused)
     make_config(refused | instead)
 

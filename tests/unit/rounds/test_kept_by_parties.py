@@ -161,7 +161,7 @@ def test_a_run_with_personal_parameters_goes_on_with_the_same_bits(tmp_path: Pat
         ({"training": {"personal": ["tail.*"]}}, "'tail.*' matches no parameter of the model (body.weight"),
         ({"training": {"personal": ["*"]}}, "matches every parameter"),
         ({"training": {"personal": ["head.*"]}, "strategy": "fedsgd"}, "strategy: fedsgd"),
-        ({"training": {"personal": ["head.*"], "executor": "vmap"}}, "something of its own"),
+        ({"training": {"personal": ["head.*"], "executor": "vmap"}}, "its own state"),
         ({"training": {"keep_optimizer": True, "executor": "vmap"}}, "training.keep_optimizer"),
     ],
 )

@@ -359,18 +359,26 @@ def test_times_are_of_the_parties_that_there_are(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
-        ({"strategy": "fedbuff", "cohort": {"name": "uniform", "size": 9}}, "a thread of each rank"),
-        ({"exchange": {"overlap": True}, "strategy": "scaffold"}, "that averages updates"),
-        ({"exchange": {"overlap": True}, "simulate": {}}, "without simulate"),
-        ({"exchange": {"overlap": True}, "training": {"executor": "vmap"}}, "loop or auto"),
-        ({"strategy": "fedavg", "pace": "asynchronous", "simulate": {}}, "with synchronous or ssp"),
-        ({"strategy": "fedbuff", "pace": "synchronous", "simulate": {}}, "goes with asynchronous"),
-        ({"strategy": {"name": "fedbuff", "buffer": 11}, "simulate": {}}, "at most 10"),
-        ({"pace": "ssp", "strategy": "fedadam", "simulate": {}}, "fedadam, which goes with synchronous"),
-        ({"strategy": "fedasync", "simulate": {}, "cohort": {"name": "norm", "size": 2}}, "all or uniform"),
-        ({"simulate": {}, "exchange": {"topology": "ring"}}, "where all wait"),
-        ({"strategy": "fedasync", "pace": {"name": "asynchronous", "push": 2}}, "expected fedbuff without"),
-        ({"cohort": {"name": "all", "first": 4, "within": 2, "late": "next"}}, "for cohort.first alone"),
+        ({"strategy": "fedbuff", "cohort": {"name": "uniform", "size": 9}}, "Set cohort to all"),
+        (
+            {"exchange": {"overlap": True}, "strategy": "scaffold"},
+            "scaffold.* overlap mode does not implement",
+        ),
+        ({"exchange": {"overlap": True}, "simulate": {}}, "Remove simulate"),
+        ({"exchange": {"overlap": True}, "training": {"executor": "vmap"}}, "one of auto, loop"),
+        ({"strategy": "fedavg", "pace": "asynchronous", "simulate": {}}, "one of admm, fedasync, fedbuff"),
+        (
+            {"strategy": "fedbuff", "pace": "synchronous", "simulate": {}},
+            "fedbuff.* virtual-synchronous mode does not",
+        ),
+        ({"pace": "ssp", "strategy": "fedadam", "simulate": {}}, "one of admm, fedavg, fedprox"),
+        (
+            {"strategy": "fedasync", "simulate": {}, "cohort": {"name": "norm", "size": 2}},
+            "one of all, uniform",
+        ),
+        ({"simulate": {}, "exchange": {"topology": "ring"}}, "gossip mode does not implement"),
+        ({"strategy": "fedasync", "pace": {"name": "asynchronous", "push": 2}}, "Use fedbuff without"),
+        ({"cohort": {"name": "all", "first": 4, "within": 2, "late": "next"}}, "Remove cohort.within"),
     ],
 )
 def test_what_does_not_go_together_is_refused(changes: dict[str, Any], line: str) -> None:

@@ -57,7 +57,7 @@ def test_a_lottery_begins_anew_however_few_weights_there_are(tmp_path: Path) -> 
 
 
 def test_what_cannot_be_pruned_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="would be the first values"):
+    with pytest.raises(ConfigError, match="would end at its initial values"):
         pruned(tmp_path / "end", "lottery", rounds=4)
     training = {"personal": ["*weight"], "prune": {"name": "magnitude", "keep": 0.5, "rounds": 1}}
     with pytest.raises(ModelError, match="no weights that could go"):
@@ -76,7 +76,7 @@ def test_a_round_in_which_nothing_counted_only_delays_it() -> None:
     pruning, params = Pruning(model=model, keep=0.2, rounds=3), model.values.clone()
     for round_ in (0, 1, 3):  # the last round of the schedule is missing
         pruning.after_server_step(params, Round(number=round_))
-    assert pruning.left == pytest.approx(0.2)
+    assert pruning.metrics()["weights_left"] == pytest.approx(0.2)
 
 
 def test_a_resumed_run_prunes_the_same(tmp_path: Path) -> None:
@@ -92,5 +92,5 @@ def test_a_resumed_run_prunes_the_same(tmp_path: Path) -> None:
 
 def test_without_an_agreed_model_it_is_refused(tmp_path: Path) -> None:
     for changes in ({"strategy": "ensemble"}, {"exchange": {"topology": "ring"}}):
-        with pytest.raises(ConfigError, match="without a model that all agree on"):
+        with pytest.raises(ConfigError, match="no global model"):
             pruned(tmp_path, "magnitude", **changes)

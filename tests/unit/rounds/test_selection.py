@@ -173,7 +173,7 @@ def test_expectations_go_on_where_a_run_was_interrupted(cohort: dict[str, Any], 
 @pytest.mark.parametrize("codec", ["identity", "topk"])
 def test_all_ranks_choose_alike(cohort: dict[str, Any], codec: str, tmp_path: Path) -> None:
     if cohort["name"] == "ornstein_uhlenbeck" and codec == "topk":
-        with pytest.raises(ConfigError, match="expected codec identity"):
+        with pytest.raises(ConfigError, match="and codec identity"):
             make_config({"cohort": cohort, "exchange": {"codec": codec}})
         return
     changes: dict[str, Any] = {
@@ -212,10 +212,13 @@ def test_those_of_whom_the_model_knows_least_come_first(tmp_path: Path) -> None:
     [
         ({"cohort": {"name": "norm", "size": 9}}, "cohort.size: got 9, expected at most 6 (parties)"),
         ({"cohort": {"name": "norm", "size": 3, "candidates": 2}}, "at most 2 (cohort.candidates)"),
-        ({"cohort": {"name": "norm", "size": 3, "first": 2}}, "which waits for all"),
-        ({"cohort": {"name": "norm", "size": 3}, "exchange": {"topology": "ring"}}, "uniform or weighted"),
-        ({"cohort": {"name": "clustered", "size": 3}, "strategy": "scaffold"}, "must know the shares"),
-        ({"cohort": {"name": "norm", "size": 3}, "strategy": "fednova"}, "must know the shares"),
+        ({"cohort": {"name": "norm", "size": 3, "first": 2}}, "deadline mode does not implement"),
+        (
+            {"cohort": {"name": "norm", "size": 3}, "exchange": {"topology": "ring"}},
+            "gossip mode does not implement",
+        ),
+        ({"cohort": {"name": "clustered", "size": 3}, "strategy": "scaffold"}, "fixed share of the weight"),
+        ({"cohort": {"name": "norm", "size": 3}, "strategy": "fednova"}, "fixed share of the weight"),
     ],
 )
 def test_what_does_not_fit_is_refused(changes: dict[str, Any], line: str) -> None:

@@ -140,10 +140,10 @@ def test_ditto_with_no_pull_learns_alone_and_with_much_stays_near(tmp_path: Path
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
-        ({"strategy": "ensemble", "exchange": {"codec": "topk"}}, "in which no update travels"),
-        ({"strategy": "ditto", "training": {"keep_optimizer": True}}, "train two models each"),
-        ({"strategy": "distil", "training": {"optimizer": "LBFGS"}}, "whose batches change"),
-        ({"strategy": "ditto", "training": {"personal": ["0.*"]}}, "which has whole models"),
+        ({"strategy": "ensemble", "exchange": {"codec": "topk"}}, "which sends no updates"),
+        ({"strategy": "ditto", "training": {"keep_optimizer": True}}, "trains two models"),
+        ({"strategy": "distil", "training": {"optimizer": "LBFGS"}}, "changes the batch"),
+        ({"strategy": "ditto", "training": {"personal": ["0.*"]}}, "whole model"),
         ({"strategy": {"name": "distil", "shared": "no/such/*.npy"}}, "matches no file"),
         (
             {"strategy": {"name": "ensemble", "combine": "vote"},

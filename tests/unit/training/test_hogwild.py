@@ -70,9 +70,9 @@ def test_an_error_in_a_thread_is_raised() -> None:
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
-        ({"training": {"optimizer": {"name": "SGD", "momentum": 0.9}}}, "use plain SGD"),
-        ({"training": {"optimizer": "Adam"}}, "use plain SGD"),
-        ({"strategy": "fedprox"}, "use fedavg"),
+        ({"training": {"optimizer": {"name": "SGD", "momentum": 0.9}}}, "needs plain SGD"),
+        ({"training": {"optimizer": "Adam"}}, "needs plain SGD"),
+        ({"strategy": "fedprox"}, "changes the local steps"),
         ({"parallel": {"stages": 2}}, r"parallel\.stages"),
     ],
 )

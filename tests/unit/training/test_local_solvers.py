@@ -72,7 +72,7 @@ def test_admm_finds_the_lasso(l1: float, cohort: Any, tmp_path: Path) -> None:
 
 def test_lbfgs_is_refused_where_it_cannot_be(tmp_path: Path) -> None:
     for training, line in (
-        ({"executor": "vmap"}, "by themselves"),
+        ({"executor": "vmap"}, "matrices separately"),
         ({"keep_optimizer": True}, "of one batch"),
     ):
         with pytest.raises(ConfigError, match=line):
@@ -83,7 +83,7 @@ def test_a_line_search_needs_the_whole_loss(tmp_path: Path) -> None:
     searching = {"optimizer": {**LBFGS, "line_search_fn": "strong_wolfe"}, "batch_size": None}
     expected = LinearRegression(fit_intercept=False).fit(*table()).coef_
     assert np.allclose(solved(tmp_path, rounds=3, parties=1, training=searching), expected, atol=2e-3)
-    with pytest.raises(ConfigError, match="the loss knows nothing"):
+    with pytest.raises(ConfigError, match="but not the loss"):
         solved(tmp_path / "admm", training=searching, strategy="admm")
 
 
@@ -203,5 +203,5 @@ def deep() -> nn.Module:
 def test_dual_steps_must_add_up() -> None:
     solver = {"training": {"solver": {"name": "cocoa", "l2": 0.1}}, "model": "logistic"}
     for wrong in ({"strategy": "fedavgm"}, {"exchange": {"codec": "topk"}}):
-        with pytest.raises(ConfigError, match="must add up"):
+        with pytest.raises(ConfigError, match="must be added up"):
             make_config({**solver, **wrong})

@@ -161,9 +161,12 @@ def test_a_script_steps_saves_and_loads_both() -> None:
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
-        ({"training": {"optimizer_rest": "AdamW"}}, "expected null, or training.optimizer: Muon"),
-        ({"training": {"optimizer": MUON, "optimizer_rest": "LBFGS"}}, "cannot step beside Muon"),
-        ({"training": {"optimizer": MUON, "executor": "vmap"}}, "expected loop or auto"),
+        ({"training": {"optimizer_rest": "AdamW"}}, "Remove it, or use training.optimizer: Muon"),
+        (
+            {"training": {"optimizer": MUON, "optimizer_rest": "LBFGS"}},
+            "cannot update the parameters that Muon leaves",
+        ),
+        ({"training": {"optimizer": MUON, "executor": "vmap"}}, "Use loop or auto"),
         ({"training": {"optimizer": MUON}, "model": "logistic"}, "the model has none"),
     ],
 )
