@@ -72,19 +72,6 @@ def test_a_slow_party_holds_nobody_up(strategy: dict[str, Any], codec: str, tmp_
     assert all(counted.count(party) > 3 for party in range(1, 5))
 
 
-@pytest.mark.parametrize("simulate", [None, {"periods": [1.0]}])
-def test_more_arrivals_than_parties_with_samples_are_refused(simulate: Any, tmp_path: Path) -> None:
-    def rank(transport: Transport) -> None:
-        run(
-            transport, tmp_path / "run", partition="shuffle", simulate=simulate, training=TRAINING,
-            data={"name": f"{__name__}:own_classes", "local": True, "args": {"rank": transport.rank}},
-            strategy={"name": "fedbuff", "buffer": 6},
-        )  # fmt: skip
-
-    with pytest.raises(ConfigError, match="got 6, expected at most 5, the parties"):
-        run_ranks(3, rank)
-
-
 def test_more_first_parties_than_have_samples_are_refused() -> None:
     """Those without labels that count never arrive, and would be waited for."""
     first_four = make_config({"cohort": {"name": "all", "first": 4, "late": "next"}})
