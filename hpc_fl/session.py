@@ -268,8 +268,9 @@ class Session:
         )
         callbacks: list[Callback] = [] if privacy is None else [privacy]
         if agreed.data.local if agreed.telemetry.audit is None else agreed.telemetry.audit:
-            log = Audit(self._folder.sent(transport.rank), what_is_sent(self.site))
-            callbacks.append(AuditLogging(log, dict if privacy is None else privacy.metrics))
+            log = Audit(self._folder.sent(transport.rank), _identity(self.site))
+            spent = dict if privacy is None else privacy.metrics
+            callbacks.append(AuditLogging(log, spent, self.site.record, self.parties.store.party_ids))
         self.federation = Federation(self.site, rounds, checkpoints, self._recorder, callbacks)
         if snapshot is not None:
             self._resume(snapshot)
@@ -411,15 +412,11 @@ def write_beginning(folder: RunDir, site: Site, given: tuple[str, ...]) -> None:
         folder.topology.write_text(json.dumps({**site.schedule.describe(), "ranks": ranks}))
 
 
-def what_is_sent(site: Site) -> dict[str, Any]:
-    """For a site's account: who it is, and in which form its updates leave it."""
-    exchange, names, hosted = site.config.exchange, site.parties.store.names, site.parties.store.party_ids
-    forms = [
-        *(["with noise"] if exchange.noise is not None and exchange.noise.where != "central" else []),
-        "masked" if exchange.secure is not None else "in the clear",
-    ]
+def _identity(site: Site) -> dict[str, Any]:
+    """Return the entries by which the audit log names this rank."""
+    names, hosted = site.parties.store.names, site.parties.store.party_ids
     parties = ", ".join(names[party] for party in hosted) if names else f"parties: {len(hosted)}"
-    return {"host": gethostname(), "parties": parties, "updates": " and ".join(forms)}
+    return {"host": gethostname(), "parties": parties}
 
 
 def _changed(parties: Parties, had: Sequence[int]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -41,9 +41,9 @@ class ExchangeContext:
     ledger: Ledger
     counts: Ledger
     spans: Spans
-    record: PrivacyRecord = field(default_factory=PrivacyRecord)
-    cohort: Cohort = None  # type: ignore[assignment]
-    buffers: LocalBuffers = None  # type: ignore[assignment]
+    record: PrivacyRecord
+    cohort: Cohort
+    buffers: LocalBuffers
 
     @property
     def hosted(self) -> Sequence[int]:

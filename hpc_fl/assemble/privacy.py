@@ -141,9 +141,3 @@ def _cost_in_older_release(config: Config, cost: Calls) -> Calls:
     if config.data.online is None and not size_showed:
         return cost
     return Counter({(group, without_sampling(event)): count for (group, event), count in cost.items()})
-
-
-def make_budget(site, released=0):  # transitional
-    from hpc_fl.assemble._old_budget import make_budget
-
-    return make_budget(site, released)

@@ -18,7 +18,7 @@ from torch import Tensor
 from hpc_fl.collectives import Handle, dense_bytes
 from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
 from hpc_fl.exchange.outbox import names_everywhere, share_facts
-from hpc_fl.exchange.secure import SumExchange, parties_needed
+from hpc_fl.exchange.secure import ProtectedResult, SumExchange, parties_needed
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.noise import Noise
 from hpc_fl.privacy.record import Event
@@ -103,7 +103,7 @@ class NoisySumExchange(SumExchange):
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
         votes = [] if self._adaptive is None else [torch.zeros(())]
         self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
-        self._came, self._loss = 0, 0.0
+        self._came, self._loss, self._in_shares = 0, 0.0, False
         for name in self._sparse:
             self._choose_indices(round_, name, self.sum_integers)
 
@@ -167,7 +167,7 @@ class NoisySumExchange(SumExchange):
         self._loss = losses.item()
         # A refused round would show in the model. If too few parties came to reveal their sum to the ranks,
         # central noise is therefore added in shares too, which gives the model the same distribution.
-        in_shares = self._noise.where == "distributed" or not enough
+        self._in_shares = in_shares = self._noise.where == "distributed" or not enough
         if in_shares and (hosted := len(self._cohort_by_rank[self.transport.rank])):
             integers += self._mechanism.noise(len(integers), self._variance * hosted / len(self._cohort))
         integers = integers.int()
@@ -182,7 +182,9 @@ class NoisySumExchange(SumExchange):
         return integers
 
     def _result(self) -> Mixed:
-        return Mixed(
+        return ProtectedResult(
+            form=ProtectedResult.form if self.secure is None else self.secure.form,
+            noisy=self._in_shares,
             buffers=self._dense_buffers(counted=True),
             weight=float(self._came),
             loss=float(self._loss) / self._came if self._came else nan,
@@ -269,7 +271,8 @@ class LocalNoiseExchange(Exchange):
         failed = names_everywhere(self.transport, self.left_out) if facts.left_out else ()
         came = round(facts.sums[:, 0].sum()) if mixed.weight > 0 else 0
         return replace(
-            mixed,
+            ProtectedResult(**vars(mixed)),
+            noisy=True,
             weight=float(came),
             loss=mixed.loss * mixed.weight / came if came else nan,
             parties=came,

@@ -39,6 +39,19 @@ def parties_needed(threshold: float, cohort: int) -> int:
     return max(FEWEST, ceil(threshold * cohort))
 
 
+@dataclass(frozen=True, kw_only=True)
+class ProtectedResult(Mixed):
+    """The result of an exchange, with the form in which this rank's updates left it.
+
+    Attributes:
+        form: "masked", "encrypted" or "in the clear".
+        noisy: Whether this rank added noise to its updates before it sent them.
+    """
+
+    form: str = "in the clear"
+    noisy: bool = False
+
+
 @dataclass(eq=False)
 class SumExchange(Exchange):
     """The base class of exchanges that reveal only a sum. See :class:`Exchange` for further arguments.
@@ -196,7 +209,8 @@ class SecureExchange(SumExchange):
 
     def _result(self) -> Mixed:
         facts, counted = self._facts, self._weight > 0
-        return Mixed(
+        return ProtectedResult(
+            form=self.exact.form,
             buffers=self._dense_buffers(counted),
             weight=self._weight,
             loss=self._loss if counted else float("nan"),

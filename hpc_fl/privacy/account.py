@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from hpc_fl.privacy.accounting import RELATIONS, epsilon_of, relation_of
@@ -132,7 +132,7 @@ def encode_calls(calls: Calls) -> list[Any]:
     by_event: dict[Event, list[Any]] = defaultdict(list)
     for (group, event), count in calls.items():
         by_event[event].append([group, count])
-    return [{"event": vars(event), "counts": counts} for event, counts in by_event.items()]
+    return [{"event": asdict(event), "counts": counts} for event, counts in by_event.items()]
 
 
 def decode_calls(entries: Iterable[Mapping[str, Any]]) -> Calls:

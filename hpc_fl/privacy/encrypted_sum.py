@@ -35,6 +35,7 @@ class EncryptedSum(SecureSum):
     """
 
     name = "encrypted"
+    form = "encrypted"
 
     def __init__(self, transport: Transport, ledger: Ledger, *, adder: int, scheme: str) -> None:
         self._adder = adder

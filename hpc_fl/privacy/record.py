@@ -9,7 +9,8 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
+from functools import cached_property
 from typing import Literal, Protocol
 
 import numpy as np
@@ -45,6 +46,13 @@ class Event:
     drawn: tuple[int, int] | None = None
     participants: float | None = None
 
+    def __hash__(self) -> int:
+        return self._hash  # The accountant hashes an event several times for each party in every round.
+
+    @cached_property
+    def _hash(self) -> int:
+        return hash(astuple(self))
+
 
 Calls = Counter[tuple[Group, Event]]
 """How often each group was exposed to each event."""
@@ -76,6 +84,7 @@ class PrivacyRecord:
         self.lock = threading.RLock()
         self._calls: Calls = Counter()
         self._forecasts: dict[tuple[str, Group], Mapping[Event, int]] = {}
+        self._next_round: Calls | None = None
         self._unbounded: dict[str, None] = {}
 
     def add(self, event: Event, group: Group = None, count: int = 1) -> None:
@@ -112,7 +121,8 @@ class PrivacyRecord:
             group: The units that the calls concern.
         """
         with self.lock:
-            self._forecasts[source, group] = dict(calls)
+            if self._forecasts.get((source, group)) != calls:
+                self._forecasts[source, group], self._next_round = dict(calls), None
 
     def no_bound(self, reason: str) -> None:
         """Declare that no epsilon holds for this run. ``reason`` is a clause that can follow "because"."""
@@ -133,12 +143,13 @@ class PrivacyRecord:
         return found
 
     def next_round(self) -> Calls:
-        """Return the sum of all forecasts."""
-        found: Calls = Counter()
+        """Return the sum of all forecasts. It is the same object until one changes, so do not modify it."""
         with self.lock:
-            for (_, group), calls in self._forecasts.items():
-                found.update({(group, event): count for event, count in calls.items() if count})
-        return found
+            if self._next_round is None:
+                self._next_round = Counter()
+                for (_, group), calls in self._forecasts.items():
+                    self._next_round.update({(group, event): n for event, n in calls.items() if n})
+            return self._next_round
 
     @property
     def unbounded(self) -> tuple[str, ...]:

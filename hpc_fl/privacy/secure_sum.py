@@ -59,6 +59,8 @@ class SecureSum(Algorithm):
     """
 
     name = "secure"
+    form = "masked"
+    """How a rank's numbers leave it, for the audit log."""
 
     def __init__(
         self, transport: Transport, ledger: Ledger, *, threshold: float = 0.6, bits: int = 32, seed: int = 0

@@ -11,6 +11,7 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     "config.pairing": {
         "config.compatibility": "problems_of=check_config problems_of_counts=check_party_counts"
     },
+    "privacy.budget": {"released.privacy_budget": ""},
     "privacy.steps": {"privacy.dp_sgd": "", "privacy.per_sample": ""},
     "rounds.agreed": {"rounds.global_model": "AgreedRounds=GlobalModelRounds"},
     "rounds.ahead": {"rounds.asynchronous.overlap": "Ahead=OverlapScheduler"},

@@ -60,7 +60,9 @@ class PrivacyCallback(Callback):
     def __post_init__(self) -> None:
         self.account = Account()
         self._forecast: Calls = Counter()
-        self._reserved: Calls = Counter()
+        self._reservation: Calls = Counter()
+        self._used: Calls = Counter()  # The calls of all ranks since the reservation was made.
+        self._stop: tuple[str | None] | None = None  # The cached result of stop_reason().
         self._session: Calls = Counter()  # The calls of all ranks in this session.
         self._rounds = 0  # The rounds that have begun in this session.
         self._updates: Counter[Group] = Counter()  # The updates that have counted in this session.
@@ -68,7 +70,8 @@ class PrivacyCallback(Callback):
         # The following concern this rank alone.
         self._shared: Calls = Counter()
         self._shared_forecast: Calls = Counter()
-        self._allowance: Calls = Counter()
+        self._allowed: Calls = Counter()
+        self._drawn: Calls = Counter()
         self._unreserved: Calls = Counter()
         self._collect()
 
@@ -76,6 +79,14 @@ class PrivacyCallback(Callback):
     def round_cost(self) -> Calls:
         """The most that one update of every party can cost."""
         return self._by_unit(self._forecast)
+
+    @property
+    def _reserved(self) -> Calls:
+        """The part of the reservation that no collected call has used."""
+        used = _comparable(self._used)
+        return +Counter(
+            {key: n - used[key[0], _without_participants(key[1])] for key, n in self._reservation.items()}
+        )
 
     def open(self, earlier: Account | None) -> None:
         """Add the account of earlier sessions, and start to enforce the budget.
@@ -136,7 +147,7 @@ class PrivacyCallback(Callback):
             raise PrivacyError(f"round {round_ + 1} could exceed the budget privacy.epsilon={self.budget:g}")
         self.account.releases += 1
         self._store(self._next_reservation())
-        self._rounds += 1
+        self._rounds, self._stop = self._rounds + 1, None
         self._calls_before_round = self._session.total()
 
     def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
@@ -163,9 +174,14 @@ class PrivacyCallback(Callback):
         return {"privacy": snapshot_of(self.account, self._by_unit(self._reserved))}
 
     def stop_reason(self) -> str | None:
-        if self.budget is None or self._epsilon_with(self._next_reservation()) <= self.budget:
+        if self.budget is None:
             return None
-        return f"privacy budget spent: epsilon {self._epsilon_with(Counter()):.3g} of {self.budget:g}"
+        if self._stop is None:
+            self._stop = (None,)
+            if self._epsilon_with(self._next_reservation()) > self.budget:
+                spent = self._epsilon_with(Counter())
+                self._stop = (f"privacy budget spent: epsilon {spent:.3g} of {self.budget:g}",)
+        return self._stop[0]
 
     def metrics(self) -> Mapping[str, Any]:
         guarantee = self.guarantee
@@ -180,7 +196,8 @@ class PrivacyCallback(Callback):
         """Return whether the calls fit into the reservation, or into what it leaves of the budget."""
         if self.budget is None:
             return True
-        extra = _comparable(Counter({(group, event): n for event, n in calls.items()})) - self._allowance
+        wanted = _comparable(Counter({(group, event): n for event, n in calls.items()}))
+        extra = wanted - Counter({key: self._allowance(key) for key in wanted})
         return not extra or self._epsilon_with(self._reserved + self._unshared() + extra) <= self.budget
 
     def admit(self, event: Event, group: Group, count: int) -> None:
@@ -188,17 +205,20 @@ class PrivacyCallback(Callback):
         if self.account.unbounded:
             return
         key = group, _without_participants(event)
-        if (extra := count - self._allowance[key]) <= 0:
-            self._allowance[key] -= count
+        if (extra := count - self._allowance(key)) <= 0:
+            self._drawn[key] += count
             return
         if not self.affordable({event: count}, group):
             raise PrivacyError(
                 f"a further noisy release would exceed the budget privacy.epsilon={self.budget:g}, so it "
                 "was not made. The last checkpoint is within the budget."
             )
-        self._allowance[key] = 0
+        self._drawn[key] += count
         self._unreserved[group, event] += extra
         self.store.write_unreserved(self.account, self._by_unit(self._unreserved))
+
+    def _allowance(self, key: tuple[Group, Event]) -> int:
+        return max(0, self._allowed[key] - self._drawn[key])
 
     def _unshared(self) -> Calls:
         """Return this rank's unreserved calls that the account does not have yet."""
@@ -232,16 +252,18 @@ class PrivacyCallback(Callback):
             self.store.write(self.account, self._by_unit(reservation))
             if self._unreserved:
                 self.store.write_unreserved(self.account, self._by_unit(self._unreserved))
-            self._reserved = reservation
-            self._allowance = _comparable(reservation) - _comparable(unshared)
+            if reservation is not self._reservation:
+                self._reservation, self._allowed = reservation, _comparable(reservation)
+            self._used, self._drawn = Counter(), _comparable(unshared)
 
     def _collect(self) -> None:
         """Add the new calls, forecasts and reasons of all ranks (collective)."""
         calls, forecast = self.record.calls(), self.record.next_round()
+        changed = forecast is not self._shared_forecast
         mine = {
             "calls": encode_calls(calls - self._shared),
-            "more": encode_calls(forecast - self._shared_forecast),
-            "less": encode_calls(self._shared_forecast - forecast),
+            "more": encode_calls(forecast - self._shared_forecast) if changed else [],
+            "less": encode_calls(self._shared_forecast - forecast) if changed else [],
             "unbounded": self.record.unbounded,
         }
         ranks = allgather_json(self.transport, mine)
@@ -258,7 +280,9 @@ class PrivacyCallback(Callback):
             if new:
                 self._session += new
                 self.account.calls += self._by_unit(new)
-                self._reserved = _remaining(self._reserved, new)
+                self._used += new
+            if new or more or less:
+                self._stop = None
             self.account.no_bound(reason for rank in ranks for reason in rank["unbounded"])
 
     def _update(self) -> None:
@@ -305,10 +329,3 @@ def _comparable(calls: Calls) -> Calls:
     for (group, event), count in calls.items():
         found[group, _without_participants(event)] += count
     return found
-
-
-def _remaining(reserved: Calls, made: Calls) -> Calls:
-    used = _comparable(made)
-    return +Counter(
-        {(g, event): n - used[g, _without_participants(event)] for (g, event), n in reserved.items()}
-    )

@@ -203,13 +203,13 @@ def test_all_at_once(tmp_path: Path) -> None:
             "without a clip right before it",
         ),
         ({"strategy": "fedavg"}, "strategy.weighting: equal"),
-        ({"strategy": {"name": "scaffold", "weighting": "equal"}}, "strategy: scaffold"),
-        ({"exchange": {"codec": "topk"}}, "adds earlier updates"),
+        ({"strategy": {"name": "scaffold", "weighting": "equal"}}, "got 'scaffold'"),
+        ({"exchange": {"codec": "topk"}}, "after it was clipped"),
         ({"exchange": {"topology": "ring"}}, "exchange.topology"),
-        ({"exchange": {"secure": {"elements": "norms"}, "codec": "randomk"}}, "told without noise"),
+        ({"exchange": {"secure": {"elements": "norms"}, "codec": "randomk"}}, "summed without noise"),
         ({"exchange": {"secure": {}}, "cohort": {"name": "poisson", "rate": 0.5}}, "fewer than 3"),
-        ({"cohort": {"name": "power_of_choice", "size": 2, "candidates": 4}}, "cohort: power_of_choice"),
-        ({"cohort": {"name": "all", "first": 4}}, "another party comes in the place of one"),
+        ({"cohort": {"name": "power_of_choice", "size": 2, "candidates": 4}}, "got 'power_of_choice'"),
+        ({"cohort": {"name": "all", "first": 4}}, "another take its place"),
         ({"student": {"model": "logistic"}}, "learns from the parties' samples without noise"),
     ],
 )
@@ -219,7 +219,7 @@ def test_noise_that_protects_nobody_is_refused(changes: dict[str, Any], said: st
 
 
 def test_what_has_no_noise_has_no_budget(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no epsilon holds without any"):
+    with pytest.raises(ConfigError, match="so no epsilon holds"):
         config(privacy={"epsilon": 1})
     with pytest.raises(ConfigError, match="the first round alone comes to"):
         run(solo(), tmp_path / "run", **noisy("central", 0.5, privacy={"epsilon": 1}))
@@ -248,13 +248,13 @@ def test_steps_hide_samples_and_count_what_they_say(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"partition": "features"}, "may be there several times"),
-        ({"partition": {"name": "sample", "size": 9}}, "may be there several times"),
-        ({"data": {"augment": {"size": 200, "noise": 0.1}}}, "may be there several times"),
-        ({"student": {"model": "logistic"}}, "look at samples without noise"),
+        ({"partition": "features"}, "present several times"),
+        ({"partition": {"name": "sample", "size": 9}}, "present several times"),
+        ({"data": {"augment": {"size": 200, "noise": 0.1}}}, "present several times"),
+        ({"student": {"model": "logistic"}}, "without noise"),
         (
             {"cohort": {"name": "power_of_choice", "size": 2, "candidates": 4}},
-            "look at samples without noise",
+            "without noise",
         ),
     ],
 )

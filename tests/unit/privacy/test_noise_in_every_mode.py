@@ -86,9 +86,13 @@ def test_dp_sgd_clips_adds_noise_and_counts_every_step(mode, tmp_path, monkeypat
     for update in updates:
         assert update[:IDLE].std().item() == pytest.approx(NORM * MULTIPLIER / SAMPLES, rel=0.08)
         assert 0 < update[IDLE:].norm() < NORM
-    steps = 6 if "push" in mode else 2
-    reported = read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon"]
-    assert reported == pytest.approx(Release(MULTIPLIER / 2).epsilon(steps, 1e-5))
+    records = read_jsonl(tmp_path / "metrics.jsonl")
+    updates_of_one = max(sum(party in record["counted"] for record in records) for party in range(3))
+    push, release = 3 if "push" in mode else 1, Release(MULTIPLIER / 2)
+    # In real time, one more update than there were rounds may be in flight.
+    most = 3 if mode in REAL_TIME else 2
+    bounds = release.epsilon(push * updates_of_one, 1e-5), release.epsilon(push * most, 1e-5)
+    assert bounds[0] <= records[-1]["epsilon"] <= bounds[1]
 
 
 @pytest.mark.parametrize("by", ["paillier", "ckks"])

@@ -237,3 +237,27 @@ def test_warmup_rounds_of_secure_randomk_are_dense(tmp_path):
     first, second = (params_of(run(solo(), tmp_path / f"{n}", rounds=n, exchange=exchange)) for n in (1, 2))
     torch.testing.assert_close(first, dense[0])
     assert 0 < (second != first).float().mean() < 0.15 < (dense[1] != dense[0]).float().mean()
+
+
+DP_SGD = {"rounds": 1, "training": {"steps": 1, "dp": {"multiplier": 1.0}}}
+TOO_FEW = {"simulate": {"attack": {"name": "nan", "parties": 4}}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "form"),
+    [
+        (noisy("central"), "in the clear"),
+        (noisy("central", exchange={"secure": {}}), "masked"),
+        (noisy("central", exchange={"secure": {}}, **TOO_FEW), "with noise and masked"),
+        (noisy("local"), "with noise and in the clear"),
+        (DP_SGD, "with noise and in the clear"),
+        (
+            DP_SGD | {"exchange": {"secure": {"by": "ckks"}}, "comm": {"servers": 1}},
+            "with noise and encrypted",
+        ),
+    ],
+)
+def test_the_audit_log_states_the_form_in_which_updates_left(changes, form, tmp_path):
+    telemetry = config().telemetry.model_dump() | {"audit": True}
+    run_ranks(2, lambda transport: run(transport, tmp_path, **changes, telemetry=telemetry))
+    assert read_jsonl(tmp_path / "sent" / "0000.jsonl")[0]["updates"] == form

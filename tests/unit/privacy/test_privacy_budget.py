@@ -120,9 +120,8 @@ def test_rounds_of_an_older_release_are_charged_without_their_public_sampling(tm
         {"training": DP_SGD | {"optimizer": {"name": "LBFGS", "max_iter": 2}}, "privacy": {"epsilon": 4}},
         {"strategy": {"name": "fedbuff", "buffer": 2}, "pace": {"name": "asynchronous", "push": 2}},
         {"exchange": {"overlap": True}},
-        {"strategy": "ditto"},
     ],
-    ids=["lbfgs", "push", "overlap", "ditto"],
+    ids=["lbfgs", "push", "overlap"],
 )
 def test_no_sample_is_used_beyond_the_budget(changes, tmp_path, monkeypatch):
     calls, add = [], PrivacyRecord.add

@@ -1,4 +1,4 @@
-"""How much a run has said of any one party, and how much it may."""
+"""The accountant of earlier releases, which counts equal rounds. Runs use the privacy callback instead."""
 
 from __future__ import annotations
 
