@@ -103,17 +103,10 @@ def _of_partition(config: Config, pooled: Source) -> Iterator[str]:
             f"partition {name} deals the samples by their labels, so one changed label moves other samples "
             "(use partition shuffle, quantity or natural)"
         )
-        return
-    groups = len(np.unique(pooled.groups)) if name == "natural" and pooled.groups is not None else None
-    if groups == config.parties:
-        return
-    if groups is not None and _adds_or_removes_samples(config):
-        yield (
-            f"partition natural deals {groups} groups to {config.parties} parties by their sizes, so one "
-            f"added sample can move whole groups (set parties={groups})"
-        )
-    elif config.data.online:
-        yield (
-            "data.online partitions the samples again at each reading, so a sample can be used by several "
-            "parties (use data.local, or partition natural with a party for each group)"
-        )
+    elif name == "natural" and pooled.groups is not None and _adds_or_removes_samples(config):
+        groups = len(np.unique(pooled.groups))
+        if groups > config.parties:
+            yield (
+                f"partition natural deals {groups} groups to {config.parties} parties by their sizes, so one "
+                f"added sample can move whole groups (set parties={groups})"
+            )

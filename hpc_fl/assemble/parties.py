@@ -135,6 +135,8 @@ def make_parties(
         DataError: On every rank, if the ranks' data do not fit together.
         ConfigError: If the configuration does not suit the data or the number of ranks.
     """
+    if made.classes == 1 and is_private(config) and not before.legacy_split:
+        made = replace(made, classes=2)  # The model's width must not reveal whether any label is 1.
     parties = _with_privacy(config, _as_made(config, made, transport, device, placement, before), before)
     if config.attack is not None and config.attack.name == "label_flip":
         classes = parties.dataset.classes

@@ -80,12 +80,11 @@ def split_rows(
 
 def position_draws(rows: Int64Array) -> NDArray[np.float64]:
     """Return a uniform number in [0, 1) for each row, which depends only on the row's index."""
-    draws: NDArray[np.float64] = (counter.words(_POSITIONS, rows, 1)[:, 0] >> np.uint64(11)) * 2.0**-53
-    return draws
+    return (counter.words(_POSITIONS, rows, 1)[:, 0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
 def content_draws(*arrays: Array) -> NDArray[np.float64]:
     """Return a uniform number in [0, 1) for each row, which depends only on its values in ``arrays``."""
     rows = (b"".join(part.tobytes() for part in row) for row in zip(*arrays, strict=True))
     hashes = b"".join(blake2b(row, digest_size=4).digest() for row in rows)
-    return np.frombuffer(hashes, np.uint32) * 2.0**-32
+    return np.frombuffer(hashes, np.uint32).astype(np.float64) * 2.0**-32

@@ -257,10 +257,15 @@ class VerticalRounds(Rounds):
     def _put(self) -> None:
         """Copy this rank's layers into the model, and zero those of other ranks."""
         self.model.values.zero_()
+        self.model.publish()
         for (party, tower), columns in zip(self._towers.items(), self.columns, strict=True):
             self._whole.put(party, columns, tower)
         if self._top is not None:
             self._whole.put_top(self._top)
+        for segment, parameter in zip(self.model.segments, self.model.parameters, strict=True):
+            if segment.dtype != torch.float32:  # fp16 and bf16 parameters are no views of the flat buffer.
+                segment.of(self.model.values).copy_(parameter)
+        self.model.collect_buffers()
 
     @property
     def whole(self) -> bool:
@@ -272,6 +277,7 @@ class VerticalRounds(Rounds):
             return self.params.zero_()
         self._put()
         self.transport.allreduce(self.model.values)
+        self.model.publish()
         return self.params.copy_(self.model.values)
 
     def _tower_states(self) -> PartyStates:

@@ -10,12 +10,13 @@ import torch
 
 import hpc_fl
 from hpc_fl import data
-from hpc_fl.assemble.before import NOTHING, Before
+from hpc_fl.assemble.before import NOTHING, Before, known_before
 from hpc_fl.assemble.data_privacy import split_rule
 from hpc_fl.assemble.parties import make_parties
 from hpc_fl.assemble.parts import read_data
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.rundir import RunDir
 
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 DP_SGD = {"training": {"dp": {"multiplier": 2.0}}}
@@ -135,6 +136,19 @@ def test_an_inferred_step_voids_epsilon_until_it_is_declared(tmp_path, change, o
     assert parties_of(site(path, {}, **options)).unbounded == ()
 
 
+def test_the_number_of_classes_does_not_reveal_the_only_positive_label(tmp_path):
+    path = write(tmp_path / "s.csv", [row | {"y": 0} for row in rows_of(0)])
+    assert [parties_of(site(path, noise)).dataset.classes for noise in (DP_SGD, PARTY_NOISE, {})] == [2, 2, 1]
+
+
+@pytest.mark.parametrize(("facts", "legacy"), [({}, True), ({"format": 4}, False)])
+def test_a_stored_run_is_recognised_by_the_format_that_it_began_with(tmp_path, facts, legacy):
+    folder = RunDir(tmp_path)
+    folder.config.touch()
+    folder.versions.write_text(json.dumps({"given": [], "resumed": [{"format": 4}], **facts}))
+    assert known_before(folder, folder, solo(), site("s.csv")).legacy_split == legacy
+
+
 def test_party_level_noise_needs_only_the_shared_steps_declared(tmp_path):
     path = write(tmp_path / "s.csv", [row | {"id": n} for n, row in enumerate(rows_of(0))])
     assert parties_of(site(path, PARTY_NOISE)).unbounded == ()
@@ -153,7 +167,7 @@ def test_party_level_noise_needs_only_the_shared_steps_declared(tmp_path):
         (PARTY_NOISE, lambda: arrays(3), "number of classes"),
         (PARTY_NOISE, lambda: arrays(3, classes=3), None),
         (PARTY_NOISE | {"training": {"balance_classes": True}}, arrays, "balance_classes"),
-        (DP_SGD | {"partition": "shuffle", "data": {"online": 1}}, arrays, "several parties"),
+        (DP_SGD | {"partition": "shuffle", "data": {"online": 1}}, arrays, None),
         (
             DP_SGD | {"partition": "natural", "data": {"online": 1}},
             lambda: arrays(groups=np.arange(70) % 2),
@@ -254,18 +268,18 @@ def test_sites_send_nothing_that_depends_on_their_training_rows(tmp_path, monkey
 
 
 @pytest.mark.slow
-def test_a_declared_run_has_an_epsilon_and_exports_nothing_of_its_rows(tmp_path):
+def test_a_declared_run_has_an_epsilon_and_exports_nothing_of_its_rows(tmp_path, capsys):
     from hpc_fl.assemble.apply import score
-    from hpc_fl.rundir import RunDir
 
-    stored = []
+    stored, shown = [], QUIET | {"progress": True}
     for seed in (0, 1):
         path = write(tmp_path / "s.csv", rows_of(seed))
-        config = site(path, DP_SGD | {"privacy": {"epsilon": 50}}, **DECLARED)
+        config = site(path, DP_SGD | {"privacy": {"epsilon": 50}, "telemetry": shown}, **DECLARED)
         result = hpc_fl.train(config, run_dir=tmp_path / str(seed))
         assert last_record(result)["epsilon"] > 0
         stored.append((result.run_dir / "preparation.json").read_text())
     assert stored[0] == stored[1]
+    assert "outside epsilon" in capsys.readouterr().out
     assert score(RunDir(result.run_dir), tmp_path / "s.csv").values.shape == (60, 2)
     longer = config.model_copy(update={"rounds": 2})
     before = last_record(result)["epsilon"]

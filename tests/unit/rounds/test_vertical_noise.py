@@ -11,6 +11,7 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.errors import ConfigError
 from hpc_fl.rounds.vertical import VerticalRounds
 
+QUIET = {"progress": False, "tensorboard": False, "report": False}
 CLIP = {"name": "clip", "norm": 0.5}
 NOISE = {"name": "noise", "multiplier": 4.0, "where": "local"}
 
@@ -18,7 +19,7 @@ NOISE = {"name": "noise", "multiplier": 4.0, "where": "local"}
 def run(path, ranks, transforms, scale=0.0, **more):
     """Train three parties. The label owner's only feature is 0, and the others' are ``scale``."""
     tree = {"rounds": 1, "parties": 3, "partition": "vertical", "model": "logistic", **more}
-    tree |= {"telemetry": {"progress": False, "tensorboard": False, "report": False}}
+    tree |= {"telemetry": QUIET}
     tree |= {"exchange": {"transforms": transforms}, "training": {"batch_size": None, "epochs": 1}}
     config = hpc_fl.make_config(tree)
     x, y = np.full((2000, 3), scale, "f"), np.arange(2000) % 2
@@ -53,3 +54,14 @@ def test_activations_are_clipped_on_the_label_owners_rank_too(tmp_path, sums):
 def test_a_budget_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="vertical"):
         run(tmp_path, 1, [CLIP, NOISE], privacy={"epsilon": 2})
+
+
+@pytest.mark.parametrize("model", ["logistic", "towers"])
+def test_a_half_precision_result_has_the_layers_of_all_ranks(tmp_path, model):
+    tree = {"data": "breast_cancer", "model": model, "partition": "vertical", "parties": 2, "rounds": 1}
+    tree |= {"telemetry": QUIET, "training": {"dtype": "bfloat16", "epochs": 1}}
+    config = hpc_fl.make_config(tree)
+    one, other = run_ranks(2, lambda rank: hpc_fl.train(config, transport=rank, run_dir=tmp_path))
+    torch.testing.assert_close(one.model.state_dict(), other.model.state_dict(), rtol=0, atol=0)
+    x, y = map(torch.from_numpy, hpc_fl.data.breast_cancer().test.rows(np.arange(114)))
+    assert (one.model(x.bfloat16()).argmax(1) == y).float().mean() == pytest.approx(one.accuracy, abs=0.02)
