@@ -129,6 +129,7 @@ def test_holding_out_divides_each_party_and_leaves_it_a_training_sample(name, op
     assert test.sizes.sum() / whole.sizes.sum() == pytest.approx(0.25, abs=0.08)
 
 
+@pytest.mark.slow
 def test_the_shared_auroc_is_not_that_of_the_last_partys_own_model(tmp_path):
     for name, sign in (("a", 1), ("b", 1), ("c", -1)):
         values = np.random.default_rng(ord(name)).normal(size=60)
