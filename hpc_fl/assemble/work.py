@@ -188,6 +188,11 @@ def check_outputs(outputs: Tensor, loss: Loss, dataset: data.Dataset) -> None:
 
 def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:
     """Return ``smallest``, the fewest samples that the model trains on, unless a batch would have fewer."""
+    if smallest > 1 and config.training.dp is not None:
+        raise ModelError(
+            "training.dp: the model cannot train on a single sample, which per-sample gradients need. "
+            "Replace BatchNorm with LayerNorm, or with a GroupNorm that has several values in each group."
+        )
     if smallest > 1 and config.training.batch_size == 1:
         raise ConfigError("training.batch_size: got 1, but the model's BatchNorm needs 2 or more samples")
     small = np.flatnonzero((parties.sizes > 0) & (parties.sizes < smallest)).tolist()

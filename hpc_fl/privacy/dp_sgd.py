@@ -172,7 +172,7 @@ class PrivateBackward:
     def _chunks(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
         if self._micro_batch is None:
             return self._gradients(x, y)
-        parts = zip(x.split(self._micro_batch), y.split(self._micro_batch), strict=True)
+        parts = zip(torch.split(x, self._micro_batch), torch.split(y, self._micro_batch), strict=True)
         return (chunk for part in parts for chunk in self._gradients(*part))
 
     def _warn_of_non_finite_sample(self) -> None:

@@ -20,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 
 _Function = Callable[..., Any]
 
-_PER_SAMPLE: Final = frozenset(
+_PER_SAMPLE: Final[frozenset[_Function]] = frozenset(
     (
         F.relu, F.leaky_relu, F.elu, F.gelu, F.silu, F.dropout, Tensor.contiguous,
         torch.relu, torch.tanh, torch.sigmoid, Tensor.relu, Tensor.tanh, Tensor.sigmoid,

@@ -82,7 +82,7 @@ class PerSampleGradients:
         if (forward := self._checked_forward(x)) is not None:
             yield from self._layer_by_layer(*forward, y)
             return
-        for samples, targets in zip(x.split(self._chunk), y.split(self._chunk), strict=True):
+        for samples, targets in zip(torch.split(x, self._chunk), torch.split(y, self._chunk), strict=True):
             yield self._vectorised(samples, targets) or self._one_by_one(samples, targets)
 
     def _checked_forward(self, x: Tensor) -> tuple[Tensor, list[LayerCall]] | None:

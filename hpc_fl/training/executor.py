@@ -160,10 +160,13 @@ class LocalBuffers:
             values = total[:-1].float()
             self.secure_sum(values)
             total[:-1] = values
-        mean = total[:-1] / total[-1] if total[-1] > 0 else template
+        self._load_flat(total[:-1] / total[-1] if total[-1] > 0 else template)
+
+    def _load_flat(self, values: Tensor) -> None:
+        """Load local state that is laid out as by :meth:`_flatten_on_host`, with integers rounded."""
         sizes = [t.numel() for t in self._initial.values()]
         merged = {}
-        for (name, like), part in zip(self._initial.items(), torch.split(mean, sizes), strict=True):
+        for (name, like), part in zip(self._initial.items(), torch.split(values, sizes), strict=True):
             merged[name] = (
                 (part if like.is_floating_point() else part.round()).reshape(like.shape).to(like.dtype)
             )

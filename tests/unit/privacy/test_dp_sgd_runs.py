@@ -8,9 +8,10 @@ from typer.testing import CliRunner
 
 import hpc_fl
 from hpc_fl.cli import app
-from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.errors import ConfigError
-from hpc_fl.privacy.accounting import Release
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.privacy.accounting import Release, epsilon_of
+from hpc_fl.privacy.record import Event
 from hpc_fl.rundir import RunDir
 from hpc_fl.telemetry import read_jsonl
 
@@ -32,7 +33,7 @@ def dataset(sizes):
     return hpc_fl.from_arrays("signs", x[20:], y[20:], x[:20], y[:20], groups=groups, classes=2)
 
 
-def run(folder, dp, sizes=(40, 40), ranks=1, resume=False, training=(), **changes):
+def run(folder, dp, sizes=(40, 40), ranks=1, resume=False, training=(), read=None, **changes):
     config = hpc_fl.make_config(
         {
             "rounds": 3,
@@ -44,7 +45,7 @@ def run(folder, dp, sizes=(40, 40), ranks=1, resume=False, training=(), **change
             **changes,
         }
     )
-    objects = {"model": Model, "dataset": dataset(sizes), "run_dir": folder, "resume": resume}
+    objects = {"model": Model, "dataset": read or dataset(sizes), "run_dir": folder, "resume": resume}
     result = run_ranks(ranks, lambda transport: hpc_fl.train(config, transport=transport, **objects))[0]
     return result.model, read_jsonl(folder / "metrics.jsonl")
 
@@ -165,9 +166,30 @@ def test_accumulated_batches_are_one_noisy_gradient(tmp_path):
     assert records[-1]["epsilon"] == pytest.approx(Release(2.0, 0.25).epsilon(12, DELTA))
 
 
+def test_samples_that_move_between_parties_are_charged_in_every_round(tmp_path):
+    def read(round_):
+        return dataset((40 * (round_ + 1),))
+
+    cohort = {"name": "fixed", "rounds": [[0], [1]]}
+    changes = {"partition": "shuffle", "data": {"online": 1}, "cohort": cohort, "privacy": {"epsilon": 9}}
+    records = run(tmp_path, POISSON, read=read, rounds=2, **changes)[1]
+    calls = {Event("sample", 2.0, rate=10 / 20): 2, Event("sample", 2.0, rate=10 / 40): 4}
+    assert records[-1]["epsilon"] == pytest.approx(epsilon_of(calls, DELTA))
+
+
 def test_balanced_classes_have_no_bound(tmp_path):
     last = run(tmp_path / "counted", POISSON, training={"balance_classes": True})[1][-1]
     assert last.get("epsilon") is None
     assert "class counts" in last["no_guarantee"]
     with pytest.raises(ConfigError, match="class counts"):
         run(tmp_path / "budget", POISSON, training={"balance_classes": True}, privacy={"epsilon": 9})
+
+
+def test_a_model_that_needs_several_samples_is_rejected(tmp_path):
+    config = hpc_fl.make_config({"parties": 2, "partition": "natural", "training": {"dp": POISSON}})
+
+    def model():
+        return nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2, track_running_stats=False))
+
+    with pytest.raises(ModelError, match="cannot train on a single sample"):
+        hpc_fl.train(config, model=model, dataset=dataset((9, 9)), transport=solo(), run_dir=tmp_path)
