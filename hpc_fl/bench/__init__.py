@@ -22,7 +22,7 @@ BENCHMARKS: Final[Mapping[str, tuple[float, str]]] = {
     "robust": (10, "alpha=100 rounds=10 lie=inner_product"),
     "secure": (2, "times=3"),
     "dp_sgd": (8, "epochs=10 batches=6 lr=2,4 tuning=2 seeds=10 times=5"),
-    "privacy_audit": (1, "case=dp_sgd/poisson/synchronous,party/central"),
+    "privacy_audit": (2, "case=dp_sgd/poisson/synchronous,party/central"),
     "step": (9, "case=mlp,latency times=3"),
     "parallel": (8, "case=piece,chain times=3"),
     "startup": (2, "ranks=2 times=1"),
