@@ -23,6 +23,11 @@ class CohortSection(Named):
     within: Positive | None = None
     late: Literal["drop", "next"] = "drop"
 
+    @property
+    def reweights(self) -> bool:
+        """Whether an update's weight depends on how its party was chosen, or the update may be predicted."""
+        return self.name in ("clustered", "norm", "lazy", "ornstein_uhlenbeck")
+
 
 class _Sized(CohortSection):
     size: Count

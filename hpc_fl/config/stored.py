@@ -75,11 +75,21 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
         yield "exchange.sparse.global_k", False
     if mode is Mode.OVERLAP and exchange.own_elements:
         yield "exchange.overlap", False
-    if mode is Mode.VIRTUAL_LATE_NEXT and getattr(config.training.solver, "name", None) == "cocoa":
-        yield "cohort.late", "drop"  # The first late update ended such a run.
+    if config.training.solver is not None and config.training.solver.name == "cocoa":
+        yield from _cocoa_resets(config)
     if config.strategy.name == "adpsgd" and exchange.gossip.radius is not None:
         yield "exchange.gossip.radius", None
     if attack is not None:
         vertical = mode is Mode.VERTICAL and (attack.name == "nan" or config.data.local)
         if vertical or (attack.name == "a_little" and config.single_update):
             yield ("simulate", None) if config.timing is None else ("simulate.attack", None)
+
+
+def _cocoa_resets(config: RunSchema) -> Iterator[tuple[str, object]]:
+    cohort, secure = config.cohort, config.exchange.secure
+    if cohort.reweights:
+        yield "cohort", {"name": "all", "first": cohort.first, "within": cohort.within, "late": "drop"}
+    elif cohort.late == "next":
+        yield "cohort.late", "drop"  # The first late update ended such a run.
+    if secure is not None and secure.bits < 32:
+        yield "exchange.secure.bits", 32

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.config.exchange import ExchangeSection
-from hpc_fl.config.options import UPDATE_BASED_COHORTS
 from hpc_fl.config.schema import RunSchema
 
 
@@ -119,7 +118,7 @@ def check_cohort_selection(config: RunSchema) -> Iterator[str]:
             f"data.online: got {config.data.online} with cohort: {name}, which relies on updates from "
             "earlier data. Remove data.online, or use another cohort."
         )
-    if strategy.spec.by_share and (name == "clustered" or f"cohort={name}" in UPDATE_BASED_COHORTS):
+    if strategy.spec.by_share and config.cohort.reweights:
         yield (
             f"{got} strategy: {strategy.name}, which needs each party's fixed share of the weight, but this "
             "cohort reweights the parties. Use cohort: uniform or weighted."

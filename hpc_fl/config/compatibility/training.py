@@ -114,7 +114,7 @@ def check_optimizer(config: RunSchema) -> Iterator[str]:
 
 def check_solver(config: RunSchema) -> Iterator[str]:
     """Yield an error if a local solver for linear models cannot run with these settings."""
-    training, strategy, exchange = config.training, config.strategy, config.exchange
+    training, strategy = config.training, config.strategy
     if training.solver is None:
         return
     got = f"training.solver: got {training.solver.name!r} with"
@@ -127,14 +127,24 @@ def check_solver(config: RunSchema) -> Iterator[str]:
     }
     for setting in (setting for setting, given in conflicts.items() if given):
         yield f"{got} {setting}, but both decide how local steps are taken. Remove one of them."
-    if training.solver.name == "cocoa" and config.data.online:
-        yield f"{got} data.online, but its dual variables belong to fixed samples. Remove one of them."
+    if training.solver.name == "cocoa":
+        yield from (f"{got} {conflict}." for conflict in _cocoa_conflicts(config))
+
+
+def _cocoa_conflicts(config: RunSchema) -> Iterator[str]:
+    """Yield the settings under which the model would not stay the sum that the dual variables describe."""
+    training, exchange = config.training, config.exchange
+    if config.data.online:
+        yield "data.online, but its dual variables belong to fixed samples. Remove one of them"
+    if config.cohort.reweights:
+        yield f"cohort: {config.cohort.name}, which reweights its exact steps. Use cohort all or uniform"
+    if exchange.secure is not None and exchange.secure.bits < 32:
+        yield f"exchange.secure.bits: {exchange.secure.bits}, which rounds its exact steps. Use 32"
     plain = Training(solver=training.solver, **training.model_dump(include=_TOLERATED_BY_COCOA))
-    changed = strategy != FedAvg() or exchange.carrier != "dense" or exchange.transforms or training != plain
-    if training.solver.name == "cocoa" and changed:
+    if config.strategy != FedAvg() or exchange.carrier != "dense" or exchange.transforms or training != plain:
         yield (
-            f"{got} settings that change its exact solutions, which must be added up as they are. Use "
-            "strategy: fedavg with its defaults, no codec, no transforms and no other keys of training."
+            "settings that change its exact solutions, which must be added up as they are. Use strategy: "
+            "fedavg with its defaults, no codec, no transforms and no other keys of training"
         )
 
 

@@ -144,9 +144,9 @@ def test_wrong_labels_are_learned_and_not_judged_by(tmp_path: Path) -> None:
 
 
 def test_a_lie_needs_someone_who_sees_it() -> None:
-    with pytest.raises(ConfigError, match="knows no party's update"):
+    with pytest.raises(ConfigError, match="sums the updates on each rank"):
         config(simulate={"attack": "sign_flip"})
-    with pytest.raises(ConfigError, match="some have to be honest"):
+    with pytest.raises(ConfigError, match="leaves no honest party"):
         config(simulate={"attack": {"name": "nan", "parties": 60}})
 
 

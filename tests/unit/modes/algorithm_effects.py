@@ -116,8 +116,9 @@ def client_drift_is_removed(probe, name):
 def each_party_also_trains_its_own_model(probe):
     run = probe.run({"strategy": {"name": "ditto", "mu": 0.0}}, passes=2, arrivals=PARTIES, spy=True)
     assert_updates(run.updates, UPDATE)
-    own_model_before_its_last_step = run.steps_of(1)[-1].weights
-    assert_close(own_model_before_its_last_step[:SHARED:SAMPLES], [0, 1.5 * UPDATE, 0, 0, 0])
+    for party in range(PARTIES):  # The global model never exceeds 0.35 in a party's steps.
+        own_model = max((step.weights for step in run.steps_of(party)), key=lambda one: one[block(party)][0])
+        assert_close(own_model[:SHARED:SAMPLES], 1.5 * UPDATE * torch.eye(PARTIES)[party])
 
 
 @checks("strategy=ensemble")

@@ -227,9 +227,9 @@ def only_masked_values_leave_a_rank(probe):
         run = probe.run({"exchange.secure": {}}, arrivals=PARTIES, ranks=3, **task)
     assert_updates(run.updates, UPDATE, 1e-3)
     large = [np.frombuffer(one, np.int32) for one in sent if len(one) >= 2048 and len(one) % 4 == 0]
-    not_the_sum = [words for words in large if np.median(np.abs(words.astype(float))) > 16]
-    assert not_the_sum
-    assert all(len(np.unique(words)) > len(words) / 2 for words in not_the_sum)
+    readable = [np.median(words) for words in large if len(np.unique(words)) < len(words) / 2]
+    assert len(readable) < len(large), "masked values look random"
+    assert np.ptp(readable or [0]) < 2**16, "all that can be read is the sum, which is the same on every rank"
 
 
 def clamped_mean():

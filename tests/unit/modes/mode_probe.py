@@ -7,7 +7,6 @@ these samples, and 1 to the shared weight. The remaining features are zero, so o
 """
 
 import tempfile
-import threading
 from collections.abc import Callable
 from contextlib import contextmanager
 from copy import deepcopy
@@ -302,11 +301,6 @@ def _watch(session, run):
     federation.step = watched
 
 
-def this_rank():
-    name = threading.current_thread().name
-    return int(name.removeprefix("rank ")) if name.startswith("rank ") else 0
-
-
 @contextmanager
 def calls_of(kind, method):
     """Collect the arguments of every call of a method, the instance first."""
@@ -318,8 +312,12 @@ def calls_of(kind, method):
 
 @contextmanager
 def cheap_run_folders():
-    """Skip the flushes to disk and the call of git, which take a third of a tiny run."""
-    with mock.patch("os.fsync"), mock.patch("hpc_fl.versions._commit", return_value=None):
+    """Skip the flushes to disk, the call of git and the memory limits, which take 40% of a tiny run."""
+    with (
+        mock.patch("os.fsync"),
+        mock.patch("hpc_fl.versions._commit", return_value=None),
+        mock.patch("hpc_fl.parallel.capacity._control_groups", return_value=[]),
+    ):
         yield
 
 

@@ -171,12 +171,16 @@ def test_small_poisson_cohort_of_sites_is_rejected_once_they_are_counted():
 
 
 MEDIAN = {"exchange.aggregator": "median"}
+COCOA = {"training": {"solver": {"name": "cocoa", "l2": 1}}}
 FORMERLY_ACCEPTED = [
     (MEDIAN | {"strategy": "fedasync"}, "exchange.aggregator"),
     (MEDIAN | {"pace": "ssp", "simulate": {}}, "exchange.aggregator"),
     (MEDIAN | {"strategy": {"name": "fedbuff", "buffer": 2}}, "exchange.aggregator"),
     (MEDIAN | {"cohort": {"name": "uniform", "size": 1}}, "exchange.aggregator"),
     (MEDIAN | {"cohort": "lazy"}, "exchange.aggregator"),
+    (COCOA | {"cohort": {"name": "clustered", "size": 2}}, "cohort"),
+    (COCOA | {"exchange.secure.bits": 8}, "exchange.secure.bits"),
+    (COCOA | {"simulate": {}, "cohort": {"first": 5, "late": "next"}}, "cohort.late"),
     ({"pace": "ssp", "exchange.aggregator": "norm_bound"}, "exchange.aggregator"),
     ({"strategy": {"name": "fedbuff", "buffer": 4}, "exchange.aggregator": "krum"}, "aggregator.attackers"),
     ({"strategy": "scaffold", "exchange.codec": "signsgd"}, "exchange.collective"),
@@ -185,14 +189,6 @@ FORMERLY_ACCEPTED = [
     ({"strategy": "adpsgd", "exchange": {"topology": "ring", "gossip": {"radius": 1}}}, "gossip.radius"),
     ({"partition": "vertical", "simulate.attack": "nan"}, "simulate"),
     ({"strategy": "fedasync", "simulate.attack": "a_little", "exchange.collective": "allgather"}, "simulate"),
-    (
-        {
-            "training": {"solver": {"name": "cocoa", "l2": 1}},
-            "simulate": {},
-            "cohort": {"first": 5, "late": "next"},
-        },
-        "cohort.late",
-    ),
 ]
 
 

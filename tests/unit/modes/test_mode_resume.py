@@ -15,6 +15,7 @@ from mode_probe import (
     FEATURES,
     PARTIES,
     SHARED,
+    SSP_MODES,
     Probe,
     cheap_run_folders,
     dataset,
@@ -84,7 +85,7 @@ PRIVATE = {
         "cohort": {"within": 600},
     },
 }
-REGRESSION = {"training.loss": "mse", "training.optimizer.lr": 0.05, "rounds": 4, "checkpoint.every": 2}
+REGRESSION = {"training.loss": "mse", "training.optimizer.lr": 0.05, "rounds": 3, "checkpoint.every": 2}
 TIMED_BY_THE_MACHINE = (Mode.DEADLINE, Mode.LATE_NEXT, Mode.ASYNCHRONOUS, Mode.SSP)
 
 
@@ -151,6 +152,9 @@ def assert_same_tensors(actual, expected):
 @pytest.mark.parametrize(("mode", "settings", "ranks"), list(cases()))
 def test_run_resumes_exactly(mode, settings, ranks, tmp_path):
     probe, settings = Probe(mode, ranks, tmp_path), REGRESSION | settings
+    if mode in SSP_MODES:  # A round is one update, and the next after the checkpoint is a party's second.
+        settings |= {"rounds": PARTIES + 1, "checkpoint.every": PARTIES}
+    longer = settings | {"rounds": settings["rounds"] + 1}
     private = any(settings.items() >= one.items() for one in PRIVATE.values())
     with cheap_run_folders():
         whole = probe.run(settings, **task(mode))
@@ -160,20 +164,18 @@ def test_run_resumes_exactly(mode, settings, ranks, tmp_path):
         if mode not in TIMED_BY_THE_MACHINE and not private:
             shutil.rmtree(last)
             resumed = probe.run(settings, resume=folder, **task(mode))
-            assert len(resumed.models) == 3, "the run continued after round 2"
+            assert len(resumed.models) == 2, "the run repeated only its last round"
             assert_same_tensors(checkpoint_tensors(folder), stored)
             return
         restored = {}
-        resumed = probe.run(
-            settings | {"rounds": 6}, resume=folder, on_start=keep_state(restored), **task(mode)
-        )
+        resumed = probe.run(longer, resume=folder, on_start=keep_state(restored), **task(mode))
     assert_same_tensors(restored, stored)
     if private:
         epsilons = [record["epsilon"] for record in resumed.records]
-        assert epsilons[:4] == [record["epsilon"] for record in whole.records]
+        assert epsilons[:-1] == [record["epsilon"] for record in whole.records]
         assert epsilons == sorted(epsilons)
         assert epsilons[-1] > epsilons[0]
         if mode not in TIMED_BY_THE_MACHINE:
             with cheap_run_folders():
-                uninterrupted = probe.run(settings | {"rounds": 6}, **task(mode))
+                uninterrupted = probe.run(longer, **task(mode))
             assert epsilons[-1] == pytest.approx(uninterrupted.records[-1]["epsilon"])

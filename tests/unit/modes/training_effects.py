@@ -4,7 +4,6 @@ from unittest import mock
 
 import numpy as np
 import torch
-from hpc_fl.rounds.balance import Balance
 from mode_probe import (
     FEATURES,
     PARTIES,
@@ -20,13 +19,13 @@ from mode_probe import (
     checks_each,
     dataset,
     one_hot,
-    this_rank,
     zero_linear,
 )
 from torch import nn
 
 from hpc_fl.config.modes import Mode
 from hpc_fl.models.towers import Towers
+from hpc_fl.rounds.callbacks.balancing import LoadBalancing
 
 CLASSIFY = {"training.loss": "cross_entropy", "training.optimizer.lr": 0.01}
 
@@ -309,8 +308,8 @@ def each_party_sees_only_its_columns(probe):
 
 @checks("comm.balance")
 def parties_leave_a_slow_rank(probe):
-    better = Balance.better
-    with mock.patch.object(Balance, "better", lambda self, _: better(self, 1.0 + 100 * this_rank())):
+    speeds = np.array([100.0, 1.0])  # In place of a measurement, which would depend on the machine.
+    with mock.patch.object(LoadBalancing, "_speeds", return_value=speeds):
         run = probe.run({"comm.balance": True, "checkpoint.every": 1}, passes=2, arrivals=PARTIES, ranks=2)
     assert len(run.session.parties.placement[0]) == PARTIES
     assert_updates(run.updates, UPDATE)

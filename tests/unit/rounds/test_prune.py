@@ -60,7 +60,7 @@ def test_what_cannot_be_pruned_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="would end at its initial values"):
         pruned(tmp_path / "end", "lottery", rounds=4)
     training = {"personal": ["*weight"], "prune": {"name": "magnitude", "keep": 0.5, "rounds": 1}}
-    with pytest.raises(ModelError, match="no weights that could go"):
+    with pytest.raises(ModelError, match="no weights that could be pruned"):
         run(solo(), tmp_path / "personal", training=training)
 
 
