@@ -227,6 +227,8 @@ class RunBuffers:
             exchanging = per_rank + updates * per_update
         if exchange.carrier == "allgather" and self._on_cpu:
             exchanging = self._payload * updates + max(exchanging, self._payload * self._active)
+        if exchange.noise is not None and exchange.noise.where != "local":
+            exchanging += 3  # The int64 sum, and its noisy float32 result.
         return max(local, pruning, exchanging)
 
     def _checkpoint(self) -> float:

@@ -87,13 +87,15 @@ def make_privacy_callback(
         per_party=config.training.dp is not None,
         samples_move=config.data.online is not None,
     )
-    callback.open(_earlier_account(config, callback, snapshot) if resume else None)
+    callback.open(_earlier_account(config, callback, folder, snapshot) if resume else None)
     return callback
 
 
-def _earlier_account(config: Config, callback: PrivacyCallback, snapshot: Snapshot | None) -> Account | None:
+def _earlier_account(
+    config: Config, callback: PrivacyCallback, folder: RunDir, snapshot: Snapshot | None
+) -> Account | None:
     """Return the account of earlier sessions, or None if the run has not begun."""
-    store, folder = callback.store, callback.store.folder
+    store = callback.store
     stored = store.read(
         None if snapshot is None else snapshot.meta.get("privacy"), snapshot.round if snapshot else 0
     )

@@ -1,12 +1,12 @@
-"""Elements that all parties send alike, so that no index travels and sums of them say nothing of a party.
+"""Indices that all parties share, so that no index is sent and a sum reveals nothing about one party's.
 
-Beguier, Tramel: SAFER: Sparse Secure Aggregation for Federated Learning, 2020. What a party does not send it
-adds to its next update.
+Beguier, Tramel: SAFER: Sparse Secure Aggregation for Federated Learning, 2020. A party adds what it does not
+send to its next update.
 
-Random elements are each sent once in 1/ratio rounds, however much they matter. Those that matter are found by
-what parties have kept back: of every matrix the squares in each row and column are summed over all parties,
-and an element counts by the product of its row's and its column's share (as Shazeer, Stern: Adafactor, ICML
-2018, keep second moments). That takes a number for a row and a column in place of one for each element.
+Random indices send each element once in 1/ratio rounds, however much it matters. Important elements are found
+from the error-feedback residuals: the squares in each row and column of every matrix are summed over all
+parties, and an element scores the product of its row's and its column's share (as in Shazeer, Stern:
+Adafactor, ICML 2018). That costs one number per row and column instead of one per element.
 """
 
 from __future__ import annotations

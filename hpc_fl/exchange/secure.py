@@ -148,11 +148,13 @@ class SecureExchange(SumExchange):
     exact: SecureSum
     sums: Mapping[str, SecureSum]
     threshold: float
+    _outbox: Outbox = field(default_factory=lambda: Outbox({}), init=False)
 
     def _open(self, round_: int, total: float) -> None:
         self._round = round_
         self._allocate(round_)
-        self._outbox = Outbox(self._buffers)
+        if self._outbox.buffers is not self._buffers:
+            self._outbox = Outbox(self._buffers)
         self._outbox.open(total)
         if self._sparse:
             self._among(self._members)

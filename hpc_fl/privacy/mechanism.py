@@ -224,7 +224,7 @@ def _block_norms(matrix: Tensor, wide: bool) -> Iterator[Tensor]:
     matrix = matrix.float()
     whole = matrix.shape[1] // _NORM_BLOCK * _NORM_BLOCK
     if whole:
-        yield torch.linalg.vector_norm(matrix[:, :whole].unflatten(1, (-1, _NORM_BLOCK)), dim=2)
+        yield torch.linalg.vector_norm(torch.unflatten(matrix[:, :whole], 1, (-1, _NORM_BLOCK)), dim=2)
     yield torch.linalg.vector_norm(matrix[:, whole:] if whole else matrix, dim=1, keepdim=True)
 
 
@@ -236,8 +236,8 @@ def _add_rounded(total: Tensor, matrix: Tensor, scales: Tensor) -> None:
     if height == len(matrix) and width >= len(total):
         total += (matrix * scales).to(integer).sum(0, dtype=integer)
         return
-    for rows, factors in zip(matrix.split(height), scales.split(height), strict=True):
-        for block, out in zip(rows.split(width, 1), total.split(width), strict=True):
+    for rows, factors in zip(torch.split(matrix, height), torch.split(scales, height), strict=True):
+        for block, out in zip(torch.split(rows, width, 1), torch.split(total, width), strict=True):
             out.add_((block * factors).to(integer).sum(0, dtype=integer))
 
 
@@ -249,5 +249,5 @@ def _joined(flat: Tensor, like: Tensor) -> Tensor:
     """Give the shape of ``like`` to the concatenation of its flattened parts."""
     if not isinstance(like, MultiDeviceTensor):
         return flat.view(like.shape)
-    pieces = flat.split([part.numel() for part in like.parts])
+    pieces = torch.split(flat, [part.numel() for part in like.parts])
     return torch.cat([x.view(part.shape) for x, part in zip(pieces, like.parts, strict=True)], like.split_dim)

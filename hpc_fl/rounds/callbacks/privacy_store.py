@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import HpcFlError
@@ -27,10 +27,26 @@ from hpc_fl.privacy.account import Account, decode_calls, encode_calls
 from hpc_fl.privacy.record import Calls
 from hpc_fl.resilience.agreement import on_every
 from hpc_fl.resilience.files import replace_durably
-from hpc_fl.rundir import RunDir
 from hpc_fl.telemetry.jsonl import read_jsonl
 
 _DAMAGED: Final = (OSError, ValueError, KeyError, TypeError)
+
+
+class RunFiles(Protocol):
+    """The paths of :class:`hpc_fl.rundir.RunDir` that hold the account, or show that rounds have run."""
+
+    metrics: Path
+
+    @property
+    def privacy(self) -> Path:
+        """The account."""
+
+    @property
+    def releases(self) -> Path:
+        """The number of rounds that have begun."""
+
+    def sent(self, rank: int) -> Path:
+        """Return the audit log of a rank."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +75,7 @@ class AccountStore:
         keeper: Whether this is the one rank, of those that see ``folder``, that writes the account there.
     """
 
-    folder: RunDir
+    folder: RunFiles
     transport: Transport
     keeper: bool
 
@@ -118,7 +134,7 @@ class AccountStore:
                 recorded = max(
                     [recorded, *(line.get("releases", line["round"]) for line in read_jsonl(path))]
                 )
-        unreserved = [*filter(None, map(_read, folder.path.glob("privacy-*.json")))]
+        unreserved = [*filter(None, map(_read, folder.privacy.parent.glob("privacy-*.json")))]
         copy = _read(folder.privacy)
         return {"copy": copy, "unreserved": unreserved, "releases": releases, "recorded": recorded}
 

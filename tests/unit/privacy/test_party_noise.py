@@ -1,5 +1,6 @@
 """Party-level differential privacy, seen from the final model and the records of whole runs."""
 
+import shutil
 from math import sqrt
 
 import numpy as np
@@ -187,6 +188,19 @@ def test_adaptive_clip_adapts_and_resumes_exactly(changes, tmp_path):
     resumed = run(solo(), tmp_path / "cut", resume=True, **changes, rounds=3)
     assert clip_norm(resumed) == clip_norm(whole)
     assert torch.equal(params_of(resumed), params_of(whole))
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+def test_adaptive_clip_resumes_exactly_with_fragments_in_flight(delay, tmp_path):
+    changes = {
+        "strategy": {"name": "diloco", "fragments": 2, "delay": delay},
+        "training": {"steps": 4, "executor": "loop"},
+        "exchange": {"transforms": [{"name": "adaptive_clip", "norm": 1e-3}]},
+        "checkpoint": {"every": 2},
+    }
+    whole = run(solo(), tmp_path, **changes)
+    shutil.rmtree(tmp_path / "checkpoints" / "round-00000004")
+    assert torch.equal(params_of(run(solo(), tmp_path, resume=True, **changes)), params_of(whole))
 
 
 @pytest.mark.parametrize("where", ["central", "distributed"])

@@ -2,15 +2,21 @@
 
 import json
 import shutil
+from collections import Counter
 
 import pytest
 from laws.training_laws import config, run
 
+import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import CheckpointError, ConfigError, PrivacyError
+from hpc_fl.privacy.account import Account
 from hpc_fl.privacy.accounting import Release
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.record import Event, PrivacyRecord
+from hpc_fl.rounds.callbacks.balancing import LoadBalancing
+from hpc_fl.rounds.callbacks.privacy_store import AccountStore
+from hpc_fl.rundir import RunDir
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
 
@@ -123,6 +129,7 @@ def test_rounds_of_an_older_release_are_charged_without_their_public_sampling(tm
     ],
     ids=["lbfgs", "push", "overlap"],
 )
+@pytest.mark.slow
 def test_no_sample_is_used_beyond_the_budget(changes, tmp_path, monkeypatch):
     calls, add = [], PrivacyRecord.add
 
@@ -168,3 +175,35 @@ def test_without_a_bound_a_budget_is_an_error_and_no_epsilon_is_reported(tmp_pat
     run(solo(), tmp_path / "run", **changes | {"privacy": {}})
     assert "epsilon" not in last(tmp_path / "run")
     assert "no epsilon is reported for this run, because an adaptive_clip" in caplog.text
+
+
+def test_a_site_with_its_own_folder_restores_the_account_that_rank_0_has_lost(tmp_path):
+    event = Event("party", 5.0)
+
+    def rank(transport):
+        folder = RunDir(tmp_path / str(transport.rank))
+        folder.path.mkdir()
+        store = AccountStore(folder, transport, keeper=True)
+        store.write(Account(Counter({(None, event): 2}), releases=3), Counter({(None, event): 1}))
+        if transport.rank == 0:
+            shutil.rmtree(folder.path)
+        return store.read(None, 0)
+
+    for stored in run_ranks(2, rank):
+        assert (stored.account.calls, stored.missing_rounds) == ({(None, event): 3}, 0)
+
+
+def test_moving_parties_between_ranks_charges_nothing(tmp_path, monkeypatch):
+    moves = iter([((0,), (1, 2))] * 2)
+    monkeypatch.setattr(LoadBalancing, "after_checkpoint", lambda _: next(moves, None))
+    asked = config(
+        parties=3,
+        partition="shuffle",
+        rounds=3,
+        training=DP_SGD,
+        comm={"balance": True},
+        checkpoint={"every": 1},
+    )
+    run_ranks(2, lambda transport: hpc_fl.train(asked, transport=transport, run_dir=tmp_path))
+    assert "parties move" in (tmp_path / "events.jsonl").read_text()
+    assert (last(tmp_path)["releases"], last(tmp_path)["epsilon"]) == (3, cost(3))
