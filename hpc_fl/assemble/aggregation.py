@@ -39,7 +39,7 @@ def _rule(config: Config, strategy: Strategy) -> Aggregator:
         rule = Bucketing(rule, section.bucket)
     # A rule that is the mean even in the largest possible round stays as configured, and the run warns of it.
     size = getattr(strategy, "buffer", 0) or config.cohort.first
-    largest = size or getattr(config.cohort, "size", config.parties)
+    largest = int(size or config.cohort.options().get("size", config.parties))
     fewest = next((count for count in range(1, largest + 1) if not section.is_mean(count)), 1)
     return rule if fewest == 1 else Quorum(rule, fewest)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from torch import Tensor
 
@@ -14,7 +14,7 @@ from hpc_fl.assemble.aggregation import make_aggregator, make_statistics_rule
 from hpc_fl.assemble.codec import make_codec
 from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.paired import damping_of, paired_buffers, retained_residual, tracked_buffers
-from hpc_fl.assemble.secure import make_private_exchange
+from hpc_fl.assemble.secure import SumOverRanks, make_private_exchange
 from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
@@ -177,11 +177,11 @@ def _plain_sum(context: ExchangeContext) -> collectives.Compressed:
     )
 
 
-def _float_sum(context: ExchangeContext) -> Callable[[Tensor], None]:
+def _float_sum(context: ExchangeContext) -> SumOverRanks:
     """Return an in-place float32 sum over the ranks, through the servers if there are any."""
     transport, ledger, servers = context.transport, context.ledger, context.config.comm.servers
     if not servers:
-        return DENSE[context.config.dense_algorithm](transport, ledger).allreduce
+        return cast(SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce)
     sharded = collectives.reduction(
         transport, feedback=False, mean=False, ledger=ledger, collective=collectives.Sharded, servers=servers
     )

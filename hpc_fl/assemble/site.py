@@ -180,6 +180,15 @@ class Site:
                 f"warning: exchange.aggregator: {rule.name} leaves out none of {there} updates (bucket: "
                 f"{rule.bucket}), and is the plain mean: one wrong party spoils it"
             )
+        if (
+            isinstance(rule, Robust)
+            and not rule.compares_updates
+            and strategy in ("scaffold", "feddyn", "admm")
+        ):
+            yield (
+                f"warning: exchange.aggregator: {rule.name} bounds each round, but {strategy} accumulates a "
+                "party's updates, so a persistent attacker gains influence. The median does not allow that."
+            )
         if self.schedule is not None and strategy not in DECENTRALISED:
             yield f"{strategy} without a server is D-PSGD: every party counts alike, whatever its samples"
         if self.schedule is not None and exchange.method == "squeeze":

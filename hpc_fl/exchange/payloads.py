@@ -24,9 +24,9 @@ from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
 from hpc_fl.flat import STATISTICS
 from hpc_fl.robust import Aggregator
 from hpc_fl.robust.attack import Attacked
-from hpc_fl.robust.attribution import attribute
+from hpc_fl.robust.attribution import Spread, attribute
 from hpc_fl.robust.statistics import StatisticsMedian
-from hpc_fl.state import PartyStates, State, part_of_parties, parties_together
+from hpc_fl.state import PartyStates, State, part_of, part_of_parties, parties_together, together
 from hpc_fl.training.context import Round, serving
 
 
@@ -75,6 +75,7 @@ class PayloadExchange(Exchange):
         super().__post_init__()
         self._buffers = {name: layout.zeros() for name, layout in self.layouts.items()}
         self._gathering, self._context = Gathering((), ()), Round()
+        self._spreads = {name: Spread() for name in self.tracked}
         self._open(0, 1.0)
 
     @property
@@ -164,7 +165,8 @@ class PayloadExchange(Exchange):
             )
             buffer.copy_(self.aggregator(self._rows(weighted, place, name), weights))
             if name in self.tracked:  # The rule may have overwritten its rows, so they are decoded again.
-                applied = attribute(self.aggregator, self._rows(weighted, place, name), weights, buffer)
+                rows = self._rows(weighted, place, name)
+                applied = attribute(self.aggregator, rows, weights, buffer, self._spreads[name])
                 self._record_applied(name, parties, applied)
 
     def _rows(self, came: Sequence[tuple[int, Contribution]], place: int, name: str) -> Tensor:
@@ -199,8 +201,16 @@ class PayloadExchange(Exchange):
             encoder.restore(part_of_parties(state, name))
 
     def shared_state(self) -> dict[str, Tensor]:
-        return {} if self.statistics is None else self.statistics.state()
+        spreads = {
+            name: torch.tensor(one.value, dtype=torch.float64)
+            for name, one in self._spreads.items()
+            if one.value
+        }
+        statistics = {} if self.statistics is None else self.statistics.state()
+        return together({"spread": spreads, "statistics": statistics})
 
     def restore_shared(self, state: State) -> None:
+        spreads = part_of(state, "spread")
+        self._spreads = {name: Spread(float(spreads.get(name, 0.0))) for name in self.tracked}
         if self.statistics is not None:
-            self.statistics.restore(state)
+            self.statistics.restore(part_of(state, "statistics"))

@@ -15,7 +15,7 @@ class Aggregator(Protocol):
     lists the parties of the rows in ascending order.
 
     A rule that bounds updates instead of discarding outliers may also define ``contributions(rows, weights,
-    result)``: see :func:`hpc_fl.robust.attribution.contributions`.
+    result, spread)``: see :func:`hpc_fl.robust.attribution.contributions`.
     """
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:

@@ -19,7 +19,7 @@ from hpc_fl.counter import key
 from hpc_fl.data import PartyStore
 from hpc_fl.multidevice import place_like
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.robust.attribution import contributions
+from hpc_fl.robust.attribution import Spread, contributions
 from hpc_fl.training.context import Round, serving
 from hpc_fl.training.losses import IGNORED
 from hpc_fl.training.seeding import Stream
@@ -65,9 +65,9 @@ class Attacked:
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         return serving(self.aggregator, self.round)(self._forge(rows), weights)
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
         """Return the updates, forged ones included, as far as the rule has admitted them."""
-        return contributions(serving(self.aggregator, self.round), self._forge(rows), weights, result)
+        return contributions(serving(self.aggregator, self.round), self._forge(rows), weights, result, spread)
 
     def _forge(self, rows: Tensor) -> Tensor:
         attacks = torch.tensor([party < self.parties for party in self.round.counted], device=rows.device)

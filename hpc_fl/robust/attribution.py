@@ -13,6 +13,7 @@ its party is credited with M and has no influence on any other party's state.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
@@ -23,15 +24,28 @@ from hpc_fl.robust.aggregator import Aggregator
 from hpc_fl.robust.norms import distance
 
 _OUTLIER_FACTOR: Final = 3.0
+_SPREAD_DECAY: Final = 0.95
 
 
-def inliers(distances: Sequence[float]) -> list[bool]:
-    """Return which of the distances from a robust centre are at most three times their median."""
-    limit = _OUTLIER_FACTOR * median(distances)
-    return [one <= limit for one in distances]
+@dataclass
+class Spread:
+    """The typical distance of an update from a robust centre, which tells outliers apart.
+
+    It is the median distance, but falls by at most 5% a round. Otherwise an honest party that converges later
+    than the majority would become an outlier, and its state would stop short of the optimum.
+    """
+
+    value: float = 0.0
+
+    def inliers(self, distances: Sequence[float]) -> list[bool]:
+        """Take in a round's distances, and return which of them are at most three times the spread."""
+        self.value = max(median(distances), _SPREAD_DECAY * self.value)
+        return [one <= _OUTLIER_FACTOR * self.value for one in distances]
 
 
-def contributions(aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor) -> Tensor:
+def contributions(
+    aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread
+) -> Tensor:
     """Return the updates as far as a rule has admitted them: e_i in the module's docstring.
 
     A rule may answer through a ``contributions`` method. Any other rule is taken to have discarded the
@@ -42,14 +56,15 @@ def contributions(aggregator: Aggregator, rows: Tensor, weights: Tensor, result:
         rows: The updates (B, n) that the rule was given. They may be overwritten.
         weights: The parties' weights (B,).
         result: The rule's result (n,).
+        spread: The spread of this buffer's earlier updates, which is updated.
 
     Returns:
         One row for each party, up to a common offset.
     """
     if (own := getattr(aggregator, "contributions", None)) is not None:
-        admitted: Tensor = own(rows, weights, result)
+        admitted: Tensor = own(rows, weights, result, spread)
         return admitted
-    kept = torch.tensor(inliers([distance(row, result) for row in rows]), device=weights.device)
+    kept = torch.tensor(spread.inliers([distance(row, result) for row in rows]), device=weights.device)
     if kept.all():
         return rows
     mean_of_kept = _mean(rows, weights * kept)
@@ -61,12 +76,14 @@ def contributions(aggregator: Aggregator, rows: Tensor, weights: Tensor, result:
     return rows
 
 
-def attribute(aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor) -> Tensor:
+def attribute(
+    aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread
+) -> Tensor:
     """Return one row for each party such that their weighted mean is ``result``.
 
     The arguments are those of :func:`contributions`.
     """
-    admitted = contributions(aggregator, rows, weights, result)
+    admitted = contributions(aggregator, rows, weights, result, spread)
     offset = result - _mean(admitted, weights)
     for row in admitted:
         row.add_(offset)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from hpc_fl.counter import key
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.robust.attribution import contributions
+from hpc_fl.robust.attribution import Spread, contributions
 from hpc_fl.training.context import Round
 from hpc_fl.training.seeding import Stream, permutations
 
@@ -34,6 +34,6 @@ class Bucketing:
         means = torch.stack([rows[some].div_(len(some)).sum(0) for some in torch.split(order, self.size)])
         return self.aggregator(means, torch.ones(len(means), device=rows.device))
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
         """Return the updates as far as the rule would admit each of them by itself."""
-        return contributions(self.aggregator, rows, weights, result)
+        return contributions(self.aggregator, rows, weights, result, spread)

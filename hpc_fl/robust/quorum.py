@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.robust.attribution import contributions
+from hpc_fl.robust.attribution import Spread, contributions
 from hpc_fl.robust.median import FEWEST_FOR_MEDIAN, Median
 from hpc_fl.training.context import Round, serving
 
@@ -36,9 +36,9 @@ class Quorum:
         padding = [torch.zeros_like(rows[0])] * (FEWEST_FOR_MEDIAN - len(rows))
         return Median()(torch.stack([*rows, *padding]), weights)
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
         """Return the updates as far as they were admitted. Fewer than three all count as ``result``."""
         if len(rows) < FEWEST_FOR_MEDIAN:
             return rows.zero_()
         rule = serving(self.aggregator, self.round) if len(rows) >= self.fewest else Median()
-        return contributions(rule, rows, weights, result)
+        return contributions(rule, rows, weights, result, spread)

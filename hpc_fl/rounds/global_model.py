@@ -124,7 +124,7 @@ class GlobalModelRounds(Rounds):
         self._register_local_training(self.work.optimizer)
         self._register_transforms(exchange.transforms)
         registry.add_parties("exchange", exchange.state, exchange.restore)
-        registry.add_shared("statistics", exchange.shared_state, exchange.restore_shared)
+        registry.add_shared("aggregator", exchange.shared_state, exchange.restore_shared)
         self.scheduler.register_state(registry, model_placement(model))
         placement = model_placement(model, self.selection.host_state)
         registry.add_shared_dict("selection", self.selection.shared, placement)
@@ -237,12 +237,15 @@ class GlobalModelRounds(Rounds):
     def _train(
         self, strategy: Strategy, parties: Sequence[int], round_: int, hook: StepHook | None
     ) -> Iterator[Trained]:
+        # A deadline stops this generator at its last counted party, so nothing may follow the updates then.
+        if self._trains_personal_models and self.deadline.early:
+            self._train_personal_models(strategy, parties, round_)
         starts = self._start_models(strategy, parties)
         gradients = self.full_gradients(parties, starts, round_)
         for trained in self.executor.train(parties, starts, round_, hook):
             trained.gradients = gradients
             yield trained
-        if self._trains_personal_models:
+        if self._trains_personal_models and not self.deadline.early:
             self._train_personal_models(strategy, parties, round_)
 
     def _train_personal_models(self, strategy: Strategy, parties: Sequence[int], round_: int) -> None:

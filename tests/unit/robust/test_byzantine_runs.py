@@ -13,7 +13,7 @@ from hpc_fl.data import PartyStore, from_arrays
 from hpc_fl.errors import ConfigError
 from hpc_fl.robust import CentredClipping, Median, NormBound
 from hpc_fl.robust.attack import mislabelled
-from hpc_fl.robust.attribution import attribute
+from hpc_fl.robust.attribution import Spread, attribute
 from hpc_fl.robust.quorum import Quorum
 from hpc_fl.robust.statistics import StatisticsMedian
 from hpc_fl.session import Session
@@ -72,7 +72,7 @@ def train(folder, data="poisoned", model="linear", ranks=1, resume=False, copies
         return session.federation.params
 
     params = run_ranks(ranks, rank)
-    assert all(torch.equal(one, params[0]) for one in params)
+    assert all(torch.equal(one.cpu(), params[0].cpu()) for one in params)
     return read_jsonl(folder / "metrics.jsonl")[-1], params[0]
 
 
@@ -222,7 +222,7 @@ def test_attributed_rows_average_to_the_aggregate_and_ignore_the_size_of_an_outl
     for size in (1e6, 1e30):
         rows[0] = size
         aggregate = rule(rows.clone(), weights)
-        results.append(attribute(rule, rows.clone(), weights, aggregate))
+        results.append(attribute(rule, rows.clone(), weights, aggregate, Spread()))
         torch.testing.assert_close(weights @ results[-1] / weights.sum(), aggregate)
     torch.testing.assert_close(*results, atol=1e-3, rtol=0)
 

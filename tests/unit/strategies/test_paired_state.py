@@ -142,6 +142,7 @@ def test_asynchronous_admm_reaches_the_optimum_under_a_norm_bound(tmp_path):
     assert distance(shared) < 2e-2
 
 
+@pytest.mark.slow
 def test_a_high_variance_codec_is_damped_so_that_dual_variables_converge(tmp_path):
     exchange = {"codec": {"name": "randomk", "ratio": 0.25, "unbiased": True}, "collective": "allgather"}
     shared, _ = train(tmp_path, 1, 120, strategy=FEDDYN, exchange=exchange)
@@ -181,3 +182,13 @@ def test_servers_reject_a_codec_whose_error_would_grow(tmp_path):
 def test_feddyn_reaches_the_optimum_with_a_sparse_codec(tmp_path):
     exchange = {"codec": {"name": "topk", "ratio": 0.25}, "collective": "allgather"}
     assert distance(train(tmp_path, 1, 60, strategy=FEDDYN, exchange=exchange)[0]) < 2e-2
+
+
+@pytest.mark.slow
+def test_honest_parties_reach_the_optimum_under_the_median_and_resume_bitwise(tmp_path):
+    changes = {"strategy": ADMM, "exchange": {"aggregator": "median"}}
+    whole, _ = train(tmp_path / "whole", 1, 45, **changes)
+    train(tmp_path / "parts", 1, 10, **changes)
+    resumed, _ = train(tmp_path / "parts", 1, 45, resume=True, **changes)
+    assert distance(whole) < 1e-2
+    assert all(torch.equal(tensor, resumed[name]) for name, tensor in whole.items())
