@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any, Final
 
-from hpc_fl.released.renamed import MovedModules
+from hpc_fl.released.renamed import RENAMED, MovedModules
 
 _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.assemble.parts": {"assemble.model": "CASTS make_model"},
@@ -116,9 +116,10 @@ def restore(package: ModuleType) -> None:
     """Gives ``package``, which has been loaded, what it had under other names."""
     name, own = package.__name__, getattr(package, "__getattr__", None)
     gone = [f"{name}.{file}" for file in _FILES.get(name, "").split()]
+    path = name.removeprefix("hpc_fl.")
     names = {
         old: (place, new or old)
-        for place, listed in _NAMES.get(name, {}).items()
+        for place, listed in [*_NAMES.get(name, {}).items(), (path, RENAMED.get(path, ""))]
         for old, _, new in (word.partition("=") for word in listed.split())
     }
 
@@ -180,7 +181,8 @@ class _Finder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname not in _NAMES and fullname not in _FILES and fullname not in _OBSOLETE_ARGUMENTS:
+        renamed = fullname.startswith("hpc_fl.") and fullname.removeprefix("hpc_fl.") in RENAMED
+        if not renamed and all(fullname not in table for table in (_NAMES, _FILES, _OBSOLETE_ARGUMENTS)):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:

@@ -1,4 +1,4 @@
-"""Modules of earlier releases that have moved. Importing an old path yields the names that it had."""
+"""Modules and names of earlier releases that have moved or were renamed. The old ones stay importable."""
 
 from collections.abc import Sequence
 from importlib import import_module
@@ -33,6 +33,9 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     "rounds.pupil": {"rounds.student": "Pupil=StudentTrainer"},
 }
 """For each old module: the modules that hold its contents now, each with its renamed names as OLD=NEW."""
+
+RENAMED: Final[dict[str, str]] = {}
+"""For each module that has not moved: its renamed names as OLD=NEW."""
 
 
 class MovedModules:

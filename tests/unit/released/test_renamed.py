@@ -1,0 +1,21 @@
+"""Old module paths and names still import."""
+
+from importlib import import_module
+
+import pytest
+
+from hpc_fl.released.renamed import MOVED, RENAMED
+
+SUCCESSORS = [(old, new, names) for old, modules in MOVED.items() for new, names in modules.items()]
+SUCCESSORS += [(module, module, names) for module, names in RENAMED.items()]
+
+
+@pytest.mark.parametrize(("old", "new", "names"), SUCCESSORS, ids=[row[0] for row in SUCCESSORS])
+def test_old_module_yields_the_objects_of_its_successor(old, new, names):
+    before, after = import_module(f"hpc_fl.{old}"), import_module(f"hpc_fl.{new}")
+    renamed = dict(pair.split("=") for pair in names.split())
+    defined = [name for name, one in vars(after).items() if getattr(one, "__module__", "") == after.__name__]
+    for name in [*renamed, *(name for name in defined if not name.startswith("_"))]:
+        assert getattr(before, name) is getattr(after, renamed.get(name, name))
+    with pytest.raises(AttributeError):
+        before.no_such_name  # noqa: B018
