@@ -106,7 +106,7 @@ def _party_level(
     return Case(tree | settings, ranks=2 if secure is None else 4)
 
 
-_DEADLINE: Final = {"cohort": {"name": "all", "within": 600}}
+_DEADLINE: Final = {"name": "all", "within": 600}
 CASES: Final[dict[str, Case]] = {
     **{
         f"dp_sgd/{sampling}/{mode}": _sample_level(sampling, **settings)
@@ -128,9 +128,9 @@ CASES: Final[dict[str, Case]] = {
     "party/uniform_cohort": _party_level(
         "central", multiplier=3.6, cohort={"name": "uniform", "size": CANARIES // 2}
     ),
-    "party/deadline": _party_level("central", **_DEADLINE),
+    "party/deadline": _party_level("central", cohort=_DEADLINE),
     "party/virtual-synchronous": _party_level("central", simulate={}),
-    "party/virtual-deadline": _party_level("central", simulate={}, **_DEADLINE),
+    "party/virtual-deadline": _party_level("central", simulate={}, cohort=_DEADLINE),
 }
 
 
@@ -210,7 +210,7 @@ def lower_bound(correct: int, guesses: int, canaries: int, delta: float) -> floa
     Under (epsilon, delta)-differential privacy, the number of correct guesses is dominated by a binomial
     variable with success probability e^epsilon / (1 + e^epsilon), up to a term in delta.
     """
-    from scipy.stats import binom  # comes with the privacy extra
+    from scipy.stats import binom  # type: ignore[import-untyped]  # comes with the privacy extra
 
     def p_value(epsilon: float) -> float:
         shortfalls = np.arange(correct + 1)
