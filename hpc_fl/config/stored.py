@@ -91,5 +91,7 @@ def _cocoa_resets(config: RunSchema) -> Iterator[tuple[str, object]]:
         yield "cohort", {"name": "all", "first": cohort.first, "within": cohort.within, "late": "drop"}
     elif cohort.late == "next":
         yield "cohort.late", "drop"  # The first late update ended such a run.
+    if config.mode is Mode.VIRTUAL_SSP:
+        yield "pace", None  # So did the first stale update.
     if secure is not None and secure.bits < 32:
         yield "exchange.secure.bits", 32

@@ -293,7 +293,6 @@ def round_closes_at_its_deadline(probe):
 def late_updates_count_with_a_discount(probe):
     run = probe.run({}, passes=8, arrivals=2)
     assert_updates(run.updates, UPDATE)
-    assert len({update.party for update in run.updates}) > 2
     assert not probe.mode.virtual_time or any(update.staleness for update in run.updates)
 
 

@@ -179,6 +179,7 @@ FORMERLY_ACCEPTED = [
     (MEDIAN | {"cohort": {"name": "uniform", "size": 1}}, "exchange.aggregator"),
     (MEDIAN | {"cohort": "lazy"}, "exchange.aggregator"),
     (COCOA | {"cohort": {"name": "clustered", "size": 2}}, "cohort"),
+    (COCOA | {"simulate": {}, "pace": "ssp"}, "pace"),
     (COCOA | {"exchange.secure.bits": 8}, "exchange.secure.bits"),
     (COCOA | {"simulate": {}, "cohort": {"first": 5, "late": "next"}}, "cohort.late"),
     ({"pace": "ssp", "exchange.aggregator": "norm_bound"}, "exchange.aggregator"),

@@ -115,7 +115,8 @@ def bundles(mode):
 def cases():
     for mode in Mode:
         for place, (names, settings) in enumerate(bundles(mode)):
-            marks = () if place == 0 or names == ["dp_sgd"] else pytest.mark.slow
+            quick = names == ["dp_sgd"] if mode.trains_in_background else place == 0 and not mode.virtual_time
+            marks = () if quick else pytest.mark.slow
             yield pytest.param(mode, settings, 1 + place % 2, id=f"{mode}-{'+'.join(names)}", marks=marks)
 
 

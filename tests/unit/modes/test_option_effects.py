@@ -15,10 +15,12 @@ ALWAYS_QUICK = {"training.dp", "exchange.transforms=noise", "exchange.transforms
 
 
 def cases():
-    """Yield every case. The quick tier has each check in one mode, and the privacy checks in all modes."""
+    """Yield every case. The quick tier has the privacy checks in all modes, and a sample of the rest."""
     for number, check in enumerate(CHECKS):
         for place, mode in enumerate(check.modes):
-            quick = place == number % len(check.modes) or check.options & ALWAYS_QUICK
+            quick = (
+                number % 3 == 0 and place == number // 3 % len(check.modes)
+            ) or check.options & ALWAYS_QUICK
             ranks = 1 if (number + place) % 3 else 2
             marks = () if quick else pytest.mark.slow
             yield pytest.param(check, mode, ranks, id=f"{check.name}-{mode}", marks=marks)
