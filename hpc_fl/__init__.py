@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from hpc_fl.errors import HpcFlError
     from hpc_fl.federation import Federation, Outcome
     from hpc_fl.flat import FlatModel
-    from hpc_fl.models.small_weights import load_weights
+    from hpc_fl.models.int8 import load_weights
     from hpc_fl.session import Result, train
 
 __version__: Final = "0.1.0"
@@ -31,7 +31,7 @@ _NAMES: Final = {
     "errors": ("HpcFlError",),
     "federation": ("Federation", "Outcome"),
     "flat": ("FlatModel",),
-    "models.small_weights": ("load_weights",),
+    "models.int8": ("load_weights",),
     "session": ("Result", "train"),
 }
 """By the module that they come from."""

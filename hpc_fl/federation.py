@@ -16,13 +16,13 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from hpc_fl.assemble import Site
+from hpc_fl.assemble import RunContext
 from hpc_fl.assemble.callbacks import make_loop_callbacks
 from hpc_fl.assemble.checkpointer import Checkpointer
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.errors import CheckpointError
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.metrics import RoundRecords
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot
 from hpc_fl.rounds import Rounds
@@ -90,7 +90,7 @@ class Federation:
 
     def __init__(
         self,
-        site: Site,
+        site: RunContext,
         rounds: Rounds,
         checkpoints: CheckpointStore | SeparateStores,
         recorder: Recorder,
@@ -177,7 +177,7 @@ class Federation:
         """Start the timers of the records."""
         self.records.begin(self._elapsed)
 
-    def step(self, *, stop: bool = False) -> tuple[tuple[int, ...], Mixed]:
+    def step(self, *, stop: bool = False) -> tuple[tuple[int, ...], ExchangeResult]:
         """Run one round without evaluating it.
 
         Args:
@@ -198,7 +198,7 @@ class Federation:
         with self._spans("evaluate"):
             return self.rounds.evaluate()
 
-    def report(self, cohort: tuple[int, ...], mixed: Mixed, scores: Scores | None) -> None:
+    def report(self, cohort: tuple[int, ...], mixed: ExchangeResult, scores: Scores | None) -> None:
         """Gather the ranks' measurements of the last round into one record, and emit it on rank 0."""
         record = self.records.make(self.round, cohort, mixed, scores)
         self.callbacks.after_record(self.round, self.records.of_round)

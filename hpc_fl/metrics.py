@@ -9,7 +9,7 @@ from typing import Any, Final
 import numpy as np
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.telemetry.spans import PHASES, Spans
 from hpc_fl.training.evaluate import Scores
@@ -88,7 +88,7 @@ class RoundRecords:
         return float(self._cost[0]), int(self._cost[1])
 
     def make(
-        self, round_: int, cohort: Sequence[int], mixed: Mixed, scores: Scores | None
+        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None
     ) -> dict[str, Any] | None:
         """The record after ``round_`` rounds, on rank 0; None elsewhere."""
         seconds, sent = self._spans.take(), self._ledger.take()
@@ -119,7 +119,7 @@ class RoundRecords:
         return self._record(round_, cohort, mixed, scores, wall) if self._transport.rank == 0 else None
 
     def _record(
-        self, round_: int, cohort: Sequence[int], mixed: Mixed, scores: Scores | None, wall: float
+        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None, wall: float
     ) -> dict[str, Any]:
         slowest = self._all[:, : len(PHASES)].max(0)
         communicate = self._all[:, PHASES.index("communicate")]

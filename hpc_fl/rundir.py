@@ -29,7 +29,7 @@ from hpc_fl.config.data import with_private_partition
 from hpc_fl.config.load import read_yaml
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.errors import ConfigError, HpcFlError
-from hpc_fl.formats import FORMAT, MEANT_BY_NULL, missing_noise, require_known, unsaid_format
+from hpc_fl.migrations import FORMAT, MEANT_BY_NULL, missing_noise, require_known, unsaid_format
 from hpc_fl.versions import versions
 
 _FREE: Final = (

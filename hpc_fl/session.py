@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from hpc_fl.assemble import Site, make_rounds, make_site
-from hpc_fl.assemble.before import NOTHING, known_before, may_be_away
+from hpc_fl.assemble import RunContext, make_context, make_rounds
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.assemble.privacy import make_privacy_callback
+from hpc_fl.assemble.resume import NOTHING, may_be_away, read_resume_info
 from hpc_fl.assemble.student import Student
 from hpc_fl.comm import runtime
 from hpc_fl.comm.consortium import prove
@@ -32,16 +32,16 @@ from hpc_fl.data import Dataset
 from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.federation import Federation, Outcome
 from hpc_fl.flat import tensors_of
-from hpc_fl.formats import checkpoint_of_today
 from hpc_fl.metrics import peak_megabytes
+from hpc_fl.migrations import checkpoint_of_today
 from hpc_fl.parallel import picture
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot, common_folder
 from hpc_fl.resilience.agreement import on_root
-from hpc_fl.resilience.behind import read_behind
+from hpc_fl.resilience.elastic import run_elastic
 from hpc_fl.resilience.model_file import write_model
 from hpc_fl.resilience.original_parameters import OriginalParameters, repeatable
+from hpc_fl.resilience.rejoin import read_for_rejoin
 from hpc_fl.resilience.space import require_space
-from hpc_fl.resilience.survival import survive
 from hpc_fl.rounds.callbacks.audit import AuditLogging
 from hpc_fl.rounds.callbacks.base import Callback, PartyPlacement
 from hpc_fl.rundir import DATA, GIVEN, RunDir, agree_on_folder
@@ -154,7 +154,7 @@ def train(
     signals = signals or StopSignals()
     with signals:
         if elastic:
-            return survive(started, attempt, asked.parallel.party_ranks)
+            return run_elastic(started, attempt, asked.parallel.party_ranks)
         result = attempt(started, "")
     started.close()
     return result
@@ -222,14 +222,14 @@ class Session:
         self._trace = Trace(transport.rank) if agreed.trace else None
         self._originals = OriginalParameters()
         split = agreed.parallel.total > 1 or agreed.parallel.shards > 1
-        self.site = make_site(
+        self.site = make_context(
             agreed,
             transport,
             Spans(self._trace),
             model=self._originals.watch(model) if split else model,
             dataset=dataset,
             placement=placement,
-            before=known_before(first, RunDir(own), transport, agreed) if resume else NOTHING,
+            before=read_resume_info(first, RunDir(own), transport, agreed) if resume else NOTHING,
         )
         smaller = self.site.config.student
         self._student = None if smaller is None else Student.of(self.site, smaller)
@@ -241,7 +241,9 @@ class Session:
         require_space(path, least, agreed.checkpoint.keep, transport, self._notes.append)
         store = CheckpointStore(self._folder.checkpoints, agreed.checkpoint.keep, warn=self._notes.append)
         checkpoints = store if near is transport else SeparateStores(store, near)
-        read = partial(read_behind, store) if may_be_away(agreed) else partial(checkpoints.read, lazy=True)
+        read = (
+            partial(read_for_rejoin, store) if may_be_away(agreed) else partial(checkpoints.read, lazy=True)
+        )
         snapshot = read(transport, self.parties.store.party_ids) if resume else None
         if resume and snapshot is None:
             self._notes.append(f"no checkpoint in {path}: starting from the first round")
@@ -391,7 +393,7 @@ class Session:
         self._notes.clear()
 
 
-def write_beginning(folder: RunDir, site: Site, given: tuple[str, ...]) -> None:
+def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) -> None:
     """Writes the configuration, the versions and the topology of a run; one rank of those that see the folder
     calls it. ``given``: see :meth:`RunDir.facts`.
     """
@@ -412,7 +414,7 @@ def write_beginning(folder: RunDir, site: Site, given: tuple[str, ...]) -> None:
         folder.topology.write_text(json.dumps({**site.schedule.describe(), "ranks": ranks}))
 
 
-def _identity(site: Site) -> dict[str, Any]:
+def _identity(site: RunContext) -> dict[str, Any]:
     """Return the entries by which the audit log names this rank."""
     names, hosted = site.parties.store.names, site.parties.store.party_ids
     parties = ", ".join(names[party] for party in hosted) if names else f"parties: {len(hosted)}"

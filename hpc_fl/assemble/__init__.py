@@ -1,6 +1,8 @@
 """Configuration -> objects."""
 
 from hpc_fl.assemble.codec import make_codec as make_codec
+from hpc_fl.assemble.context import RunContext as RunContext
+from hpc_fl.assemble.context import make_context as make_context
 from hpc_fl.assemble.exchange import EXCHANGES as EXCHANGES
 from hpc_fl.assemble.memory import MemoryPlan as MemoryPlan
 from hpc_fl.assemble.memory import memory_table as memory_table
@@ -13,5 +15,3 @@ from hpc_fl.assemble.parts import make_dataset as make_dataset
 from hpc_fl.assemble.parts import pick_device as pick_device
 from hpc_fl.assemble.parts import read_data as read_data
 from hpc_fl.assemble.rounds import make_rounds as make_rounds
-from hpc_fl.assemble.site import Site as Site
-from hpc_fl.assemble.site import make_site as make_site

@@ -26,7 +26,7 @@ _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
 
 
 @dataclass(frozen=True)
-class Scores:
+class Predictions:
     """``values`` (n, names) of each row: of the ``classes`` their chances, of a regression, which has none,
     the value; NaN for a row without a single cell. ``remarks``: what was assumed to read the table.
     ``ids``: of the rows, where a column has them.
@@ -39,7 +39,7 @@ class Scores:
     ids: tuple[str, ...] = ()
 
 
-def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None = None) -> Scores:
+def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None = None) -> Predictions:
     """What the model of a run says of a new table. ``round_``: see :func:`find_checkpoint`; ``id_``: the
     column that tells its rows apart. Raises :class:`ConfigError` for a run that learned from something else
     than tables, :class:`DataError` for a table that lacks a column.
@@ -56,7 +56,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
             f"{run.path}: its model was not learned from tables by data.prepare=auto alone; use hpc-fl "
             "export, and make its inputs as the training's were made"
         )
-    recipe, config = data.Recipe.loads(run.recipe.read_text()), run.kept_config()
+    recipe, config = data.Preprocessor.loads(run.recipe.read_text()), run.kept_config()
     known = {one.name: one.known for one in recipe.features}
     decimal = config.data.options().get("decimal")
     raw = open_table(table, [*known][-1], [*known], decimal, known, blank_rows=True)
@@ -81,7 +81,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
     return replace(found, remarks=(*raw.remarks, *recipe.strange(raw)), ids=ids)
 
 
-def scores_of(outputs: Tensor, recipe: data.Recipe) -> Scores:
+def scores_of(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
     """What outputs (n, ...) say of the target."""
     targets, outputs = recipe.targets, outputs.double()
     if recipe.task == "regression":
@@ -90,14 +90,16 @@ def scores_of(outputs: Tensor, recipe: data.Recipe) -> Scores:
             for of in ("mean", "deviation")
         )
         values = outputs.reshape(len(outputs), -1) * deviation + mean
-        return Scores(tuple(one.name for one in targets), values.numpy())
+        return Predictions(tuple(one.name for one in targets), values.numpy())
     if recipe.more:
-        return Scores(tuple(f"p({one.name}: {one.words[1]})" for one in targets), outputs.sigmoid().numpy())
+        return Predictions(
+            tuple(f"p({one.name}: {one.words[1]})" for one in targets), outputs.sigmoid().numpy()
+        )
     words = recipe.target.words
-    return Scores(tuple(f"p({word})" for word in words), outputs.softmax(1).numpy(), words)
+    return Predictions(tuple(f"p({word})" for word in words), outputs.softmax(1).numpy(), words)
 
 
-def write_scores(scores: Scores, output: Path, id_: str | None = None) -> None:
+def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> None:
     """A line for each row of the table, in its order, as CSV: of classes also the likeliest. Rows have their
     numbers from 1, or ids under the name ``id_``.
     """

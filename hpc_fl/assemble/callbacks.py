@@ -16,7 +16,7 @@ from hpc_fl.assemble.parts import no_rows
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.config.run import Stop
+from hpc_fl.config.schema import Stop
 from hpc_fl.config.training import Prune
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.flat import FlatModel

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from hpc_fl.assemble.site import Site
+from hpc_fl.assemble.context import RunContext
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.errors import listed
 from hpc_fl.flat import tensors_of
@@ -38,7 +38,7 @@ class Checkpointer:
         module: The trained module, once :meth:`finish` has returned.
     """
 
-    def __init__(self, site: Site, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
+    def __init__(self, site: RunContext, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
         self._site, self._rounds, self._store = site, rounds, store
         self.module = site.model.module
         config = site.config
@@ -138,7 +138,7 @@ class Checkpointer:
         self._site.model.release()
 
 
-def _writes_parties(site: Site, store: CheckpointStore | SeparateStores) -> bool:
+def _writes_parties(site: RunContext, store: CheckpointStore | SeparateStores) -> bool:
     """Return whether this is its party's first rank on its file system, and so writes the party's state."""
     if site.party is None:
         return True

@@ -23,7 +23,7 @@ from hpc_fl.compression import Codec
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.exchange import Exchange
-from hpc_fl.exchange.elements import OwnElements, Unsent
+from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
 from hpc_fl.flat import STATISTICS, Segment
 from hpc_fl.strategies import Strategy
 
@@ -50,7 +50,7 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
     if section.own_elements:
         if streams:  # Streaming rounds hold the parties' models themselves.
             return exchange.Plain(codec)
-        return OwnElements(codec) if section.codec.own_elements else Unsent(codec)
+        return PersonalSparsifier(codec) if section.codec.own_elements else LocalResidualSparsifier(codec)
     # The configuration cannot tell whether a user's codec is unbiased.
     keeps = not codec.unbiased if section.keeps is None else section.keeps
     if not keeps:

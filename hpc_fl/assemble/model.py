@@ -21,13 +21,13 @@ from hpc_fl.collectives.agreement import compare
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
-from hpc_fl.counter import key
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.flat import FlatModel, personal_names
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import Trial, try_out
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
 from hpc_fl.parallel.profile import planning_device
+from hpc_fl.rng import key
 from hpc_fl.slots import Share, as_bytes, named_tensors
 from hpc_fl.training.measure import read_samples
 from hpc_fl.training.seeding import Stream

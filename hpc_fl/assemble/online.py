@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import torch
 
 from hpc_fl import data
-from hpc_fl.assemble.before import Before
 from hpc_fl.assemble.parties import Parties, make_parties
+from hpc_fl.assemble.resume import ResumeInfo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import layout
@@ -64,7 +64,7 @@ class Online:
 
     def _reload(self, round_: int) -> Cohort:
         parties, made = self.parties, self.read(round_)
-        before = Before(parties.recipe, legacy_split=parties.legacy_split)
+        before = ResumeInfo(parties.recipe, legacy_split=parties.legacy_split)
         found = make_parties(self.config, made, self.transport, self.device, parties.placement, before)
         facts = [
             (

@@ -17,21 +17,21 @@ import torch
 from numpy.typing import NDArray
 
 from hpc_fl import data
-from hpc_fl.assemble.before import NOTHING, Before
+from hpc_fl.assemble.alignment import AlignedTables, align_tables
 from hpc_fl.assemble.data_privacy import claim, is_private, unbounded_steps
-from hpc_fl.assemble.linked import Linked, linked
 from hpc_fl.assemble.parts import component, make_cohort
+from hpc_fl.assemble.resume import NOTHING, ResumeInfo
 from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
-from hpc_fl.counter import key
 from hpc_fl.data.fingerprint import Facts, content, digest, disagreement, fingerprint, layout
 from hpc_fl.data.party_test import follow_groups, hold_out
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import require_packages
+from hpc_fl.rng import key
 from hpc_fl.robust.attack import mislabelled
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.losses import IGNORED
@@ -73,7 +73,7 @@ class Parties:
         recipe: The preprocessing that made features of tables.
         linked: Set if each site has other columns of the same samples. ``store`` then holds only those.
         unbounded: The data-dependent steps because of which no epsilon holds, the same on every rank.
-        legacy_split: See :class:`Before`.
+        legacy_split: See :class:`ResumeInfo`.
         private: Nothing that is computed from the training samples may be stored without noise.
     """
 
@@ -85,8 +85,8 @@ class Parties:
     test: data.Source | None
     notes: tuple[str, ...] = ()
     tokens_per_byte: float | None = None
-    recipe: data.Recipe | None = None
-    linked: Linked | None = None
+    recipe: data.Preprocessor | None = None
+    linked: AlignedTables | None = None
     unbounded: tuple[str, ...] = ()
     legacy_split: bool = False
     private: bool = False
@@ -116,7 +116,7 @@ def make_parties(
     transport: Transport,
     device: torch.device,
     placement: tuple[Sequence[int], ...] | None = None,
-    before: Before = NOTHING,
+    before: ResumeInfo = NOTHING,
 ) -> Parties:
     """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
 
@@ -156,7 +156,7 @@ def make_parties(
     )
 
 
-def _with_privacy(config: Config, parties: Parties, before: Before) -> Parties:
+def _with_privacy(config: Config, parties: Parties, before: ResumeInfo) -> Parties:
     """Add what the data's preparation means for the run's epsilon."""
     if not is_private(config):
         return parties
@@ -177,10 +177,10 @@ def _as_made(
     transport: Transport,
     device: torch.device,
     placement: tuple[Sequence[int], ...] | None,
-    before: Before,
+    before: ResumeInfo,
 ) -> Parties:
     if config.data.local and config.mode is Mode.VERTICAL:
-        return _linked(linked(made, transport, before), made.name, transport, device)
+        return _linked(align_tables(made, transport, before), made.name, transport, device)
     made, recipe = _prepared(config, made, transport, before.recipe)
     if config.data.local:
         found = _gathered(data.as_local(made), transport, device, before, private=is_private(config))
@@ -227,7 +227,7 @@ def _with_party_tests(
     return partition, None if own is None else (source, own)
 
 
-def _declared(made: data.Dataset | data.LocalData, transport: Transport) -> data.Recipe:
+def _declared(made: data.Dataset | data.LocalData, transport: Transport) -> data.Preprocessor:
     """Return the declared preprocessing, which every site with data must share (collective)."""
     recipe = made.recipe if isinstance(made, data.LocalData) else None
     brings = isinstance(made, data.Dataset) or bool(made.parties) or made.waits
@@ -238,12 +238,15 @@ def _declared(made: data.Dataset | data.LocalData, transport: Transport) -> data
             f"data.ranges, data.categories: rank {others[0]} declares other columns than rank "
             f"{found.index(first)}; give all sites the same declaration"
         )
-    return data.Recipe.loads(first)
+    return data.Preprocessor.loads(first)
 
 
 def _prepared(
-    config: Config, made: data.Dataset | data.LocalData, transport: Transport, recipe: data.Recipe | None
-) -> tuple[data.Dataset | data.LocalData, data.Recipe | None]:
+    config: Config,
+    made: data.Dataset | data.LocalData,
+    transport: Transport,
+    recipe: data.Preprocessor | None,
+) -> tuple[data.Dataset | data.LocalData, data.Preprocessor | None]:
     """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this.
 
     ``recipe`` is the preprocessing with which a resumed run began.
@@ -267,10 +270,10 @@ def _fitted(
     config: Config,
     made: data.Dataset | data.LocalData,
     transport: Transport,
-    recipe: data.Recipe | None,
+    recipe: data.Preprocessor | None,
     *,
     waits: bool,
-) -> tuple[data.Dataset | data.LocalData, data.Recipe | None]:
+) -> tuple[data.Dataset | data.LocalData, data.Preprocessor | None]:
     """Preprocess the tables by ``recipe``, or by one that all sites fit together (collective)."""
     if not isinstance(made, data.LocalData) or made.unprepared is None:
         if not config.data.local:
@@ -301,7 +304,7 @@ def _fitted(
 def _masked_sum(sums: NDArray[np.float64], transport: Transport) -> NDArray[np.float64]:
     """Sum over the ranks by secure aggregation, with a separate scale for each number."""
     require_packages()
-    from hpc_fl.privacy.integers import BLOCK
+    from hpc_fl.privacy.fixed_point import BLOCK
     from hpc_fl.privacy.secure_sum import SecureSum
 
     apart = np.zeros((sums.size, BLOCK), np.float32)
@@ -341,7 +344,7 @@ def _check_same(dataset: data.Dataset, transport: Transport) -> None:
 
 
 def _gathered(
-    mine: data.LocalData, transport: Transport, device: torch.device, before: Before, *, private: bool
+    mine: data.LocalData, transport: Transport, device: torch.device, before: ResumeInfo, *, private: bool
 ) -> Parties:
     """Collect the parties of all ranks, each hosted where its data are.
 
@@ -412,7 +415,7 @@ def _gathered(
     )
 
 
-def _linked(found: Linked, name: str, transport: Transport, device: torch.device) -> Parties:
+def _linked(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
     """Build parties that have different features of the same samples, at most one on each rank."""
     width, regression = sum(map(len, found.columns)), found.classes is None
     kind = np.float32 if regression else np.int64

@@ -10,20 +10,20 @@ from typing import Any, TypeVar
 from hpc_fl import data
 from hpc_fl.assemble.aggregation import is_robust
 from hpc_fl.assemble.callbacks import make_distillation, make_pruning
+from hpc_fl.assemble.context import RunContext
 from hpc_fl.assemble.exchange import make_exchange
 from hpc_fl.assemble.executor import make_executor
 from hpc_fl.assemble.gossip import make_gossip_exchange
 from hpc_fl.assemble.parts import make_decentralised, make_strategy, no_rows
 from hpc_fl.assemble.scheduler import make_scheduler
 from hpc_fl.assemble.selection import make_selection
-from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.assemble.vertical import make_vertical
 from hpc_fl.assemble.work import targets_of
 from hpc_fl.config.modes import Mode
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import PayloadExchange
-from hpc_fl.exchange.elements import OwnElements
+from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
 from hpc_fl.robust.consensus import RobustConsensusEvaluator
 from hpc_fl.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.rounds.callbacks.base import Callback
@@ -44,7 +44,7 @@ from hpc_fl.training.whole_gradient import WholeGradients, standing
 E = TypeVar("E", bound=Evaluator)
 
 
-def make_rounds(site: Site) -> Rounds:
+def make_rounds(site: RunContext) -> Rounds:
     """Build the rounds of the configured mode. Every rank must call this.
 
     Raises:
@@ -61,7 +61,7 @@ def make_rounds(site: Site) -> Rounds:
     return _global_model(site, strategy)
 
 
-def _common_arguments(site: Site) -> dict[str, Any]:
+def _common_arguments(site: RunContext) -> dict[str, Any]:
     """Return the arguments of :class:`Rounds`."""
     return {
         "model": site.model,
@@ -73,14 +73,14 @@ def _common_arguments(site: Site) -> dict[str, Any]:
     }
 
 
-def _global_model(site: Site, strategy: Strategy) -> GlobalModelRounds:
+def _global_model(site: RunContext, strategy: Strategy) -> GlobalModelRounds:
     config, model, parties = site.config, site.model, site.parties
     exchange = make_exchange(site.exchange_context(), strategy)
     scheduler, cohort, executor = make_scheduler(
         site.executors, site.cohort, site.executor, model, site.work, site.buffers
     )
     arguments = _common_arguments(site) | {"cohort": cohort, "executor": executor}
-    if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], OwnElements):
+    if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
         arguments["local_models"] = exchange.encoders["update"]
     if strategy.whole_gradient:
         work = standing(site.work)
@@ -108,7 +108,7 @@ def _global_model(site: Site, strategy: Strategy) -> GlobalModelRounds:
     )
 
 
-def _model_callbacks(site: Site, strategy: Strategy) -> Iterator[Callback]:
+def _model_callbacks(site: RunContext, strategy: Strategy) -> Iterator[Callback]:
     """Yield the callbacks that act on the global model, in the order in which they act."""
     config, model = site.config, site.model
     if isinstance(strategy, Distil):
@@ -121,7 +121,7 @@ def _model_callbacks(site: Site, strategy: Strategy) -> Iterator[Callback]:
         yield DualityGap(site.executor)
 
 
-def _gossip(site: Site) -> GossipRounds:
+def _gossip(site: RunContext) -> GossipRounds:
     assert site.schedule is not None
     strategy, context = make_decentralised(site.config), site.exchange_context()
     consensus = RobustConsensusEvaluator if is_robust(site.config) else ConsensusEvaluator
@@ -136,7 +136,7 @@ def _gossip(site: Site) -> GossipRounds:
     )
 
 
-def _streaming(site: Site, strategy: DiLoCo) -> StreamingRounds:
+def _streaming(site: RunContext, strategy: DiLoCo) -> StreamingRounds:
     model, steps = site.model, site.work.steps.steps
     if model.n != model.shared:
         raise ConfigError(
@@ -174,7 +174,7 @@ def _tokens_per_sample(strategy: Strategy, dataset: data.Dataset) -> int:
     return prod(shape)
 
 
-def _evaluator(kind: type[E], site: Site, **options: Any) -> E:
+def _evaluator(kind: type[E], site: RunContext, **options: Any) -> E:
     config, parties = site.config, site.parties
     loss = getattr(site.work.loss, "plain", site.work.loss)
     options |= {
@@ -186,7 +186,7 @@ def _evaluator(kind: type[E], site: Site, **options: Any) -> E:
     )
 
 
-def _global_evaluator(site: Site, strategy: Strategy) -> Evaluator:
+def _global_evaluator(site: RunContext, strategy: Strategy) -> Evaluator:
     targets = targets_of(site.parties.recipe, site.work.loss)
     if not isinstance(strategy, Ensemble):
         return _evaluator(Evaluator, site, targets=targets)

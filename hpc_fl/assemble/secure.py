@@ -18,11 +18,11 @@ from hpc_fl.config import Config
 from hpc_fl.config.privacy import Secure
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange
-from hpc_fl.exchange.common import CommonElements
 from hpc_fl.exchange.private import LocalNoiseExchange, NoisySumExchange
 from hpc_fl.exchange.secure import SecureExchange
+from hpc_fl.exchange.shared_indices import SharedIndices
 from hpc_fl.flat import STATISTICS, Segment
-from hpc_fl.privacy.integers import sum_as_floats
+from hpc_fl.privacy.fixed_point import sum_as_floats
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.robust.attack import LIES
 
@@ -119,7 +119,7 @@ def _sum_local_state(context: ExchangeContext, secure: SecureSum, values: Tensor
 
 def _shared_indices(
     context: ExchangeContext, lengths: dict[str, int], segments: Sequence[Segment]
-) -> dict[str, CommonElements]:
+) -> dict[str, SharedIndices]:
     """Return, by buffer, what chooses the indices that all parties send under ``randomk``."""
     section = context.config.exchange
     # Only the options of the codec are used, so its kernels need not be available.
@@ -128,9 +128,7 @@ def _shared_indices(
         return {}
     shapes = [segment.shape for segment in segments] if section.secure.elements == "norms" else []
     decay = section.error_feedback.decay if section.keeps else 0.0
-    return {
-        name: CommonElements(codec, n, decay, shapes) for name, n in lengths.items() if name != STATISTICS
-    }
+    return {name: SharedIndices(codec, n, decay, shapes) for name, n in lengths.items() if name != STATISTICS}
 
 
 def _integer_sum(context: ExchangeContext, float_sum: Callable[[], SumOverRanks]) -> SumOverRanks:

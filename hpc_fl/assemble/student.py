@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from hpc_fl.assemble.aggregation import is_robust
+from hpc_fl.assemble.context import RunContext
 from hpc_fl.assemble.model import make_model
-from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.work import check_outputs
-from hpc_fl.config.run import StudentSection
+from hpc_fl.config.schema import StudentSection
 from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice.forward import DeviceDispatcher
 from hpc_fl.rounds.student import StudentTrainer, samples_of_parties
@@ -28,12 +28,12 @@ _BATCH: Final = 256
 class Student:
     """The student ``model`` of a run. Every rank must create one."""
 
-    site: Site
+    site: RunContext
     section: StudentSection
     model: FlatModel
 
     @classmethod
-    def of(cls, site: Site, section: StudentSection) -> Student:
+    def of(cls, site: RunContext, section: StudentSection) -> Student:
         """Build the student, or raise :class:`ModelError` if its module cannot take the data."""
         config, dataset = site.config.model_copy(update={"model": section.model}), site.parties.dataset
         model, trial = make_model(config, dataset, site.world, site.model.device, None)

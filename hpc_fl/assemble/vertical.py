@@ -10,10 +10,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from hpc_fl.assemble.alignment import AlignedTables
 from hpc_fl.assemble.apply import scores_of, write_scores
+from hpc_fl.assemble.context import RunContext
 from hpc_fl.assemble.exchange_context import ExchangeContext
-from hpc_fl.assemble.linked import Linked
-from hpc_fl.assemble.site import Site
 from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.assemble.work import targets_of
 from hpc_fl.compression.registry import CODECS
@@ -23,7 +23,7 @@ from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event
 from hpc_fl.rounds import VerticalRounds
-from hpc_fl.rounds.vertical import Apart
+from hpc_fl.rounds.vertical import LocalColumns
 
 SCORES = "scores.csv"
 """The file in the label owner's run folder with the model's scores for the rows without a target."""
@@ -34,7 +34,7 @@ _NO_BOUND: Final = (
 )
 
 
-def make_vertical(site: Site, shared: dict[str, Any]) -> VerticalRounds:
+def make_vertical(site: RunContext, shared: dict[str, Any]) -> VerticalRounds:
     """``shared``: the arguments of all kinds of rounds."""
     parties, section = site.parties, site.config.exchange
     columns, linked = parties.dataset.columns, parties.linked
@@ -79,12 +79,14 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
     )
 
 
-def _apart(site: Site, linked: Linked) -> Apart:
+def _apart(site: RunContext, linked: AlignedTables) -> LocalColumns:
     asked = torch.zeros(0, 0) if linked.own is None else torch.from_numpy(linked.own.x[ASKED])
-    return Apart(asked.to(site.model.device), partial(_answer, linked, site.config.data.options()["id"]))
+    return LocalColumns(
+        asked.to(site.model.device), partial(_answer, linked, site.config.data.options()["id"])
+    )
 
 
-def _answer(linked: Linked, id_: str, outputs: Tensor, folder: Path) -> str:
+def _answer(linked: AlignedTables, id_: str, outputs: Tensor, folder: Path) -> str:
     assert linked.own is not None
     found = replace(scores_of(outputs.cpu(), linked.own.recipe), ids=tuple(linked.asked))
     write_scores(found, folder / SCORES, id_)

@@ -92,7 +92,7 @@ def make_work(config: Config, trial: Trial, parties: Parties, transport: Transpo
     )
 
 
-def targets_of(recipe: data.Recipe | None, loss: Loss) -> tuple[Target, ...]:
+def targets_of(recipe: data.Preprocessor | None, loss: Loss) -> tuple[Target, ...]:
     """Return the targets for which the record has more scores than loss and accuracy."""
     if (
         recipe is None

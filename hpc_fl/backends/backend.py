@@ -6,12 +6,12 @@ from typing import Any, Final
 import numpy as np
 
 from hpc_fl.backends.bits import Bits
-from hpc_fl.backends.chunks import Chunks
+from hpc_fl.backends.chunks import ChunkKernels
 from hpc_fl.backends.signature import Array, Signature, Take
-from hpc_fl.backends.sparse import Sparse
+from hpc_fl.backends.sparse import SparseKernels
 
 
-class Backend(Sparse, Bits, Chunks):
+class Backend(SparseKernels, Bits, ChunkKernels):
     """The kernels, on arrays of one device. Here they are in NumPy: the definition, which is slow.
 
     ``native`` and ``cuda`` give the same bits, except for means of magnitudes, which are summed in another
@@ -45,7 +45,7 @@ class Backend(Sparse, Bits, Chunks):
 
 SIGNATURES: Final = {
     name: Signature(definition)
-    for kernels in (Sparse, Bits, Chunks)
+    for kernels in (SparseKernels, Bits, ChunkKernels)
     for name, definition in vars(kernels).items()
     if not name.startswith("_")
 }

@@ -55,7 +55,7 @@ ChunkSize = Annotated[int, _eights(LONGEST)]
 ValueBits = Annotated[int, Number(lambda bits: 1 <= bits <= 8, "1 to 8")]
 
 
-class Chunks:
+class ChunkKernels:
     """See :class:`hpc_fl.backends.backend.Backend` for what is common to all kernels."""
 
     def add_chunks(

@@ -16,7 +16,7 @@ NewIndices = Annotated[Array, Out("int32", "k")]
 Size = Annotated[int, Number(lambda n: 0 <= n < 2**63, "0 to 2^63 - 1")]
 
 
-class Sparse:
+class SparseKernels:
     """See :class:`hpc_fl.backends.backend.Backend` for what is common to all kernels."""
 
     def add_topk(

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from hpc_fl.batch.defaults import Site
+from hpc_fl.batch.defaults import ClusterDefaults
 from hpc_fl.batch.slurm import Nodes, seconds
 from hpc_fl.errors import ConfigError
 
 
 @dataclass(frozen=True)
-class Request:
+class AllocationRequest:
     """``time``: as sbatch takes it; None: the partition's default. ``partition``: None is the default one."""
 
     nodes: int = 1
@@ -66,7 +66,9 @@ class Request:
             )
 
 
-def settle(site: Site, given: Iterable[tuple[str, bool | int | str | None]]) -> tuple[Request, Site]:
+def settle(
+    site: ClusterDefaults, given: Iterable[tuple[str, bool | int | str | None]]
+) -> tuple[AllocationRequest, ClusterDefaults]:
     """What the job asks for, and the site's defaults with the other options of sbatch.
 
     ``given``: long options of the command line, which come before the site's; of two alike the last counts,
@@ -77,11 +79,11 @@ def settle(site: Site, given: Iterable[tuple[str, bool | int | str | None]]) -> 
     if "ntasks" in options:
         raise ConfigError("ntasks: ranks are asked for by node; give nodes and ntasks-per-node in its place")
     asked: dict[str, Any] = {}
-    for field in fields(Request):
+    for field in fields(AllocationRequest):
         key = field.name.replace("_", "-")
         if (value := options.pop(key, False)) is False:
             continue
         if isinstance(field.default, int) and not str(value).isdecimal():
             raise ConfigError(f"{key}: got {value!r}, expected a whole number")
         asked[field.name] = int(value) if isinstance(field.default, int) else str(value)
-    return Request(**asked), site.model_copy(update={"sbatch": options})
+    return AllocationRequest(**asked), site.model_copy(update={"sbatch": options})

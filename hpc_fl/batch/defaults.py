@@ -16,7 +16,7 @@ _SHELL: Final = ("prolog", "launcher", "python")
 _LISTS: Final = {"modules", "prolog"}
 
 
-class Site(Section):
+class ClusterDefaults(Section):
     """The keys of the file.
 
     ``sbatch``: any other of its long options, in place of ours, ``{constraint: a100, exclusive: true}``.
@@ -35,20 +35,20 @@ class Site(Section):
     python: str = ""
 
 
-def read_site(path: Path | None = None) -> Site:
+def read_site(path: Path | None = None) -> ClusterDefaults:
     """The defaults of the file, which need not exist. ``$NAME`` in a value is the present environment's; but
     what is bash is left to the job. Raises ConfigError with the file, the key and what is allowed.
     """
     home = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     path = path or home / "hpc_fl" / "slurm.yaml"
     if not path.exists():
-        return Site()
+        return ClusterDefaults()
     try:
         tree = {k: v if k in _SHELL else _filled(k, v) for k, v in read_yaml(path).items()}
         for key in _LISTS & tree.keys():
             if not isinstance(tree[key], list):
                 raise ConfigError(f"{key}: got {tree[key]!r}, expected a list: [{tree[key] or ''}]")
-        site = make_section(Site, tree)
+        site = make_section(ClusterDefaults, tree)
         if isinstance(time := site.sbatch.get("time"), int):  # 8:00:00 is a number to YAML: of seconds
             raise ConfigError(f'sbatch.time: got {time}, expected a text in quotes: "8:00:00", "30"')
         return site

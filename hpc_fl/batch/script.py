@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.batch.allocation import Request
-from hpc_fl.batch.defaults import Site
+from hpc_fl.batch.allocation import AllocationRequest
+from hpc_fl.batch.defaults import ClusterDefaults
 from hpc_fl.batch.slurm import seconds
 from hpc_fl.errors import ConfigError
 
@@ -23,7 +23,9 @@ _NOTICE: Final = 120
 """Seconds before the time limit at which the run is asked to end its round; a quarter of a short time."""
 
 
-def render(request: Request, site: Site, name: str, folder: Path, array: str | None = None) -> str:
+def render(
+    request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None = None
+) -> str:
     """The script, for ``sbatch``. ``folder``: of the run, an absolute path; of the sweep with ``array``, the
     tasks as Slurm writes them, where each run has a folder ``TASK-...`` in it.
 
@@ -51,7 +53,7 @@ def render(request: Request, site: Site, name: str, folder: Path, array: str | N
 
 
 def _options(
-    request: Request, site: Site, name: str, folder: Path, array: str | None
+    request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None
 ) -> Mapping[str, bool | int | str | None]:
     """The long options of sbatch; those that are None or False are left out."""
     # Of an array each task has a number of its own: %A_%a. In a path a percent sign is doubled.

@@ -43,7 +43,7 @@ class Nodes:
 
 
 @dataclass(frozen=True)
-class Job:
+class SlurmJob:
     """What Slurm says of a job, or of one task of an array: ``number`` is 12 or 12_3. ``script``: what sbatch
     was given.
     """
@@ -127,7 +127,7 @@ def seconds(text: str) -> float | None:
     return days * 86400 + sum(part * unit for part, unit in zip(parts, units, strict=True)) or math.inf
 
 
-def jobs() -> dict[str, Job]:
+def jobs() -> dict[str, SlurmJob]:
     """This user's jobs that Slurm still knows, by number; those over for some minutes are forgotten."""
     done = ask(
         "squeue", "--all", "--noheader", "--array", "--me", "--states=all", "--format=%i|%T|%r|%M|%N|%o"
@@ -137,7 +137,7 @@ def jobs() -> dict[str, Job]:
     found = {}
     for line in done.stdout.splitlines():
         number, state, reason, elapsed, nodes, script = line.split("|", 5)
-        found[number] = Job(number, state, reason, elapsed, nodes, Path(script).resolve())
+        found[number] = SlurmJob(number, state, reason, elapsed, nodes, Path(script).resolve())
     return found
 
 

@@ -35,9 +35,11 @@ def print_progress(submission: Submission) -> None:
     terminal().print(table)
 
 
-def _job(submission: Submission, number: str, folder: Path, jobs: Mapping[str, slurm.Job]) -> slurm.Job:
+def _job(
+    submission: Submission, number: str, folder: Path, jobs: Mapping[str, slurm.SlurmJob]
+) -> slurm.SlurmJob:
     """The job of this number; where it is over, the one that goes on with its run."""
-    job = jobs.get(number) or slurm.Job(number, "ended", "", "", "", submission.script)
+    job = jobs.get(number) or slurm.SlurmJob(number, "ended", "", "", "", submission.script)
     one = replace(submission, job=number, task=job.task)
     if (writers := one.writers(jobs)) and job not in writers:
         return writers[0]

@@ -50,20 +50,20 @@ class Submission:
         """The job's: 12, or 12_3 for one task of a sweep."""
         return self.job if self.task is None else f"{self.job}_{self.task}"
 
-    def numbers(self, jobs: Mapping[str, slurm.Job]) -> list[str]:
+    def numbers(self, jobs: Mapping[str, slurm.SlurmJob]) -> list[str]:
         """Of all its jobs; the last is the one that submitted, started or ended last."""
         script = self.script.resolve()
         by_hand = [job.submitted_as for job in jobs.values() if job.script == script]  # not yet in the file
         return [*by_hand, *self.id_file.read_text().split()]
 
-    def writers(self, jobs: Mapping[str, slurm.Job]) -> list[slurm.Job]:
+    def writers(self, jobs: Mapping[str, slurm.SlurmJob]) -> list[slurm.SlurmJob]:
         """Its jobs that run or wait. The first writes the folder, whose lock refuses the others."""
         script = self.script.resolve()
         ours = [job for job in jobs.values() if job.script == script and self.task in (None, job.task)]
         living = [job for job in ours if job.waits_or_runs]
         return sorted(living, key=lambda job: (job.state == "PENDING", int(job.submitted_as)))
 
-    def current(self, jobs: Mapping[str, slurm.Job]) -> Submission:
+    def current(self, jobs: Mapping[str, slurm.SlurmJob]) -> Submission:
         """With the job that writes the folder now, else with the newest."""
         living = [job.submitted_as for job in self.writers(jobs)]
         return replace(self, job=living[0] if living else self.numbers(jobs)[-1])

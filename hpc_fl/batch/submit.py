@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpc_fl.batch import slurm
-from hpc_fl.batch.allocation import Request
-from hpc_fl.batch.defaults import Site
+from hpc_fl.batch.allocation import AllocationRequest
+from hpc_fl.batch.defaults import ClusterDefaults
 from hpc_fl.batch.script import SETTINGS, render
 from hpc_fl.batch.submission import Submission
 from hpc_fl.config import Config, dump_config
@@ -18,8 +18,8 @@ from hpc_fl.rundir import RunDir, continued, new_folder
 
 def prepare(
     runs: Mapping[str, Config],
-    request: Request,
-    site: Site,
+    request: AllocationRequest,
+    site: ClusterDefaults,
     *,
     run_dir: Path | None = None,
     resume: bool = False,
@@ -99,7 +99,7 @@ def _check_free(submission: Submission) -> None:
         )
 
 
-def _check_parties(request: Request, config: Config) -> None:
+def _check_parties(request: AllocationRequest, config: Config) -> None:
     """As the ranks themselves do, but before the wait in the queue."""
     if request.ranks % (size := config.parallel.party_ranks):
         raise ConfigError(

@@ -21,7 +21,7 @@ _EXAMPLE: Final = "expected e.g. 'seed=0..4 exchange.codec=topk,onebit %8'"
 
 
 @dataclass(frozen=True)
-class Task:
+class SweepTask:
     """A run of the sweep: its settings, ``key.sub=value``, and the name of its folder."""
 
     name: str
@@ -32,11 +32,11 @@ class Task:
 class Sweep:
     """``at_once``: so many runs at most side by side; None: as many as Slurm finds room for."""
 
-    tasks: tuple[Task, ...]
+    tasks: tuple[SweepTask, ...]
     at_once: int | None = None
 
 
-ALONE: Final = Sweep((Task("", ()),))
+ALONE: Final = Sweep((SweepTask("", ()),))
 """A single run, without a folder of its own within that of the job."""
 
 
@@ -59,7 +59,7 @@ def read_sweep(text: str) -> Sweep:
         pairs = list(zip(axes, values, strict=True))
         name = _ODD.sub("_", ",".join(f"{key}-{_shown(value)}" for key, value in pairs))
         settings = tuple(f"{key}={_setting(value)}" for key, value in pairs)
-        tasks.append(Task(f"{number}-{name}"[:_NAME_LENGTH], settings))
+        tasks.append(SweepTask(f"{number}-{name}"[:_NAME_LENGTH], settings))
     return Sweep(tuple(tasks), int(limits[0]) if limits else None)
 
 

@@ -53,7 +53,7 @@ _TIMED_STEPS: Final = 20
 
 
 @dataclass(frozen=True)
-class Setting:
+class Hyperparameters:
     """The hyperparameters of a run. The clipping norm is 1."""
 
     epochs: int
@@ -64,7 +64,7 @@ class Setting:
         return f"{self.epochs} epochs of {self.batches} batches, lr {self.lr:g}"
 
 
-Trainer = Callable[[data.Dataset, float, Setting, int], float]
+Trainer = Callable[[data.Dataset, float, Hyperparameters, int], float]
 """Returns the test accuracy in per cent, given the data, epsilon, a setting and a seed."""
 
 
@@ -77,7 +77,8 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     cases = got.names("case", dict.fromkeys(("accuracy", "step")))
     names, epsilons = got.names("model", MODELS), _positive(got, "epsilon")
     grid = [
-        Setting(*one) for one in product(got.numbers("epochs"), got.numbers("batches"), _positive(got, "lr"))
+        Hyperparameters(*one)
+        for one in product(got.numbers("epochs"), got.numbers("batches"), _positive(got, "lr"))
     ]
     tuning, seeds, times = got.number("tuning"), got.number("seeds"), got.number("times")
     _opacus()
@@ -113,7 +114,7 @@ def _tensors(source: data.Source) -> tuple[Tensor, Tensor]:
 
 
 def _accuracy(
-    digits: data.Dataset, epsilon: float, grid: Sequence[Setting], tuning: range, seeds: range
+    digits: data.Dataset, epsilon: float, grid: Sequence[Hyperparameters], tuning: range, seeds: range
 ) -> Record:
     def measure(trainer: Trainer) -> tuple[float, str]:
         best = max(grid, key=lambda one: fmean(trainer(digits, epsilon, one, seed) for seed in tuning))
@@ -135,7 +136,7 @@ def _accuracy(
     )
 
 
-def _train_ours(digits: data.Dataset, epsilon: float, setting: Setting, seed: int) -> float:
+def _train_ours(digits: data.Dataset, epsilon: float, setting: Hyperparameters, seed: int) -> float:
     training = {
         "epochs": setting.epochs,
         "batch_size": ceil(len(digits.train) / setting.batches),
@@ -161,7 +162,7 @@ def _train_ours(digits: data.Dataset, epsilon: float, setting: Setting, seed: in
     return _percent_correct(result.model, digits)
 
 
-def _train_opacus(digits: data.Dataset, epsilon: float, setting: Setting, seed: int) -> float:
+def _train_opacus(digits: data.Dataset, epsilon: float, setting: Hyperparameters, seed: int) -> float:
     torch.manual_seed(seed)
     x, y = _tensors(digits.train)
     module, steps = models.logistic(x.shape[1:], 10), setting.epochs * setting.batches

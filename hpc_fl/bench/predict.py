@@ -16,7 +16,7 @@ from hpc_fl.bench.record import Record
 from hpc_fl.collectives.cost import agreement
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import World
+from hpc_fl.collectives.world import ClusterModel
 from hpc_fl.comm.runtime import available_cores
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, OneBit, TopK
 from hpc_fl.errors import ConfigError
@@ -95,12 +95,12 @@ def _compared(machine: Machine, hosts: int, rate: str, times: int) -> Iterator[R
         yield Record.of(case, timing.seconds, "predicted", predicted, None, **facts)
 
 
-def _world(machine: Machine, hosts: int, rate: str) -> World:
+def _world(machine: Machine, hosts: int, rate: str) -> ClusterModel:
     """Hosts with links of another rate, of which the same share is payload."""
     faster = (netns.bits_per_second(rate) or 0) / (netns.bits_per_second(_FITTED_RATE) or 1)
     link = Link(machine.between.latency.value, machine.between.bandwidth.value * faster)
     kernels = {name: speed.kernel for name, speed in machine.kernels.items()}
-    return World(hosts, link, kernels, crowding=max(1.0, hosts / available_cores()))
+    return ClusterModel(hosts, link, kernels, crowding=max(1.0, hosts / available_cores()))
 
 
 def measure() -> dict[str, Any]:

@@ -66,7 +66,7 @@ MODES: Final[dict[Mode, dict[str, Any]]] = {
 
 
 @dataclass(frozen=True)
-class Case:
+class AuditCase:
     """A configuration to audit, and the number of ranks that run it."""
 
     tree: Mapping[str, Any]
@@ -79,7 +79,7 @@ class Case:
         return make_config({**base, **self.tree})
 
 
-def _sample_level(sampling: str, optimizer: Mapping[str, Any] | None = None, **settings: Any) -> Case:
+def _sample_level(sampling: str, optimizer: Mapping[str, Any] | None = None, **settings: Any) -> AuditCase:
     """Four parties share the canaries, and the noise is calibrated to an epsilon of 3."""
     training = {
         "steps": 2,
@@ -87,12 +87,14 @@ def _sample_level(sampling: str, optimizer: Mapping[str, Any] | None = None, **s
         "optimizer": optimizer or {"lr": 0.1},
         "dp": {"sampling": sampling},
     }
-    return Case({"parties": 4, "training": training, "privacy": {"epsilon": 3, "delta": DELTA}, **settings})
+    return AuditCase(
+        {"parties": 4, "training": training, "privacy": {"epsilon": 3, "delta": DELTA}, **settings}
+    )
 
 
 def _party_level(
     where: str, *, clip: str = "clip", secure: str | None = None, multiplier: float = 2.4, **settings: Any
-) -> Case:
+) -> AuditCase:
     """Every canary is a party."""
     transforms = [{"name": clip, "norm": 1.0}, {"name": "noise", "multiplier": multiplier, "where": where}]
     tree = {
@@ -103,11 +105,11 @@ def _party_level(
         "comm": {"servers": int(secure not in (None, "masks"))},
         "privacy": {"delta": DELTA},
     }
-    return Case(tree | settings, ranks=2 if secure is None else 4)
+    return AuditCase(tree | settings, ranks=2 if secure is None else 4)
 
 
 _DEADLINE: Final = {"name": "all", "within": 600}
-CASES: Final[dict[str, Case]] = {
+CASES: Final[dict[str, AuditCase]] = {
     **{
         f"dp_sgd/{sampling}/{mode}": _sample_level(sampling, **settings)
         for mode, settings in MODES.items()
@@ -158,7 +160,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         yield records
 
 
-def audit(case: Case, seed: int, *, noise: bool = True) -> tuple[float, float]:
+def audit(case: AuditCase, seed: int, *, noise: bool = True) -> tuple[float, float]:
     """Train once with canaries, and return the empirical lower bound and the reported epsilon.
 
     Args:

@@ -18,7 +18,7 @@ from hpc_fl.compression import RandomK
 from hpc_fl.config.load import DIGITS
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
-from hpc_fl.privacy.intersection import common
+from hpc_fl.privacy.psi import intersect
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -66,7 +66,7 @@ def _intersection(transport: Transport, _: Ledger, n: int) -> Iterator[Call]:
     ids = [f"{number:09d}" for number in range(first, first + n)]
 
     def call(_: Tensor) -> None:
-        if common(transport, ids).sum() != n - (transport.size - 1) * n // 10:
+        if intersect(transport, ids).sum() != n - (transport.size - 1) * n // 10:
             raise RuntimeError("the intersection is wrong")
 
     yield call

@@ -88,13 +88,13 @@ def apply_model(
 def _fitted_despite_noise(run: RunDir) -> bool:
     """Return whether a run with differential privacy fitted its preprocessing to the data."""
     from hpc_fl.assemble.data_privacy import is_private
-    from hpc_fl.data import Recipe
+    from hpc_fl.data import Preprocessor
 
     try:
         config = run.kept_config()
     except ConfigError:  # A damaged configuration does not keep the model from being exported.
         return False
-    return is_private(config) and not Recipe.loads(run.recipe.read_text()).declared
+    return is_private(config) and not Preprocessor.loads(run.recipe.read_text()).declared
 
 
 def _made_anew(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
@@ -103,10 +103,10 @@ def _made_anew(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
     """
     from hpc_fl import assemble
     from hpc_fl.comm.threads.transport import solo
-    from hpc_fl.formats import checkpoint_of_today
+    from hpc_fl.migrations import checkpoint_of_today
     from hpc_fl.resilience import CheckpointStore
     from hpc_fl.rundir import GIVEN
-    from hpc_fl.state import part_of_parties
+    from hpc_fl.state import party_substates
     from hpc_fl.training.executor import LocalBuffers
 
     if given := run.facts()[GIVEN]:
@@ -122,7 +122,7 @@ def _made_anew(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
     assert snapshot is not None
     checkpoint_of_today(snapshot, model)
     buffers = LocalBuffers(model)
-    buffers.restore(part_of_parties(snapshot.parties, "buffer"))
+    buffers.restore(party_substates(snapshot.parties, "buffer"))
     model.load(snapshot.tensors["params"])
     buffers.enter_mean(alone)
     return model.state_dict()

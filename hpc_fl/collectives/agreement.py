@@ -24,7 +24,7 @@ _ANSWER_WITHIN: Final = 2.0
 _GLANCE: Final = 0.01
 
 
-class Facts:
+class CallSignature:
     """What must be alike on all ranks, described once for any number of calls of :func:`compare`."""
 
     def __init__(self, facts: Mapping[str, object]) -> None:
@@ -54,7 +54,7 @@ class Agreement(NamedTuple):
 
 def compare(
     transport: Transport,
-    facts: Mapping[str, object] | Facts,
+    facts: Mapping[str, object] | CallSignature,
     number: float = 0.0,
     note: bytes = b"",
     round_: int = 0,
@@ -67,7 +67,7 @@ def compare(
     """
     if transport.size == 1:
         return Agreement((number,), (note,))
-    facts = facts if isinstance(facts, Facts) else Facts(facts)
+    facts = facts if isinstance(facts, CallSignature) else CallSignature(facts)
     digest = facts.digest(round_, note)
     mine = np.frombuffer(_RECORD.pack(digest, number), np.uint8)
     everyone = np.empty(transport.size * RECORD_BYTES, np.uint8)

@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.backends import on_device
-from hpc_fl.collectives.agreement import Facts, compare
+from hpc_fl.collectives.agreement import CallSignature, compare
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.collective import Lane, Reduced, Reduction, Running, check_threads
 from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
@@ -20,7 +20,7 @@ from hpc_fl.telemetry.ledger import Ledger
 
 
 @dataclass(frozen=True)
-class Call:
+class CollectiveCall:
     """One call as every rank knows it: its ``number`` (0, 1, ...) and the ranks' ``weights``."""
 
     number: int
@@ -61,7 +61,7 @@ class Compressed(Reduction):
         self._transport = self.transport.dup()
         self._residual = Residual(self.decay) if self.feedback else None
         self._lane = Lane(f"{self.name} allreduce")
-        self._facts: dict[object, Facts] = {}
+        self._facts: dict[object, CallSignature] = {}
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -69,7 +69,7 @@ class Compressed(Reduction):
         return codec.collectives[0] == cls.name
 
     @abstractmethod
-    def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Overwrites ``x`` with the result; returns the ranks left out."""
 
     def allreduce(
@@ -88,7 +88,7 @@ class Compressed(Reduction):
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
         everyone = compare(self._transport, self._facts_of(buffer), weight, note, number)
-        call = Call(number, everyone.numbers, self.mean)
+        call = CollectiveCall(number, everyone.numbers, self.mean)
         self._charge_headers(everyone.nbytes)
         if any(not 0 <= one < float("inf") for one in call.weights):
             raise CodecError(f"weights of the ranks: {call.weights[:8]}; finite and 0 or more expected")
@@ -101,15 +101,15 @@ class Compressed(Reduction):
         entered = sum(one for rank, one in enumerate(call.weights) if rank not in left_out)
         return Reduced(entered, left_out, everyone.notes)
 
-    def _facts_of(self, buffer: object) -> Facts:
+    def _facts_of(self, buffer: object) -> CallSignature:
         """What the ranks compare before anything is refused; kept for the next buffer of the same kind."""
         kind = type(buffer), getattr(buffer, "dtype", None), getattr(buffer, "shape", None)
         if kind not in self._facts:
             own = {"collective": self.name, "codec": self.codec, "mean": self.mean, "feedback": self.feedback}
-            self._facts = {kind: Facts(own | _described(buffer))}
+            self._facts = {kind: CallSignature(own | _described(buffer))}
         return self._facts[kind]
 
-    def _alone(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _alone(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """The only rank's result: nothing travels, so nothing is lost."""
         if not all_finite(x):
             x.zero_()

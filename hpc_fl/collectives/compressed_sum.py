@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Collective
-from hpc_fl.collectives.compressed import Call, Compressed
+from hpc_fl.collectives.compressed import CollectiveCall, Compressed
 from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.collectives.dense.ring import Halves
@@ -56,7 +56,7 @@ class Summed(Compressed):
             self._dense.close()
         super().close()
 
-    def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank = self._transport.rank
         left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
         self._add(weigh(x, call.shares(left_out)[rank]))
@@ -79,7 +79,7 @@ class Linear(Summed):
 
     name = "linear"
 
-    def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank = self._transport.rank
         takes_part = call.weights[rank] > 0
         codec = self.codec.at(call.number, 0)

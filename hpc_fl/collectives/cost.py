@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import Work, World
+from hpc_fl.collectives.world import ClusterModel, Work
 from hpc_fl.compression import Codec, LowRank
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.compression.specs import SPECS
@@ -70,7 +70,7 @@ class CodecChoice:
     why: str
 
 
-def forecasts(world: World, n: int, shapes: Shapes = ()) -> tuple[Forecast, ...]:
+def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecast, ...]:
     """Of all candidates that can carry ``n`` elements; ``shapes`` are those of the model's tensors."""
     made = ((one, one.made(n, shapes)) for one in CANDIDATES)
     works = [(one, work_of(world, codec, n)) for one, codec in made if codec is not None]
@@ -81,7 +81,7 @@ def forecasts(world: World, n: int, shapes: Shapes = ()) -> tuple[Forecast, ...]
     )
 
 
-def choose_codec(world: World, n: int, shapes: Shapes = ()) -> CodecChoice:
+def choose_codec(world: ClusterModel, n: int, shapes: Shapes = ()) -> CodecChoice:
     """The codec for buffers of ``n`` elements: the first candidate, unless a later one saves a fifth.
 
     Ranks that give the same world get the same choice.
@@ -95,7 +95,7 @@ def choose_codec(world: World, n: int, shapes: Shapes = ()) -> CodecChoice:
     return CodecChoice(chosen.codec, chosen.collective, chosen.options, found, _why(world, best, found))
 
 
-def _why(world: World, best: Forecast, found: Sequence[Forecast]) -> str:
+def _why(world: ClusterModel, best: Forecast, found: Sequence[Forecast]) -> str:
     dense, speed = found[0], f"{_gbit(world.link.bandwidth)} Gbit/s"
     if world.ranks == 1:
         return "dense: one rank has nobody to send to"
@@ -118,12 +118,12 @@ def _gbit(bandwidth: float) -> str:
     return "any" if math.isinf(bandwidth) else f"{8 * bandwidth / 1e9:.3g}"
 
 
-def agreement(world: World) -> float:
+def agreement(world: ClusterModel) -> float:
     """Seconds in which ranks agree on a call, and find NaN: two small allgathers."""
     return 2 * math.ceil(math.log2(world.ranks)) * world.link.latency
 
 
-def _break_even(world: World, dense: Work, work: Work) -> float:
+def _break_even(world: ClusterModel, dense: Work, work: Work) -> float:
     def later(bandwidth: float) -> float:
         there = replace(world, link=Link(world.link.latency, bandwidth))
         return there.seconds(work) - there.seconds(dense)

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank import lowrank_bytes
-from hpc_fl.collectives.world import Kernel, Work, World
+from hpc_fl.collectives.world import ClusterModel, Kernel, Work
 from hpc_fl.compression import Codec
 from hpc_fl.compression.indices import usual_bytes
 
 
-def dense_work(world: World, n: int) -> Work:
+def dense_work(world: ClusterModel, n: int) -> Work:
     """Float32 as it is: the fastest of a ring, recursive doubling and, with several ranks a node, two
     levels.
     """
@@ -31,12 +31,12 @@ def dense_work(world: World, n: int) -> Work:
     return min(ways, key=world.seconds)
 
 
-def _halves(world: World, _: Codec, kernel: Kernel, n: int) -> Work:
+def _halves(world: ClusterModel, _: Codec, kernel: Kernel, n: int) -> Work:
     rounding = 2 * (kernel.encode + kernel.decode) * n * (1 - 1 / world.ranks)
     return Work(2 * (world.ranks - 1), dense_bytes(n, world.ranks, 2), rounding, "ring")
 
 
-def _sharded(world: World, codec: Codec, kernel: Kernel, n: int) -> Work:
+def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     width = max(8, -(-n // (8 * world.ranks)) * 8)
     owners = -(-n // width)  # fewer than ranks where n is small
     messages = owners - 1 + world.ranks - 1
@@ -45,7 +45,7 @@ def _sharded(world: World, codec: Codec, kernel: Kernel, n: int) -> Work:
     return Work(messages, messages * codec.nbytes(min(n, width)), computing)
 
 
-def _sparse(world: World, codec: Any, kernel: Kernel, n: int) -> Work:
+def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     """By the sparse scheme that costs least, of elements at random places."""
     ranks, k, steps = world.ranks, codec.most(n), math.ceil(math.log2(world.ranks))
     unions, whole = [union(k, n, 1 << step) for step in range(steps)], union(k, n, ranks)
@@ -74,22 +74,22 @@ def _chosen_bytes(k: float, n: int) -> float:
     return min(4 * n, 4 * k + usual_bytes(k, n))
 
 
-def _linear(world: World, codec: Any, kernel: Kernel, n: int) -> Work:
+def _linear(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     sums = dense_work(world, codec.nbytes(n) // 4)
     return Work(sums.messages, sums.nbytes, sums.computing + (kernel.encode + kernel.decode) * n, sums.route)
 
 
-def _lowrank(world: World, codec: Any, kernel: Kernel, n: int) -> Work:
+def _lowrank(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     computing = (kernel.encode + kernel.decode) * n
     return Work(4 * (world.ranks - 1), lowrank_bytes(codec, n, world.ranks), computing, "ring")
 
 
-def _allgather(world: World, codec: Codec, kernel: Kernel, n: int) -> Work:
+def _allgather(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     others = world.ranks - 1
     return Work(others, others * codec.nbytes(n), (kernel.encode + world.ranks * kernel.decode) * n)
 
 
-WORK: Final[Mapping[str, Callable[[World, Any, Kernel, int], Work]]] = {
+WORK: Final[Mapping[str, Callable[[ClusterModel, Any, Kernel, int], Work]]] = {
     "dense": lambda world, _, __, n: dense_work(world, n),
     "halves": _halves,
     "sharded": _sharded,
@@ -102,7 +102,7 @@ WORK: Final[Mapping[str, Callable[[World, Any, Kernel, int], Work]]] = {
 """By the names that the codecs' specifications have for collectives."""
 
 
-def work_of(world: World, codec: Codec, n: int, collective: str = "") -> Work:
+def work_of(world: ClusterModel, codec: Codec, n: int, collective: str = "") -> Work:
     """What a rank does where ``collective`` (empty: the codec's usual one) carries n elements of ``codec``;
     nothing where it is the only one, but for the codec's own loss in an allgather.
 

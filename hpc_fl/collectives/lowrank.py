@@ -21,7 +21,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import Call, too_large
+from hpc_fl.collectives.compressed import CollectiveCall, too_large
 from hpc_fl.collectives.compressed_sum import Summed, weigh
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.residual import Piece
@@ -49,7 +49,7 @@ class LowRankMean(Summed):
     _sent: tuple[list[Tensor], list[Tensor]] | None = None
     """This rank's factors of the last call: what was encoded is kept back less their product."""
 
-    def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         codec, rank = self.codec, self._transport.rank
         codec.nbytes(x.numel())  # refuses another n, before anything is sent
         starts = self._starts(x)

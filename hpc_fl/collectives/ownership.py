@@ -13,7 +13,7 @@ _PIECES: Final = 16
 
 
 @dataclass(frozen=True)
-class Ownership:
+class ShardOwnership:
     """``of[rank]`` holds the pieces of that rank's shard. It is empty for a rank that owns nothing."""
 
     of: tuple[tuple[Piece, ...], ...]

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from hpc_fl.collectives.cost import RANK, RATIO
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import Kernel, World
+from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.comm.measured import slowest
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec, Kept, LowRank, OneBit, TopK
@@ -30,15 +30,15 @@ long is not timed again: others may use the machine as well.
 _TIMES: Final = 3
 
 
-def measure_world(transport: Transport) -> World:
+def measure_world(transport: Transport) -> ClusterModel:
     """The present world, the same numbers on all ranks: those of the slowest. Every rank must call it.
 
     Takes less than a second at 1 Mbit/s or more.
     """
     if transport.size == 1:
-        return World(1, Link(0.0), kernels(transport))
+        return ClusterModel(1, Link(0.0), kernels(transport))
     latency = median(latencies(transport))
-    return World(transport.size, Link(latency, max(bandwidths(transport))), kernels(transport))
+    return ClusterModel(transport.size, Link(latency, max(bandwidths(transport))), kernels(transport))
 
 
 def latencies(transport: Transport, times: int = _TIMES + 1) -> list[float]:

@@ -18,7 +18,7 @@ from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.errors import CodecError
-from hpc_fl.state import part_of, together
+from hpc_fl.state import flatten_state, substate
 from hpc_fl.telemetry.ledger import Ledger
 
 if TYPE_CHECKING:
@@ -96,12 +96,12 @@ def transport_of(comm: Ranks) -> Transport:
     """Return a transport over ``comm`` that accepts host and device buffers. Every rank must call it.
 
     A communicator's ranks are monitored from now on, so that none can fail or exit while the others wait for
-    it (:mod:`hpc_fl.comm.attendance`).
+    it (:mod:`hpc_fl.comm.stall_detector`).
     """
     if not is_communicator(comm):
         return with_staging(cast("Transport", comm))
-    from hpc_fl.comm.attendance import attend
     from hpc_fl.comm.mpi.transport import MpiTransport
+    from hpc_fl.comm.stall_detector import attend
 
     communicator = cast("MPI.Comm", comm)
     if communicator.Get_size() > 1:
@@ -143,11 +143,11 @@ class DenseFirst(Reduction):
 
     def state(self) -> dict[str, Tensor]:
         """The state of ``compressed`` by its own names, that of ``dense`` as a part of this name."""
-        return together({"dense": self._dense.state()}) | self._compressed.state()
+        return flatten_state({"dense": self._dense.state()}) | self._compressed.state()
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Takes over :meth:`state`, or the state of the compressed reduction alone."""
-        self._dense.restore(*(part_of(state, "dense") for state in states))
+        self._dense.restore(*(substate(state, "dense") for state in states))
         self._compressed.restore(*states)
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from torch import Tensor
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.codec import faded, require_decay
 from hpc_fl.errors import CodecError
-from hpc_fl.multidevice import DeviceLayout, Span, layout_of, place_like
+from hpc_fl.multidevice import DeviceLayout, DeviceSpan, layout_of, place_like
 
 RESIDUAL: Final = "residual"
 
@@ -101,7 +101,7 @@ class Residual:
             assert layout is not None
             if len(omitted):
                 at, tail = omitted.start, layout[omitted.stop :].spans
-                moved = [Span(at + span.start, at + span.stop, span.device) for span in tail]
+                moved = [DeviceSpan(at + span.start, at + span.stop, span.device) for span in tail]
                 layout = DeviceLayout([*layout[:at].spans, *moved])
             self._buffers = _zeros(layout), _zeros(layout)
         return self._buffers

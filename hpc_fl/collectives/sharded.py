@@ -24,9 +24,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import Call, too_large
+from hpc_fl.collectives.compressed import CollectiveCall, too_large
 from hpc_fl.collectives.messages import Arrival, others, progress, send_payload, sent_by, wait_for
-from hpc_fl.collectives.ownership import Ownership
+from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.collectives.sharded_state import ShardedState
 from hpc_fl.collectives.sign_batch import SignBatch, can_batch, encode_pieces, join, receive
@@ -47,7 +47,7 @@ def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0)
     Exact where the codec's ``nbytes`` is, else a bound. For the 1-bit codec at most 2 (P-1) (ceil(n / 8P) +
     4 m) with m pieces a shard.
     """
-    pieces = Ownership.cut(n, ranks, servers, codec.grain).turns(0)
+    pieces = ShardOwnership.cut(n, ranks, servers, codec.grain).turns(0)
     return sum(codec.nbytes(len(piece)) * (ranks - 1 if owner == rank else 1) for owner, piece in pieces)
 
 
@@ -88,7 +88,7 @@ class Sharded(ShardedState):
         # Parts of a buffer can be encoded by codecs for which there is something better as well.
         return codec.divisible if cls is Sharded else super().carries(codec)
 
-    def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         self._shards = self._cut(x.numel())
         split = isinstance(x, MultiDeviceTensor)
         if split and self._residual is not None and not self.encodes_own:
@@ -101,7 +101,9 @@ class Sharded(ShardedState):
             return left_out
         return self._reduce_piecewise(x, call)
 
-    def _scatter_batched(self, codec: Signed, x: Tensor, call: Call) -> tuple[tuple[int, ...], Tensor]:
+    def _scatter_batched(
+        self, codec: Signed, x: Tensor, call: CollectiveCall
+    ) -> tuple[tuple[int, ...], Tensor]:
         """Run phase 1 on all pieces at once. Return the excluded ranks and the sums of the own shard."""
         transport, rank = self._transport, self._transport.rank
         own, shard = self._shards.of[rank], self._shards.shard(rank).of(x)
@@ -148,7 +150,7 @@ class Sharded(ShardedState):
         SignBatch.decode(result, x)
         self._commit_sums()
 
-    def _reduce_piecewise(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
         transport, rank = self._transport, self._transport.rank
         own, sums = self._shards.of[rank], self._allocate_sums(x)
@@ -186,7 +188,7 @@ class Sharded(ShardedState):
         return Arrival.expect(self._transport, source, len(piece), self.codec.nbytes(len(piece)))
 
     def _scatter(
-        self, x: Tensor, call: Call, found: dict[Piece, Found], take: Callable[[], None]
+        self, x: Tensor, call: CollectiveCall, found: dict[Piece, Found], take: Callable[[], None]
     ) -> tuple[list[Request], bool]:
         """Encode and send each piece, calling ``take`` in between to add the pieces that have arrived.
 
@@ -212,7 +214,7 @@ class Sharded(ShardedState):
         return sends, sound
 
     def _encoded(
-        self, residual: Residual | None, x: Tensor, piece: Piece, call: Call, phase: int
+        self, residual: Residual | None, x: Tensor, piece: Piece, call: CollectiveCall, phase: int
     ) -> Payload | None:
         """The payload of a piece of ``x``; None where it is not finite."""
         # What is drawn at random must not be the same for two ranks, phases or pieces.
@@ -232,7 +234,7 @@ class Sharded(ShardedState):
         came = [(source, payload) for source, payload in sorted(found.items()) if payload is not None]
         add_up(codec, [(one, shares[one], payload) for one, payload in came], out, begun=begun)
 
-    def _spread(self, x: Tensor, sums: Tensor, call: Call) -> None:
+    def _spread(self, x: Tensor, sums: Tensor, call: CollectiveCall) -> None:
         """Encode and send the own sums, and decode the sums of all owners into ``x``."""
         rank, peers = self._transport.rank, others(self._transport)
         turns = [(owner, piece) for owner, piece in self._shards.turns(rank + 1) if owner != rank]

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.compressed import Compressed
-from hpc_fl.collectives.ownership import Ownership
+from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, Residual
 from hpc_fl.multidevice import MultiDeviceTensor, layout_of
 
@@ -30,10 +30,10 @@ class ShardedState(Compressed):
         super().__post_init__()
         self._server = Residual(self.decay) if self.feedback and not self.encodes_own else None
         self._sums = torch.empty(0)
-        self._shards = Ownership(())
+        self._shards = ShardOwnership(())
 
-    def _cut(self, n: int) -> Ownership:
-        return Ownership.cut(n, self._transport.size, self.servers, self.codec.grain)
+    def _cut(self, n: int) -> ShardOwnership:
+        return ShardOwnership.cut(n, self._transport.size, self.servers, self.codec.grain)
 
     def _allocate_sums(self, x: Tensor) -> Tensor:
         """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""

@@ -11,7 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.backends import backend_of, upload
-from hpc_fl.collectives.compressed import Call
+from hpc_fl.collectives.compressed import CollectiveCall
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.sharded import Found, Sharded
 from hpc_fl.compression import Codec, Payload
@@ -46,7 +46,7 @@ class Vote(Sharded):
             parts = first.parts[0], winner, *first.parts[2:]
             codec.accumulate(Payload(first.codec, first.n, parts, first.meta), 1.0, out)
 
-    def _alone(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _alone(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         left_out = super()._alone(x, call)
         if not left_out and call.weights[0] > 0:
             self.codec.decode(self.codec.encode(x), x)

@@ -38,7 +38,7 @@ class Work:
 
 
 @dataclass(frozen=True)
-class World:
+class ClusterModel:
     """``ranks`` ranks, ``per_node`` of them on each node, and by codec the ``kernels``' speed.
 
     ``link``: a node's way to the others. ``near``: between two ranks of a node; None: as between nodes.
@@ -67,7 +67,7 @@ class World:
         return self.network(work) + self.crowding * work.computing
 
 
-def _ring(world: World) -> Link:
+def _ring(world: ClusterModel) -> Link:
     """To the next rank: only one rank of a node sends to another node, and all wait for the slowest."""
     near = world.near or world.link
     if world.nodes == 1:
@@ -75,17 +75,17 @@ def _ring(world: World) -> Link:
     return Link(max(near.latency, world.link.latency), min(near.bandwidth, world.link.bandwidth))
 
 
-def _all(world: World) -> Link:
+def _all(world: ClusterModel) -> Link:
     """To everybody alike."""
     return _mixed(world, (world.ranks - world.per_node) / max(1, world.ranks - 1))
 
 
-def _pairs(world: World) -> Link:
+def _pairs(world: ClusterModel) -> Link:
     """To partners at distances 1, 2, 4, ...: the first of them are on the same node."""
     return _mixed(world, math.log2(world.nodes) / math.log2(max(2, world.ranks)))
 
 
-def _mixed(world: World, far: float) -> Link:
+def _mixed(world: ClusterModel, far: float) -> Link:
     """What a rank has of a link of which all ranks of its node send the share ``far`` to other nodes."""
     near, far = world.near or world.link, min(1.0, max(0.0, far))
     seconds = far * world.per_node / world.link.bandwidth + (1 - far) / near.bandwidth
@@ -93,5 +93,5 @@ def _mixed(world: World, far: float) -> Link:
     return Link(latency, 1 / seconds if seconds else math.inf)
 
 
-ROUTES: Final[Mapping[str, Callable[[World], Link]]] = {"ring": _ring, "all": _all, "pairs": _pairs}
+ROUTES: Final[Mapping[str, Callable[[ClusterModel], Link]]] = {"ring": _ring, "all": _all, "pairs": _pairs}
 """By whom a rank sends to: the link that it has while all ranks do the same."""

@@ -81,7 +81,7 @@ def start(
     """Create the transport of this run. Every rank must call it.
 
     The transport accepts host and device buffers. From now on the process keeps freed memory for reuse, and a
-    rank that fails or exits ends the other ranks too (:mod:`hpc_fl.comm.attendance`).
+    rank that fails or exits ends the other ranks too (:mod:`hpc_fl.comm.stall_detector`).
 
     Args:
         comm: The ranks to use. By default these are MPI's world under a launcher, or else this process alone.
@@ -103,7 +103,7 @@ def start(
     os.environ.update(open_mpi_defaults())
     from mpi4py import MPI
 
-    from hpc_fl.comm.attendance import attend
+    from hpc_fl.comm.stall_detector import attend
 
     if launch is not None:
         sign_in(launch.rank)

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.backends import Array
 from hpc_fl.compression.arrays import as_array, as_tensor, brought
 from hpc_fl.compression.codec import Codec, Inputs, Kept, keep_rest
@@ -139,8 +139,8 @@ class LowRank(LowRankSpec, Codec):
         """
         later = (self.round_,) if self.round_ else ()
         drawn = [
-            counter.normal(
-                counter.key(self.seed, _STREAM, index, *later), np.arange(b.columns), b.rank(self.rank)
+            rng.normal(
+                rng.key(self.seed, _STREAM, index, *later), np.arange(b.columns), b.rank(self.rank)
             ).reshape(-1)
             for index, b in enumerate(self.blocks)
             if b.columns

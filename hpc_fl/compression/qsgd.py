@@ -9,7 +9,7 @@ from typing import Final, Self
 
 import numpy as np
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.backends import Array, backend_of
 from hpc_fl.compression.arrays import all_brought, all_finite
 from hpc_fl.compression.codec import Codec, Inputs, Kept
@@ -43,7 +43,7 @@ class QSGD(QsgdSpec, Codec):
         backend, n = backend_of(inputs.g), inputs.g.size
         codes = backend.empty(-(-n // 8) * self.width, "uint8")
         scales = backend.empty(-(-n // self.block), "float32")
-        key = counter.key(self.seed, _STREAM, self.party_id, self.round_)
+        key = rng.key(self.seed, _STREAM, self.party_id, self.round_)
         backend.add_quantize(inputs.g, inputs.e, inputs.c, self.width, self.block, key, codes, scales)
         backend.check()
         if not _representable(scales, self.width):

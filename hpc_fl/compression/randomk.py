@@ -12,7 +12,7 @@ from typing import Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.backends import Array, on_device
 from hpc_fl.compression.arrays import all_brought, brought
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, keep_rest, require_finite
@@ -66,7 +66,7 @@ class RandomK(RandomKSpec, Codec):
         return keep_rest(inputs, self, self._payload), {}
 
     def _payload(self, g: Array) -> Payload:
-        k, key = self.amount(g.size), counter.key(self.seed, _STREAM, self.round_)
+        k, key = self.amount(g.size), rng.key(self.seed, _STREAM, self.round_)
         return Payload(self.id, g.size, (g[brought(chosen(key, g.size, k), g)],), (k, key))
 
     @staticmethod
@@ -88,7 +88,7 @@ def chosen(key: int, n: int, k: int) -> NDArray[np.int32]:
     lands at n or above (cycle walking; Black, Rogaway, CT-RSA 2002), fewer than 4 times on average.
     """
     half = max(1, ((n - 1).bit_length() + 1) // 2)
-    keys = [np.uint64(counter.key(key, step)) for step in range(_ROUNDS)]
+    keys = [np.uint64(rng.key(key, step)) for step in range(_ROUNDS)]
     places = _permuted(np.arange(k, dtype=np.uint64), half, keys)
     outside = np.flatnonzero(places >= n)
     while outside.size:
@@ -99,10 +99,10 @@ def chosen(key: int, n: int, k: int) -> NDArray[np.int32]:
     return indices
 
 
-def _permuted(x: counter.Words, half: int, keys: list[np.uint64]) -> counter.Words:
+def _permuted(x: rng.Words, half: int, keys: list[np.uint64]) -> rng.Words:
     """A permutation of the integers of 2 * half bits."""
     mask, shift = np.uint64((1 << half) - 1), np.uint64(half)
     left, right = x >> shift, x & mask
     for key in keys:
-        left, right = right, left ^ (counter.mix(right + key) & mask)
+        left, right = right, left ^ (rng.mix(right + key) & mask)
     return left << shift | right

@@ -126,7 +126,7 @@ class Bf16Spec(Spec):
 
 
 @dataclass(frozen=True)
-class Selection(Spec):
+class SparsitySpec(Spec):
     """``ratio`` of the elements, or ``k`` of them."""
 
     ratio: Share | None = None
@@ -156,7 +156,7 @@ class Selection(Spec):
 
 
 @dataclass(frozen=True)
-class TopKSpec(Selection):
+class TopKSpec(SparsitySpec):
     """The elements of largest magnitude: a share of them (``ratio``), or ``k``; of the whole update, or of
     each of the model's tensors (``segments``).
     """
@@ -169,7 +169,7 @@ class TopKSpec(Selection):
 
 
 @dataclass(frozen=True)
-class RandomKSpec(Selection):
+class RandomKSpec(SparsitySpec):
     """Elements chosen at random, the same by all parties of a round, without indices. ``unbiased``: scaled so
     that the mean is right on average; then without error feedback.
     """
@@ -254,7 +254,7 @@ class QsgdSpec(Spec):
 
 
 @dataclass(frozen=True)
-class TernarySpec(Selection):
+class TernarySpec(SparsitySpec):
     """Top-k, then the mean magnitude and a sign in place of each value."""
 
     schedule: WarmUp | None = None

@@ -40,7 +40,7 @@ class FixedRounds(CohortSection):
     rounds: Annotated[tuple[tuple[int, ...], ...], Field(min_length=1)]
 
 
-class Poisson(CohortSection):
+class PoissonSection(CohortSection):
     """Each party takes part independently with probability ``rate``.
 
     With noise in ``exchange.transforms`` the draw is secret, which amplifies privacy by subsampling.
@@ -64,7 +64,7 @@ class Norm(_Sized):
     candidates: Count | None = None
 
 
-class Lazy(CohortSection):
+class LazySection(CohortSection):
     """All parties train, and a party sends nothing if its update is close to the one that it sent last.
 
     ``threshold`` is relative to the mean updates of the last ``memory`` rounds.
@@ -85,11 +85,11 @@ else:
         All,
         _Sized.plain("uniform", "``size`` parties per round, drawn uniformly."),
         _Sized.plain("weighted", "``size`` parties per round, drawn in proportion to their samples."),
-        Poisson,
+        PoissonSection,
         _Sized.plain("clustered", "One draw from each of ``size`` clusters with equally many samples."),
         PowerOfChoice,
         Norm,
-        Lazy,
+        LazySection,
         _Sized.plain(
             "ornstein_uhlenbeck",
             "All parties train, and the ``size`` with the least predictable updates send the difference.",

@@ -4,26 +4,8 @@ from __future__ import annotations
 
 from pydantic import model_validator
 
-from hpc_fl.config.cohort import All, Cohort, FixedRounds, Lazy, Norm, Poisson, PowerOfChoice
 from hpc_fl.config.compatibility import check_config
-from hpc_fl.config.schema import (
-    Checkpoint,
-    Comm,
-    Device,
-    Evaluate,
-    Parallel,
-    RunSchema,
-    Stop,
-    StudentSection,
-    Telemetry,
-)
-from hpc_fl.config.timing import Attack, Pace, Simulate, Ssp
-
-__all__ = [
-    "All", "Attack", "Checkpoint", "Cohort", "Comm", "Config", "Device", "Evaluate", "FixedRounds", "Lazy",
-    "Norm", "Pace", "Parallel", "Poisson", "PowerOfChoice", "Simulate", "Ssp", "Stop", "StudentSection",
-    "Telemetry",
-]  # fmt: skip
+from hpc_fl.config.schema import RunSchema
 
 
 class Config(RunSchema):

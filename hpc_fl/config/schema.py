@@ -35,7 +35,7 @@ class Evaluate(Section):
     holdout: Annotated[float, Field(gt=0, lt=1)] | None = None
 
 
-class Checkpoint(Section):
+class CheckpointSection(Section):
     """When checkpoints are written, and which are kept.
 
     Attributes:
@@ -167,7 +167,7 @@ class RunSchema(Section):
     simulate: Simulate | None = None
     student: StudentSection | None = None
     evaluate: Evaluate = Evaluate()
-    checkpoint: Checkpoint = Checkpoint()
+    checkpoint: CheckpointSection = CheckpointSection()
     telemetry: Telemetry = Telemetry()
     comm: Comm = Comm()
     device: Device = "auto"

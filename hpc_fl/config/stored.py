@@ -18,7 +18,7 @@ from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignor
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.schema import RunSchema
-from hpc_fl.formats import FORMAT, config_of_today
+from hpc_fl.migrations import FORMAT, config_of_today
 
 _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT: Final = 3
 

@@ -9,20 +9,20 @@ from pydantic import create_model
 
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, one_of
-from hpc_fl.strategies.specs import SPECS, MixedSpec, Spec
+from hpc_fl.strategies.specs import SPECS, MixedSpec, StrategySpec
 
 
 class StrategySection(Named):
     """An algorithm's name and options. ``spec``: what is true of it; of the user's own nothing is known."""
 
-    spec: ClassVar[type[Spec]] = Spec
+    spec: ClassVar[type[StrategySpec]] = StrategySpec
 
 
 class CustomStrategy(Custom, StrategySection):
     """An algorithm from the user's own code."""
 
 
-def _section(kind: type[Spec]) -> Any:
+def _section(kind: type[StrategySpec]) -> Any:
     """The section whose keys are the options of an algorithm, with their limits and defaults."""
     types: dict[Any, Any] = {str | None: Text | None}
     keys: dict[str, Any] = {one.name: (types.get(one.type, one.type), one.default) for one in fields(kind)}

@@ -49,7 +49,7 @@ class Transformer(Named):
     tied: bool = True
 
 
-class Towers(Named):
+class TowersSection(Named):
     """Layers of the given widths over each party's own features, whose outputs are added up, and those of
     ``top`` behind the sum: for ``partition: vertical``.
     """
@@ -64,7 +64,14 @@ if TYPE_CHECKING:
     Model = Named
 else:
     Model = one_of(
-        "cnn", Named.plain("logistic", "One linear layer."), Mlp, Cnn, ResNet18, Transformer, Towers, Custom
+        "cnn",
+        Named.plain("logistic", "One linear layer."),
+        Mlp,
+        Cnn,
+        ResNet18,
+        Transformer,
+        TowersSection,
+        Custom,
     )
 
 
@@ -128,7 +135,7 @@ else:
     )
 
 
-class Cocoa(Named):
+class CocoaSection(Named):
     """Ridge regression by its dual: exact local solutions are added up, and the record has a bound."""
 
     name: Literal["cocoa"] = "cocoa"
@@ -138,7 +145,9 @@ class Cocoa(Named):
 if TYPE_CHECKING:
     Solver = Named
 else:
-    Solver = one_of("svrg", Named.plain("svrg", "Gradients whose noise fades near a party's optimum."), Cocoa)
+    Solver = one_of(
+        "svrg", Named.plain("svrg", "Gradients whose noise fades near a party's optimum."), CocoaSection
+    )
 
 
 class Training(Section):

@@ -28,7 +28,7 @@ from hpc_fl.data.parties import place as place
 from hpc_fl.data.partition import Partition as Partition
 from hpc_fl.data.prepare import Unprepared as Unprepared
 from hpc_fl.data.prepare import together as together
-from hpc_fl.data.recipe import Recipe as Recipe
+from hpc_fl.data.preprocessing import Preprocessor as Preprocessor
 from hpc_fl.data.source import ArraySource as ArraySource
 from hpc_fl.data.source import ConcatSource as ConcatSource
 from hpc_fl.data.source import Dataset as Dataset

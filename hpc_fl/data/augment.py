@@ -4,10 +4,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpc_fl.counter import key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError
+from hpc_fl.rng import key
 
 
 @dataclass(frozen=True, kw_only=True)

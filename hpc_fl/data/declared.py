@@ -14,12 +14,12 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.data.recipe import Feature, Recipe, Task, meaning
+from hpc_fl.data.preprocessing import Feature, Preprocessor, Task, meaning
 from hpc_fl.data.source import ArraySource
 from hpc_fl.data.tables.names import ALL, plain
 from hpc_fl.data.tables.opening import open_table
 from hpc_fl.data.tables.raw import Known, RawColumn, RawTable
-from hpc_fl.data.tables.words import parse_cell
+from hpc_fl.data.tables.type_inference import parse_cell
 from hpc_fl.errors import DataError, few
 
 Ranges = Mapping[str, tuple[float | date, float | date]]
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 def declared_recipe(
     ranges: Ranges, categories: Categories, targets: Sequence[str], features: Sequence[str], task: Task
-) -> Recipe:
+) -> Preprocessor:
     """Build the preprocessing that a declaration describes, without reading any data.
 
     Args:
@@ -65,10 +65,10 @@ def declared_recipe(
         )
     first, *more = (_target(declared.get(plain(name)), name, task, len(targets)) for name in targets)
     chosen = tuple(declared[plain(name)] for name in features)
-    return Recipe(chosen, first, task, more=tuple(more), declared=True)
+    return Preprocessor(chosen, first, task, more=tuple(more), declared=True)
 
 
-def read_declared(path: Path, recipe: Recipe, decimal: str | None) -> ArraySource:
+def read_declared(path: Path, recipe: Preprocessor, decimal: str | None) -> ArraySource:
     """Read the rows of a table that have a target, and preprocess them with a declared ``recipe``.
 
     Warnings about the cells are logged in this process only, because they describe private rows.

@@ -25,7 +25,7 @@ from hpc_fl.data.prepare import Unprepared
 from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.source import Array, ArraySource, ConcatSource, Dataset, Source
 from hpc_fl.data.split import PROVENANCE, SplitRule, split_rows
-from hpc_fl.data.tables import RawTable, Table, read_parquet, read_separated
+from hpc_fl.data.tables import RawTable, Table, read_delimited, read_parquet
 from hpc_fl.data.tables.names import ALL
 from hpc_fl.data.tables.opening import TEXT, open_targets
 from hpc_fl.errors import DataError, few
@@ -295,7 +295,7 @@ def _read_npz(path: Path, target: str, features: Sequence[str], _: str | None) -
 
 
 _READERS: Final[dict[str, Callable[[Path, str, Sequence[str], str | None], Table]]] = {
-    **dict.fromkeys(TEXT, read_separated),
+    **dict.fromkeys(TEXT, read_delimited),
     ".parquet": read_parquet,
     ".npz": _read_npz,
 }

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.data.local import LocalData
 from hpc_fl.data.prepare import Unprepared
-from hpc_fl.data.recipe import Recipe, Task
+from hpc_fl.data.preprocessing import Preprocessor, Task
 from hpc_fl.data.source import Array
 from hpc_fl.data.tables.names import plain
 from hpc_fl.data.tables.opening import open_table
@@ -35,7 +35,7 @@ class LinkedRows:
 
     x: Sequence[Array]
     y: Sequence[Array]
-    recipe: Recipe
+    recipe: Preprocessor
     notes: tuple[str, ...]
 
 
@@ -113,7 +113,7 @@ class LinkedTable:
         return np.where(known, found, ASKED).astype(np.int8)
 
     def made(
-        self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Recipe | None = None
+        self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Preprocessor | None = None
     ) -> LinkedRows:
         """These rows as samples, prepared by what is in those to learn from. ``recipe``: how it was done
         before.
@@ -140,7 +140,7 @@ class LinkedTable:
         known = {self.name: (np.flatnonzero(sides == TRAINED), np.flatnonzero(sides == HELD_OUT))}
         return Unprepared(self.name, {self.name: table}, (), task, self.share, self.least, self.notes, known)
 
-    def alone(self) -> tuple[LocalData, Recipe]:
+    def alone(self) -> tuple[LocalData, Preprocessor]:
         """All rows, for who looks at this site only; without a target they have zeros in its place."""
         rows = np.arange(len(self.ids))
         return self._unprepared(rows, self.sides(rows)).alone()

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from hpc_fl.data.preprocessing import Preprocessor
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
-from hpc_fl.data.recipe import Recipe
 from hpc_fl.data.source import ConcatSource, Dataset, Source
 from hpc_fl.data.tables.names import plain
 from hpc_fl.errors import DataError, few
@@ -43,7 +43,7 @@ class LocalData:
     notes: tuple[str, ...] = ()
     unprepared: Callable[[], Any] | None = field(default=None, compare=False)
     waits: bool = False
-    recipe: Recipe | None = None
+    recipe: Preprocessor | None = None
     provenance: Provenance = AS_GIVEN
 
 

@@ -14,15 +14,15 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_fl.data.column_summary import ColumnSummary
 from hpc_fl.data.local import LocalData, LocalParty
 from hpc_fl.data.partition import stratified_split
+from hpc_fl.data.preprocessing import Feature, Preprocessor, Task, meaning, order_of
 from hpc_fl.data.provenance import Provenance
-from hpc_fl.data.recipe import Feature, Recipe, Task, meaning, order_of
 from hpc_fl.data.source import ArraySource, ConcatSource, Source
 from hpc_fl.data.split import SplitRule, held_out_count
 from hpc_fl.data.tables.names import plain
 from hpc_fl.data.tables.raw import RawTable
-from hpc_fl.data.told import Told
 from hpc_fl.errors import DataError, few
 
 Tell = Callable[[dict[str, Any]], Iterable[dict[str, Any]]]
@@ -91,15 +91,18 @@ class Unprepared:
             if party not in self.sides:
                 self.sides[party] = _split_table(table, self.share, stratified=stratified)
 
-    def describe(self) -> dict[str, list[Told]]:
+    def describe(self) -> dict[str, list[ColumnSummary]]:
         """What this site tells of each party's table before anything is summed."""
         classifies = self.task == "classification"
 
-        def told(party: str, table: RawTable) -> Iterable[Told]:
+        def told(party: str, table: RawTable) -> Iterable[ColumnSummary]:
             for one in table.targets:
-                yield replace(Told.of_classes(one) if classifies else Told.of(one, self.least), target=True)
+                yield replace(
+                    ColumnSummary.of_classes(one) if classifies else ColumnSummary.of(one, self.least),
+                    target=True,
+                )
             for one in table.features:
-                yield Told.of(one.rows(self.sides[party][0]), self.least)
+                yield ColumnSummary.of(one.rows(self.sides[party][0]), self.least)
 
         return {party: [*told(party, table)] for party, table in self.tables.items()}
 
@@ -112,7 +115,7 @@ class Unprepared:
         tables = {party: anew(table) for party, table in self.tables.items()}
         return replace(self, tables=tables, shared=[anew(table) for table in self.shared])
 
-    def _sums(self, party: str, recipe: Recipe, centred: bool) -> NDArray[np.float64]:
+    def _sums(self, party: str, recipe: Preprocessor, centred: bool) -> NDArray[np.float64]:
         table, described = self.tables[party], (*recipe.features, *recipe.targets)
         found = np.zeros((len(described), 2))
         there = {plain(column.name): column for column in table.features}
@@ -124,14 +127,14 @@ class Unprepared:
                 found[place] = len(values), ((values - one.mean) ** 2 if centred else values).sum()
         return found
 
-    def sums(self, recipe: Recipe, *, centred: bool) -> NDArray[np.float64]:
+    def sums(self, recipe: Preprocessor, *, centred: bool) -> NDArray[np.float64]:
         """Of each feature that is scaled, and then of the targets: how many values there are, and their sum,
         or, ``centred``, that of their squared distances from the mean.
         """
         none = np.zeros((len(recipe.features) + len(recipe.targets), 2))
         return sum((self._sums(party, recipe, centred) for party in self.tables), none)
 
-    def prepared(self, recipe: Recipe) -> LocalData:
+    def prepared(self, recipe: Preprocessor) -> LocalData:
         """The samples of this site, and what is odd about them."""
 
         def source(table: RawTable, rows: Any) -> Source | None:
@@ -153,7 +156,7 @@ class Unprepared:
         notes = (*self.notes, *recipe.remarks, *odd)
         return LocalData(self.name, parties, recipe.classes, test, notes, provenance=_FITTED)
 
-    def _odd(self, party: str, recipe: Recipe) -> Iterable[str]:
+    def _odd(self, party: str, recipe: Preprocessor) -> Iterable[str]:
         """Columns whose mean in this table is far from that of all others: another unit, perhaps."""
         own, squares = (self._sums(party, recipe, centred) for centred in (False, True))
         for one, (count, total), (_, away) in zip(recipe.features, own, squares, strict=False):
@@ -168,12 +171,12 @@ class Unprepared:
                     "all other tables: is it in another unit?"
                 )
 
-    def alone(self) -> tuple[LocalData, Recipe]:
+    def alone(self) -> tuple[LocalData, Preprocessor]:
         """See :func:`together`, where all tables are at hand."""
         return together(self, lambda own: [own], lambda sums: sums)
 
 
-def together(tables: Unprepared, tell: Tell, sum_up: SumUp) -> tuple[LocalData, Recipe]:
+def together(tables: Unprepared, tell: Tell, sum_up: SumUp) -> tuple[LocalData, Preprocessor]:
     """The samples of this site, and the recipe that all sites come to, each by itself, from what all tell.
     Raises DataError where their columns do not go together. Every site must call it.
     """
@@ -186,7 +189,7 @@ def together(tables: Unprepared, tell: Tell, sum_up: SumUp) -> tuple[LocalData, 
     return tables.prepared(recipe), recipe
 
 
-def _giveaways(party: str, train: Source, recipe: Recipe) -> Iterable[str]:
+def _giveaways(party: str, train: Source, recipe: Preprocessor) -> Iterable[str]:
     """Columns that tell the target by themselves, as those do that are filled in after the outcome."""
     x, targets = train.rows(np.arange(len(train)))
     for target, y in zip(recipe.targets, targets.reshape(len(x), -1).T, strict=True):
@@ -205,22 +208,22 @@ def _giveaways(party: str, train: Source, recipe: Recipe) -> Iterable[str]:
             )
 
 
-def _all_told(tables: Unprepared, tell: Tell) -> tuple[list[Told], list[str]]:
+def _all_told(tables: Unprepared, tell: Tell) -> tuple[list[ColumnSummary], list[str]]:
     """Of each target and each feature what all tables together say; and warnings."""
     own = {party: [asdict(one) for one in of] for party, of in tables.describe().items()}
     sites = [*tell(own)]
     parties = [(place, party) for place, site in enumerate(sites) for party in site]
     if not parties:
         raise DataError("no site has a table to learn from")
-    columns: dict[str, dict[tuple[int, str], Told]] = {}
+    columns: dict[str, dict[tuple[int, str], ColumnSummary]] = {}
     for place, party in parties:
         for number, tree in enumerate(sites[place][party]):
-            one = Told.loads(tree)
+            one = ColumnSummary.loads(tree)
             key = f"target {number}" if one.target else f"column {plain(one.name)}"
             columns.setdefault(key, {})[place, party] = one
     told = [
         replace(
-            reduce(Told.joined, by.values()),
+            reduce(ColumnSummary.joined, by.values()),
             missing=tuple(name for at, name in parties if (at, name) not in by),
         )
         for by in columns.values()
@@ -229,7 +232,7 @@ def _all_told(tables: Unprepared, tell: Tell) -> tuple[list[Told], list[str]]:
     return sorted(told, key=lambda one: not one.target), unlike
 
 
-def _unlike(tables: Sequence[Told]) -> Iterable[str]:
+def _unlike(tables: Sequence[ColumnSummary]) -> Iterable[str]:
     """Words of one table that another lacks, where that has some of its own: two names for one thing,
     perhaps.
     """
@@ -243,7 +246,7 @@ def _unlike(tables: Sequence[Told]) -> Iterable[str]:
         )
 
 
-def _agreed(told: Sequence[Told], tables: Unprepared, sum_up: SumUp) -> Recipe:
+def _agreed(told: Sequence[ColumnSummary], tables: Unprepared, sum_up: SumUp) -> Preprocessor:
     targets, features = ([one for one in told if one.target is which] for which in (True, False))
     remarks = []
 
@@ -258,7 +261,7 @@ def _agreed(told: Sequence[Told], tables: Unprepared, sum_up: SumUp) -> Recipe:
     kept = [one for one in there if one.kinds != ("text",) or one.words]
     without((one.name for one in there if one not in kept), "no text that enough rows share")
     target, *more = (_target(one, tables.task, alone=len(targets) == 1) for one in targets)
-    recipe = Recipe(tuple(map(_feature, kept)), target, tables.task, more=tuple(more))
+    recipe = Preprocessor(tuple(map(_feature, kept)), target, tables.task, more=tuple(more))
     counts, sums = sum_up(tables.sums(recipe, centred=False)).T
     counts = np.maximum(np.rint(counts), 1)
     recipe = _with(
@@ -279,11 +282,11 @@ def _agreed(told: Sequence[Told], tables: Unprepared, sum_up: SumUp) -> Recipe:
     return replace(recipe, features=used, remarks=tuple(remarks))
 
 
-def _feature(told: Told) -> Feature:
+def _feature(told: ColumnSummary) -> Feature:
     return Feature(told.name, told.kinds[0], gaps=told.gaps, words=order_of(told.words), order=told.order)
 
 
-def _target(told: Told, task: Task, *, alone: bool) -> Feature:
+def _target(told: ColumnSummary, task: Task, *, alone: bool) -> Feature:
     if task == "classification":
         words = order_of(told.words)
         if len(words) < 2:
@@ -299,7 +302,7 @@ def _target(told: Told, task: Task, *, alone: bool) -> Feature:
     return Feature(told.name, "number")
 
 
-def _with(recipe: Recipe, found: Sequence[Mapping[str, Any]]) -> Recipe:
+def _with(recipe: Preprocessor, found: Sequence[Mapping[str, Any]]) -> Preprocessor:
     """The same with more known of each feature that is scaled, and of the targets."""
     described = [
         one if one.kind == "text" else replace(one, **known)

@@ -7,7 +7,7 @@ from typing import Self, overload
 
 import numpy as np
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.data.source import Int64Array
 
 
@@ -61,5 +61,5 @@ class Sampled(Rows):
     sizes: Int64Array
 
     def _drawn(self, party: int) -> Int64Array:
-        [drawn] = counter.below(self.samples, self.key, np.array([party]), int(self.sizes[party]))
+        [drawn] = rng.below(self.samples, self.key, np.array([party]), int(self.sizes[party]))
         return np.asarray(drawn, np.int64)

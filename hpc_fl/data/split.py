@@ -8,7 +8,7 @@ from typing import Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.data.partition import stratified_split
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.data.source import Array, Int64Array, Source
@@ -22,7 +22,7 @@ SplitRule = Literal["stratified", "position", "content"]
 - ``content``: the row's own features. Adding or removing a row moves no other row.
 """
 
-_POSITIONS: Final = counter.key(0x5B117)
+_POSITIONS: Final = rng.key(0x5B117)
 PROVENANCE: Final[dict[SplitRule, Provenance]] = {
     "stratified": Provenance(
         within_party=(
@@ -80,7 +80,7 @@ def split_rows(
 
 def position_draws(rows: Int64Array) -> NDArray[np.float64]:
     """Return a uniform number in [0, 1) for each row, which depends only on the row's index."""
-    return (counter.words(_POSITIONS, rows, 1)[:, 0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
+    return (rng.words(_POSITIONS, rows, 1)[:, 0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
 def content_draws(*arrays: Array) -> NDArray[np.float64]:

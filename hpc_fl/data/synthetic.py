@@ -17,7 +17,7 @@ from typing import ClassVar, Final, Literal
 
 import numpy as np
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.data.provenance import PUBLIC
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices
 from hpc_fl.errors import DataError
@@ -41,8 +41,8 @@ class _Synthetic(ABC):
         self, samples: int, shape: tuple[int, ...], classes: int | None, seed: int, part: int, noise: float
     ) -> None:
         self._samples, self.shape, self._noise = samples, shape, noise
-        self._key = {purpose: counter.key(seed, part, purpose) for purpose in (_LABELS, _FEATURES, _NOISE)}
-        self._draw_model(counter.key(seed, 0, _MODEL), classes)
+        self._key = {purpose: rng.key(seed, part, purpose) for purpose in (_LABELS, _FEATURES, _NOISE)}
+        self._draw_model(rng.key(seed, 0, _MODEL), classes)
         self.labels = self._labels(np.arange(samples))
 
     def __len__(self) -> int:
@@ -77,15 +77,15 @@ class _Classification(_Synthetic):
     def _draw_model(self, key: int, classes: int | None) -> None:
         if classes is None or classes < 2:
             raise DataError(f"classes={classes}: a synthetic classification needs at least 2 classes")
-        means = counter.normal(key, np.arange(classes), prod(self.shape))
+        means = rng.normal(key, np.arange(classes), prod(self.shape))
         self._means = means * np.float32(_SEPARATION * prod(self.shape) ** -0.5)
 
     def _labels(self, rows: Int64Array) -> Int64Array:
-        return counter.below(len(self._means), self._key[_LABELS], rows, 1)[:, 0]
+        return rng.below(len(self._means), self._key[_LABELS], rows, 1)[:, 0]
 
     def _make(self, rows: Int64Array) -> tuple[Array, Array]:
         y = self._labels(rows)
-        x = counter.normal(self._key[_NOISE], rows, prod(self.shape))
+        x = rng.normal(self._key[_NOISE], rows, prod(self.shape))
         x *= np.float32(self._noise)
         x += self._means[y]
         return x.reshape(-1, *self.shape), y
@@ -101,11 +101,11 @@ class _Tokens(_Synthetic):
                 f"shape={list(self.shape)}, classes={classes}: synthetic tokens need shape [length] "
                 "and a vocabulary of at least 2 classes"
             )
-        self._successors = counter.below(classes, key, np.arange(classes), 4)
+        self._successors = rng.below(classes, key, np.arange(classes), 4)
 
     def _make(self, rows: Int64Array) -> tuple[Array, Array]:
         length, classes = self.shape[0], np.uint64(len(self._successors))
-        words = counter.words(self._key[_FEATURES], rows, length + 1)
+        words = rng.words(self._key[_FEATURES], rows, length + 1)
         branch = _BRANCHES[(words & np.uint64(7)).astype(np.int64)]
         free = ((words >> np.uint64(3)) & np.uint64(2**29 - 1)) < np.uint64(round(self._noise * 2**29))
         drawn = (((words >> np.uint64(32)) * classes) >> np.uint64(32)).astype(np.int64)
@@ -122,14 +122,14 @@ class _Regression(_Synthetic):
     def _draw_model(self, key: int, classes: int | None) -> None:
         if classes is not None:
             raise DataError(f"classes={classes}: a synthetic regression has none; leave classes out")
-        weights = counter.normal(key, np.arange(1), prod(self.shape))
+        weights = rng.normal(key, np.arange(1), prod(self.shape))
         self._weights = weights.astype(np.float64) * prod(self.shape) ** -0.5
 
     def _make(self, rows: Int64Array) -> tuple[Array, Array]:
-        x = counter.normal(self._key[_FEATURES], rows, prod(self.shape))
+        x = rng.normal(self._key[_FEATURES], rows, prod(self.shape))
         # A row's sum, not a matrix product: BLAS rounds differently for different numbers of rows.
         y = (x * self._weights).sum(axis=1, keepdims=True)
-        y += self._noise * counter.normal(self._key[_NOISE], rows, 1)
+        y += self._noise * rng.normal(self._key[_NOISE], rows, 1)
         return x.reshape(-1, *self.shape), y.astype(np.float32)
 
 

@@ -2,7 +2,7 @@
 
 from hpc_fl.exchange.dense import DenseExchange as DenseExchange
 from hpc_fl.exchange.exchange import Exchange as Exchange
-from hpc_fl.exchange.exchange import Mixed as Mixed
+from hpc_fl.exchange.exchange import ExchangeResult as ExchangeResult
 from hpc_fl.exchange.exchange import Updates as Updates
 from hpc_fl.exchange.gossip import GossipExchange as GossipExchange
 from hpc_fl.exchange.payloads import Encoder as Encoder

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 
 from hpc_fl.collectives import Collective, Handle, dense_bytes
-from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, names_everywhere
 from hpc_fl.multidevice import DeviceLayout
 
@@ -73,12 +73,12 @@ class DenseExchange(Exchange):
         tail = np.array([*self._outbox.sums, len(self.left_out), stop], dtype=np.float32)
         self._tail.copy_(torch.from_numpy(tail))
 
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         weight, loss, parties, left_out, stop = self._tail.tolist()
         outbox = self._outbox
         outbox.rescale(outbox.total, weight)
         plain = round(parties) * sum(buffer.nbytes for buffer in outbox.buffers.values())
-        return Mixed(
+        return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
             loss=loss * outbox.total / weight if weight > 0 else float("nan"),

@@ -39,7 +39,7 @@ class Updates:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mixed:
+class ExchangeResult:
     """The result of an exchange. Apart from ``deliveries``, it is bitwise identical on every rank.
 
     Attributes:
@@ -80,13 +80,13 @@ class Mixed:
 
 
 @dataclass(frozen=True)
-class Exchanging:
+class PendingExchange:
     """An exchange in flight."""
 
     _handles: Sequence[Handle]
-    _finish: Callable[[], Mixed]
+    _finish: Callable[[], ExchangeResult]
 
-    def wait(self) -> Mixed:
+    def wait(self) -> ExchangeResult:
         """Wait for the result.
 
         Raises:
@@ -157,7 +157,7 @@ class Exchange(ABC):
 
     def __call__(
         self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False
-    ) -> Mixed:
+    ) -> ExchangeResult:
         """Exchange the hosted parties' updates and wait for the result.
 
         A party with a NaN or an infinity in a buffer or in its loss is excluded and reported, and its
@@ -180,7 +180,7 @@ class Exchange(ABC):
 
     def start(
         self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False
-    ) -> Exchanging:
+    ) -> PendingExchange:
         """Start an exchange without waiting. The arguments are those of :meth:`__call__`.
 
         Raises:
@@ -188,7 +188,7 @@ class Exchange(ABC):
         """
         self._gather(updates, round_, total)
         with self.spans("communicate"):
-            return Exchanging(self._start(stop), self._finish)
+            return PendingExchange(self._start(stop), self._finish)
 
     def _gather(self, updates: Iterable[Updates], round_: int, total: float) -> None:
         self.left_out = []
@@ -220,7 +220,7 @@ class Exchange(ABC):
         fails = torch.tensor([party < self.failing for party in updates.party_ids])
         return replace(updates, losses=updates.losses.masked_fill(fails.to(updates.losses.device), torch.nan))
 
-    def _finish(self) -> Mixed:
+    def _finish(self) -> ExchangeResult:
         with self.spans("decode"):
             mixed = self._result()
             ended = self._ended(mixed.left_out)
@@ -234,7 +234,7 @@ class Exchange(ABC):
                 mixed = replace(mixed, deliveries=self._deliveries(mixed, untransformed))
         return mixed
 
-    def _deliveries(self, mixed: Mixed, untransformed: Mapping[str, Tensor]) -> dict[int, Delivery]:
+    def _deliveries(self, mixed: ExchangeResult, untransformed: Mapping[str, Tensor]) -> dict[int, Delivery]:
         """Complete the applied rows by the transforms of the aggregate and by what residuals will deliver."""
         for name, aggregate in untransformed.items():
             self._tracker.adjust(name, mixed.counted, mixed.buffers[name] - aggregate)
@@ -281,7 +281,7 @@ class Exchange(ABC):
         """Communicate without waiting."""
 
     @abstractmethod
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         """Return the aggregate of what has arrived."""
 
     def state(self) -> PartyStates:

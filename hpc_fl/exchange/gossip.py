@@ -11,10 +11,10 @@ from torch import Tensor
 
 from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
-from hpc_fl.exchange.exchange import Mixed
+from hpc_fl.exchange.exchange import ExchangeResult
 from hpc_fl.exchange.outbox import names_everywhere, share_facts
 from hpc_fl.gossip.mixer import Mixer, MixingHandle
-from hpc_fl.state import PartyStates, part_of_parties, parties_together
+from hpc_fl.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Schedule
 
@@ -61,13 +61,13 @@ class GossipExchange:
         matrix = self.schedule.matrix(round_, present)
         return Mixing([self.mixers[name].start(of, matrix, round_) for name, of in rows.items()])
 
-    def report(self, sums: NDArray[np.float64], left_out: Sequence[int], stop: bool) -> Mixed:
+    def report(self, sums: NDArray[np.float64], left_out: Sequence[int], stop: bool) -> ExchangeResult:
         """How the round went for all parties, the same on every rank; no buffers. ``sums``: of the parties
         hosted here that entered, the number, their losses, and the number again.
         """
         facts = share_facts(self.transport, self.ledger, sums, len(left_out), stop)
         weight, loss, parties = facts.sums.sum(0).tolist()
-        return Mixed(
+        return ExchangeResult(
             buffers={},
             weight=weight,
             loss=loss / weight if weight > 0 else float("nan"),
@@ -96,9 +96,9 @@ class GossipExchange:
 
     def state(self) -> PartyStates:
         """What the mixers keep for the parties hosted here, for a checkpoint."""
-        return parties_together({name: mixer.state() for name, mixer in self.mixers.items()})
+        return flatten_party_states({name: mixer.state() for name, mixer in self.mixers.items()})
 
     def restore(self, state: PartyStates) -> None:
         """The inverse of :meth:`state`, with the parties hosted here now."""
         for name, mixer in self.mixers.items():
-            mixer.restore(part_of_parties(state, name))
+            mixer.restore(party_substates(state, name))

@@ -89,7 +89,7 @@ def finite_rows(rows: Tensor) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Facts:
+class RoundTotals:
     """What every rank knows of a round. ``sums`` (P, 3): by rank, the weight, the weighted loss and the
     number of the parties that entered; ``left_out``: whether some party did not; ``stop``: whether some
     rank asks all to stop.
@@ -102,13 +102,13 @@ class Facts:
 
 def share_facts(
     transport: Transport, ledger: Ledger, sums: NDArray[np.float64], left_out: int, stop: bool
-) -> Facts:
+) -> RoundTotals:
     """The facts of all ranks, given this one's. Every rank must call it."""
     mine = np.array([*sums, left_out, float(stop)])
     table = np.zeros((transport.size, len(mine)))
     transport.allgather(mine, table)
     ledger.add("headers", allgather_bytes_sent(mine.nbytes, transport.size))
-    return Facts(table[:, :3], bool(table[:, 3].any()), bool(table[:, 4].any()))
+    return RoundTotals(table[:, :3], bool(table[:, 3].any()), bool(table[:, 4].any()))
 
 
 def names_everywhere(transport: Transport, names: Sequence[int]) -> tuple[int, ...]:

@@ -19,15 +19,15 @@ from hpc_fl.collectives import Allgather, Gathering, Handle, dense_bytes
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.compression import Codec, ErrorFeedback, Payload
 from hpc_fl.errors import NotFiniteError, WireError
-from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
 from hpc_fl.flat import STATISTICS
 from hpc_fl.robust import Aggregator
 from hpc_fl.robust.attack import Attacked
 from hpc_fl.robust.attribution import Spread, attribute
 from hpc_fl.robust.statistics import StatisticsMedian
-from hpc_fl.state import PartyStates, State, part_of, part_of_parties, parties_together, together
-from hpc_fl.training.context import Round, serving
+from hpc_fl.state import PartyStates, State, flatten_party_states, flatten_state, party_substates, substate
+from hpc_fl.training.context import Round, with_round
 
 
 class Plain:
@@ -117,7 +117,7 @@ class PayloadExchange(Exchange):
         self._gathering = self.collective.start(message, nbytes)
         return [self._gathering]
 
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         messages = [self._unpack(rank, data) for rank, data in enumerate(self._gathering.messages)]
         self._gathering = Gathering((), ())  # The messages are freed when this returns.
         came = [(rank, one) for rank, message in enumerate(messages) for one in message.contributions]
@@ -126,12 +126,12 @@ class PayloadExchange(Exchange):
         left_out = tuple(sorted(party for message in messages for party in message.left_out))
         if self.aggregator is not None:
             self._context = self._ended(left_out)
-            self.aggregator = serving(self.aggregator, self._context)
+            self.aggregator = with_round(self.aggregator, self._context)
         for place, (name, buffer) in enumerate(self._buffers.items()):
             buffer.zero_()
             if weight > 0:
                 self._aggregate(came, place, name, weight)
-        return Mixed(
+        return ExchangeResult(
             buffers=self._buffers,
             weight=weight,
             loss=sum(one.weight * one.loss for _, one in came) / weight if weight > 0 else float("nan"),
@@ -194,11 +194,11 @@ class PayloadExchange(Exchange):
             raise WireError(f"message of rank {rank}: party {one.party_id}: {error}") from error
 
     def state(self) -> PartyStates:
-        return parties_together({name: encoder.state() for name, encoder in self.encoders.items()})
+        return flatten_party_states({name: encoder.state() for name, encoder in self.encoders.items()})
 
     def restore(self, state: PartyStates) -> None:
         for name, encoder in self.encoders.items():
-            encoder.restore(part_of_parties(state, name))
+            encoder.restore(party_substates(state, name))
 
     def shared_state(self) -> dict[str, Tensor]:
         spreads = {
@@ -207,10 +207,10 @@ class PayloadExchange(Exchange):
             if one.value
         }
         statistics = {} if self.statistics is None else self.statistics.state()
-        return together({"spread": spreads, "statistics": statistics})
+        return flatten_state({"spread": spreads, "statistics": statistics})
 
     def restore_shared(self, state: State) -> None:
-        spreads = part_of(state, "spread")
+        spreads = substate(state, "spread")
         self._spreads = {name: Spread(float(spreads.get(name, 0.0))) for name in self.tracked}
         if self.statistics is not None:
-            self.statistics.restore(part_of(state, "statistics"))
+            self.statistics.restore(substate(state, "statistics"))

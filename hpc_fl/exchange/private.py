@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives import Handle, dense_bytes
-from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import names_everywhere, share_facts
 from hpc_fl.exchange.secure import ProtectedResult, SumExchange, parties_needed
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
@@ -181,7 +181,7 @@ class NoisySumExchange(SumExchange):
         self.ledger.add("broadcast", dense_bytes(len(integers), self.transport.size) // 2)
         return integers
 
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         return ProtectedResult(
             form=ProtectedResult.form if self.secure is None else self.secure.form,
             noisy=self._in_shares,
@@ -265,7 +265,7 @@ class LocalNoiseExchange(Exchange):
     def _start(self, stop: bool) -> Sequence[Handle]:
         return self.inner._start(stop)
 
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         mixed, mine = self.inner._result(), np.array([self._came, 0, 0], np.float64)
         facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop=False)
         failed = names_everywhere(self.transport, self.left_out) if facts.left_out else ()

@@ -13,10 +13,10 @@ from dataclasses import KW_ONLY, dataclass, field
 from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
 from hpc_fl.collectives.residual import RESIDUAL
-from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, names_everywhere, share_facts
 from hpc_fl.multidevice import place_like
-from hpc_fl.state import PartyStates, part_of_parties, together
+from hpc_fl.state import PartyStates, flatten_state, party_substates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
@@ -95,7 +95,7 @@ class ReducedExchange(Exchange):
             outbox.buffers[name].mul_(self._round_share)
         return 1.0 if outbox.sums[0] > 0 else 0.0
 
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         if self._under_way:
             self._reduced, self._under_way = [handle.wait() for handle in self._under_way], []
         outbox, facts = self._outbox, self._facts
@@ -113,7 +113,7 @@ class ReducedExchange(Exchange):
         if lost or facts.left_out:
             mine = self.left_out + (outbox.parties if self.transport.rank in lost else [])
             names = names_everywhere(self.transport, mine)
-        return Mixed(
+        return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
             loss=loss * outbox.total / weight if weight > 0 else float("nan"),
@@ -145,9 +145,9 @@ class ReducedExchange(Exchange):
         return {}  # The residuals belong to the rank, not to a party.
 
     def state(self) -> PartyStates:
-        kept = together({name: reduction.state() for name, reduction in self.reductions.items()})
+        kept = flatten_state({name: reduction.state() for name, reduction in self.reductions.items()})
         return {} if self._home is None or not kept else {self._home: kept}
 
     def restore(self, state: PartyStates) -> None:
         for name, reduction in self.reductions.items():
-            reduction.restore(*part_of_parties(state, name).values())
+            reduction.restore(*party_substates(state, name).values())

@@ -19,11 +19,11 @@ from torch import Tensor
 from hpc_fl.collectives import Handle, dense_bytes
 from hpc_fl.collectives.collective import Lane
 from hpc_fl.compression.arrays import all_finite
-from hpc_fl.exchange.common import CommonElements
-from hpc_fl.exchange.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, names_everywhere, share_facts
+from hpc_fl.exchange.shared_indices import SharedIndices
 from hpc_fl.multidevice import DeviceLayout, place_like
-from hpc_fl.state import PartyStates, part_of_parties, parties_together
+from hpc_fl.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
@@ -40,7 +40,7 @@ def parties_needed(threshold: float, cohort: int) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ProtectedResult(Mixed):
+class ProtectedResult(ExchangeResult):
     """The result of an exchange, with the form in which this rank's updates left it.
 
     Attributes:
@@ -69,13 +69,13 @@ class SumExchange(Exchange):
     ledger: Ledger
     _: KW_ONLY
     placement: Sequence[Sequence[int]]
-    elements: Mapping[str, CommonElements] = field(default_factory=dict)
+    elements: Mapping[str, SharedIndices] = field(default_factory=dict)
     warmup: int = 0
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._lane = Lane("secure sums")
-        self._sparse: Mapping[str, CommonElements] = {}
+        self._sparse: Mapping[str, SharedIndices] = {}
         self._buffers: dict[str, Tensor] = {}
         self._hosts = [ids if isinstance(ids, range) else frozenset(ids) for ids in self.placement]
 
@@ -128,11 +128,11 @@ class SumExchange(Exchange):
         return self._sparse[name].whole(row, self.layouts[name]) if name in self._sparse else row
 
     def state(self) -> PartyStates:
-        return parties_together({name: elements.state() for name, elements in self.elements.items()})
+        return flatten_party_states({name: elements.state() for name, elements in self.elements.items()})
 
     def restore(self, state: PartyStates) -> None:
         for name, elements in self.elements.items():
-            elements.restore(part_of_parties(state, name))
+            elements.restore(party_substates(state, name))
 
 
 @dataclass(eq=False, kw_only=True)
@@ -209,7 +209,7 @@ class SecureExchange(SumExchange):
             lost = self._at_full_length(name, place_like(torch.from_numpy(error), buffer))
             self._tracker.adjust(name, self._outbox.parties, lost, -self._weight / weight)
 
-    def _result(self) -> Mixed:
+    def _result(self) -> ExchangeResult:
         facts, counted = self._facts, self._weight > 0
         return ProtectedResult(
             form=self.exact.form,

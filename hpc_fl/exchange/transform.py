@@ -10,7 +10,7 @@ from torch import Tensor
 from hpc_fl.flat import STATISTICS
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.noise import Noise
-from hpc_fl.training.context import Round, serving
+from hpc_fl.training.context import Round, with_round
 
 
 class Transform(Protocol):
@@ -47,7 +47,7 @@ class Transforms:
 
     def serve(self, round_: Round) -> None:
         """Tell the transforms which round is running."""
-        self._steps = tuple(serving(step, round_) for step in self._steps)
+        self._steps = tuple(with_round(step, round_) for step in self._steps)
 
     def state(self) -> dict[str, Tensor]:
         """Return the state for a checkpoint, which is identical on every rank."""

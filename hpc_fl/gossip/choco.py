@@ -25,7 +25,7 @@ from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.arrays import as_array, as_tensor
 from hpc_fl.compression.reading import Reading
 from hpc_fl.errors import CodecError, TransportError
-from hpc_fl.gossip.encoded import Arrivals, EncodedMixer, Step, detached
+from hpc_fl.gossip.encoded import EncodedMixer, IncomingPayloads, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
 from hpc_fl.gossip.steps import codec_gamma, reach_of, usual_gamma
 from hpc_fl.multidevice import layout_of, place_like
@@ -123,7 +123,9 @@ class ChocoMixer(EncodedMixer):
         kept, spare = self._kept[node], self._difference
         return detached(self.codec.at(round_, node).encode_sum(x, kept.minus_h, spare, kept.hints), spare)
 
-    def _apply(self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: Arrivals) -> None:
+    def _apply(
+        self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
+    ) -> None:
         kept = [self._kept[node] for node in self._nodes]
         pulls = [_Pull(as_array(one.pull)) for one in kept]
         for row, payload in enumerate(own):

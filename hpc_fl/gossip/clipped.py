@@ -12,7 +12,7 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array
-from hpc_fl.gossip.encoded import Arrivals, DirectMixer, Takers
+from hpc_fl.gossip.encoded import DirectMixer, IncomingPayloads, Takers
 from hpc_fl.gossip.routes import Placement, Routes
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -32,7 +32,9 @@ class ClippedMixer(DirectMixer):
         super().__init__(transport, ledger, placement, codec)
         self.radius = radius
 
-    def _apply(self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: Arrivals) -> None:
+    def _apply(
+        self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
+    ) -> None:
         readings = [
             p if p is None else self.codec.read(p, as_array(x)) for p, x in zip(own, rows, strict=True)
         ]

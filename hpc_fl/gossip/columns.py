@@ -40,7 +40,7 @@ _LENGTH: Final = struct.Struct("<qB")
 """A number of elements and the bytes of each: 9 bytes, which no row has."""
 
 
-class Columns:
+class SegmentMixer:
     """Mixes rows that are cut into segments of ``segment`` bytes, the same on all ranks.
 
     None: the more rows a rank hosts, ``most`` at most, the shorter the segments, so that those of all rows

@@ -13,7 +13,7 @@ from torch import Tensor
 from hpc_fl.collectives.dense.algorithm import TAG
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import all_finite
-from hpc_fl.gossip.columns import UNASKED, Columns, beside_neighbours, compare_lengths
+from hpc_fl.gossip.columns import UNASKED, SegmentMixer, beside_neighbours, compare_lengths
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.routes import REMEMBERED, Placement, Routes
 from hpc_fl.multidevice import MultiDeviceTensor
@@ -27,7 +27,8 @@ _MOST: Final = 8
 class DenseMixer(Mixer):
     """4n bytes for each row and each other rank that hosts a taker of it; see :class:`Mixer`.
 
-    Rows of float32 or float64. ``segment``, and the memory held: see :class:`Columns`. Rows on a GPU travel
+    Rows of float32 or float64. ``segment``, and the memory held: see :class:`SegmentMixer`.
+    Rows on a GPU travel
     by way of the host. Raises :class:`TransportError` on every rank where the lengths or the dtypes of rows
     differ in the first call, naming them and the ranks.
     """
@@ -39,7 +40,7 @@ class DenseMixer(Mixer):
         self, transport: Transport, ledger: Ledger, placement: Placement, *, segment: int | None = None
     ) -> None:
         super().__init__(transport, ledger, placement)
-        self._columns = Columns(self._transport, max(map(len, placement)), segment)
+        self._columns = SegmentMixer(self._transport, max(map(len, placement)), segment)
         self._prepared: dict[int, _Prepared] = {}
 
     def mix(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> tuple[int, ...]:
@@ -98,7 +99,7 @@ class _Prepared:
     """x <- w_ii x + w_ij x_j + ... for the only row of a rank, ``row`` (n,), which stays in its place.
 
     An exchange of a few kilobytes takes as long as what is done around it, so that all that can be known
-    before is worked out once. On the wire it is what :class:`Columns` sends: a neighbour may do either.
+    before is worked out once. On the wire it is what :class:`SegmentMixer` sends: a neighbour may do either.
     """
 
     __slots__ = ("_address", "_elements", "_exchange", "_mix", "_ready", "_travel", "matrix", "nbytes")

@@ -64,7 +64,7 @@ class EncodedMixer(Mixer):
         self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
         self._prepare(rows, routes, round_)
         with on_device(as_array(rows[0]) if rows.is_cuda and len(rows) else None), kept_if_it_fails(sends):
-            arrivals = Arrivals(self._transport, self.codec, routes, rows)
+            arrivals = IncomingPayloads(self._transport, self.codec, routes, rows)
             with kept_if_it_fails(arrivals):
                 for row, node in enumerate(self._nodes):
                     try:
@@ -85,7 +85,9 @@ class EncodedMixer(Mixer):
     def _encode(self, node: int, x: Tensor, round_: int) -> Payload:
         """The payload of a node's row, sharing no memory with it. Raises :class:`NotFiniteError`."""
 
-    def _apply(self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: "Arrivals") -> None:
+    def _apply(
+        self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: "IncomingPayloads"
+    ) -> None:
         """x_i += step * sum_j w_ij (C_j - C_i), where C_i is what the payload of node i decodes to.
 
         Computed as sum_j w_ij C_j - (1 - w_ii) C_i, which keeps the sum over the nodes where the columns of
@@ -129,7 +131,7 @@ class DirectMixer(EncodedMixer):
         return detached(self.codec.at(round_, node).encode(x), x)
 
 
-class Arrivals:
+class IncomingPayloads:
     """The payloads on their way here, in the order of ``routes.received``."""
 
     def __init__(self, transport: Transport, codec: Codec, routes: Routes, rows: Tensor) -> None:

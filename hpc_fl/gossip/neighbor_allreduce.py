@@ -23,8 +23,8 @@ from hpc_fl.comm.transport import Request, Transport, exchange
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError
-from hpc_fl.gossip.columns import UNASKED, Columns, Floats, compare_lengths
-from hpc_fl.gossip.encoded import Arrivals
+from hpc_fl.gossip.columns import UNASKED, Floats, SegmentMixer, compare_lengths
+from hpc_fl.gossip.encoded import IncomingPayloads
 from hpc_fl.gossip.routes import Received, Routes, Sent, check_neighbours, gather_neighbours
 from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.telemetry.ledger import Ledger
@@ -37,7 +37,8 @@ _NO_MATRIX = MixingMatrix(())
 class NeighborAllreduce:
     """The sum above for many calls, dense or with buffers encoded by ``codec``. Making one is collective.
 
-    Works on a duplicate of ``comm``, a transport or a communicator. Holds as much as :class:`Columns` does,
+    Works on a duplicate of ``comm``, a transport or a communicator. Holds as much as
+    :class:`SegmentMixer` does,
     and a scaled copy (n,) for each weight other than 1 in ``dst_weights``. There is no error feedback: for
     codecs that lose much, mixers are better. The ledger counts "gossip" and "headers".
     """
@@ -45,7 +46,7 @@ class NeighborAllreduce:
     def __init__(self, comm: Ranks, codec: Codec | None = None, *, ledger: Ledger | None = None) -> None:
         self._transport = _duplicate(comm)
         self._codec, self._ledger = codec, ledger or Ledger()
-        self._columns, self._calls = Columns(self._transport, 1), count()
+        self._columns, self._calls = SegmentMixer(self._transport, 1), count()
         self._lane = Lane("neighbor allreduce")
 
     def allreduce(
@@ -136,7 +137,7 @@ class NeighborAllreduce:
         number, rank, sound = next(self._calls), self._transport.rank, all_finite(row)
         sends: list[Request] = []
         with kept_if_it_fails(sends):
-            arrivals = Arrivals(self._transport, codec, routes, torch.from_numpy(row)[None])
+            arrivals = IncomingPayloads(self._transport, codec, routes, torch.from_numpy(row)[None])
             with kept_if_it_fails(arrivals):
                 for sent in routes.sent:
                     copy = copies[sent.row]

@@ -40,12 +40,12 @@ from hpc_fl.collectives.dense.algorithm import kept_if_it_fails
 from hpc_fl.comm.buffers import check_rank, unusable
 from hpc_fl.comm.transport import Request, Several, Transport, wait_until
 from hpc_fl.compression.arrays import all_finite
-from hpc_fl.counter import below, key
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.pairwise_service import ANSWER, CROSSED, DIFFERENCE, HEADER, REFUSED, VALUES, Service
 from hpc_fl.gossip.routes import Placement, Routes, gather_neighbours
 from hpc_fl.multidevice import place_like
+from hpc_fl.rng import below, key
 from hpc_fl.telemetry.ledger import Ledger
 
 

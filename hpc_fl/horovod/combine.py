@@ -34,7 +34,7 @@ SMALL: Final = 1 << 14
 """Elements up to which a call takes as long as its overhead: MPI's own allreduce, without a measurement."""
 
 
-class Options(NamedTuple):
+class ReduceOptions(NamedTuple):
     """How a call reduces; factors come before and after."""
 
     op: Op
@@ -61,7 +61,9 @@ def scaled(tensor: Tensor, factor: float) -> Tensor:
     return tensor
 
 
-def sum_up(engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor], options: Options) -> None:
+def sum_up(
+    engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor], options: ReduceOptions
+) -> None:
     """Reduce ``sources``, which have one dtype, over all ranks into ``targets``. The two may be identical."""
     kind, op, ranks = sources[0].dtype, options.op, engine.transport.size
     before, after = options.before, options.after / ranks if op is Average else options.after

@@ -29,7 +29,7 @@ from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.transport import Calls, Transport, naps
 from hpc_fl.errors import DeadRanksError, TransportError
-from hpc_fl.horovod.request import Described, HorovodInternalError, Request
+from hpc_fl.horovod.request import CollectiveRequest, Described, HorovodInternalError
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.telemetry.spans import Trace
 
@@ -62,7 +62,7 @@ class Engine:
         self._nameless: Counter[str] = Counter()
         self.optimizers = count(1)
         """Their numbers, the same on all ranks."""
-        self._pending: dict[str, Request] = {}
+        self._pending: dict[str, CollectiveRequest] = {}
         self._changed = threading.Condition()
         self._turn = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -87,7 +87,7 @@ class Engine:
         self._nameless[kind] += 1
         return f"{kind} {self._nameless[kind]}"
 
-    def start(self, request: Request) -> Request:
+    def start(self, request: CollectiveRequest) -> CollectiveRequest:
         """Queues the request; returns at once. Raises ValueError where one of that name is under way."""
         if not self.transport.concurrent:
             raise HorovodInternalError(
@@ -102,7 +102,7 @@ class Engine:
             self._thread.start()
         return request
 
-    def run(self, request: Request) -> Any:
+    def run(self, request: CollectiveRequest) -> Any:
         """The result of the request; waits for it."""
         if self._pending or not self._turn.acquire(blocking=False):
             return self.wait(self.start(request))
@@ -116,7 +116,7 @@ class Engine:
             self._turn.release()
         return self._result(request)
 
-    def wait(self, request: Request) -> Any:
+    def wait(self, request: CollectiveRequest) -> Any:
         """The result of a request that was started."""
         if not request.complete:
             self.calls.under_way = request.name
@@ -127,12 +127,12 @@ class Engine:
         return self._result(request)
 
     @staticmethod
-    def _result(request: Request) -> Any:
+    def _result(request: CollectiveRequest) -> Any:
         if request.error is not None:
             raise request.error
         return request.result[0] if request.single else request.result
 
-    def _add(self, request: Request) -> None:
+    def _add(self, request: CollectiveRequest) -> None:
         if self._over:
             raise HorovodInternalError(_SHUT_DOWN)
         if self._pending.setdefault(request.name, request) is not request:
@@ -185,7 +185,7 @@ class Engine:
                 return
             time.sleep(nap)
 
-    def _carry_out(self, request: Request) -> None:
+    def _carry_out(self, request: CollectiveRequest) -> None:
         began = time.perf_counter()
         try:
             request.result = request.carry()
@@ -196,7 +196,7 @@ class Engine:
             self.trace.add(request.name, began, time.perf_counter() - began)
         self._end(request)
 
-    def _end(self, request: Request) -> None:
+    def _end(self, request: CollectiveRequest) -> None:
         with self._changed:
             self._pending.pop(request.name, None)
             request.complete = True

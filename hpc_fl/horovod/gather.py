@@ -14,7 +14,7 @@ from torch import Tensor
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.horovod.combine import Average
 from hpc_fl.horovod.reduce import grouped_allreduce
-from hpc_fl.horovod.request import Request
+from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.tensors import described, differentiable, kinds_of, sendable
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
@@ -23,7 +23,7 @@ Splits: TypeAlias = Tensor | Sequence[SupportsInt] | NDArray[Any] | None
 
 def _allgather(
     tensors: Sequence[Tensor], name: str | None, members: ProcessSet, lengths: list[list[int]]
-) -> Request:
+) -> CollectiveRequest:
     """A request for the joined tensors; ``lengths`` gets the entries that each rank has of each."""
     if not tensors:
         raise ValueError("grouped_allgather: give at least one tensor")
@@ -40,12 +40,14 @@ def _allgather(
         lengths.append(entries.tolist())
         return found
 
-    return Request(engine.named("allgather", name), facts, lambda: [whole(tensor) for tensor in tensors])
+    return CollectiveRequest(
+        engine.named("allgather", name), facts, lambda: [whole(tensor) for tensor in tensors]
+    )
 
 
 def grouped_allgather_async(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
-) -> Request:
+) -> CollectiveRequest:
     """Starts a :func:`grouped_allgather`; :func:`synchronize` has the result."""
     return engine_of(process_set).start(_allgather(tensors, name, process_set, []))
 
@@ -70,7 +72,7 @@ def grouped_allgather(
 
 def allgather_async(
     tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
-) -> Request:
+) -> CollectiveRequest:
     """Starts an :func:`allgather`."""
     return grouped_allgather_async([tensor], name, process_set).alone()
 
@@ -82,7 +84,7 @@ def allgather(
     return grouped_allgather([tensor], name, process_set)[0]
 
 
-def _broadcast(tensor: Tensor, root_rank: int, name: str | None, members: ProcessSet) -> Request:
+def _broadcast(tensor: Tensor, root_rank: int, name: str | None, members: ProcessSet) -> CollectiveRequest:
     """A request that overwrites ``tensor`` by that of ``root_rank``."""
     engine = engine_of(members)
     root = members.position(root_rank)
@@ -92,12 +94,12 @@ def _broadcast(tensor: Tensor, root_rank: int, name: str | None, members: Proces
         engine.transport.broadcast(tensor.detach(), root)
         return tensor
 
-    return Request(engine.named("broadcast", name), facts, carry)
+    return CollectiveRequest(engine.named("broadcast", name), facts, carry)
 
 
 def broadcast_async(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
-) -> Request:
+) -> CollectiveRequest:
     """Starts a :func:`broadcast`."""
     return engine_of(process_set).start(_broadcast(tensor.detach().clone(), root_rank, name, process_set))
 
@@ -123,7 +125,7 @@ def broadcast(
 
 def broadcast_async_(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
-) -> Request:
+) -> CollectiveRequest:
     """Starts a :func:`broadcast_`."""
     return engine_of(process_set).start(_broadcast(tensor, root_rank, name, process_set))
 
@@ -163,7 +165,7 @@ def _splits(tensor: Tensor, splits: Splits, ranks: int) -> list[int]:
     return counts
 
 
-def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: ProcessSet) -> Request:
+def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: ProcessSet) -> CollectiveRequest:
     """A request for what this rank gets, and how many entries of it come from each rank."""
     engine = engine_of(members)
     transport = engine.transport
@@ -178,7 +180,7 @@ def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: Process
         return found, torch.from_numpy(incoming).int()
 
     facts = (("operation", "alltoall"), *described(kinds_of([tensor]), 1))
-    return Request(engine.named("alltoall", name), facts, carry)
+    return CollectiveRequest(engine.named("alltoall", name), facts, carry)
 
 
 def alltoall_async(
@@ -186,7 +188,7 @@ def alltoall_async(
     splits: Splits = None,
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
-) -> Request:
+) -> CollectiveRequest:
     """Starts an :func:`alltoall`; :func:`synchronize` returns both tensors, also without ``splits``."""
     return engine_of(process_set).start(_alltoall(tensor, splits, name, process_set))
 

@@ -20,7 +20,7 @@ from hpc_fl.horovod.combine import Average
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.reduce import grouped_allreduce_
-from hpc_fl.horovod.request import Request
+from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.world import ProcessSet, engine_of
 from hpc_fl.multidevice import concatenate
 from hpc_fl.optimizers.local import ranks_with_other
@@ -76,7 +76,7 @@ class Parameters:
         if engine is not self._engine:
             kinds = tuple([tuple(tensor.shape) for tensor in self.parameters])
             facts = (("operation", "gossip"), ("topology", self._topology), ("parameters", kinds))
-            engine.run(Request(engine.named("gossip", None), facts, lambda: self._meet(engine)))
+            engine.run(CollectiveRequest(engine.named("gossip", None), facts, lambda: self._meet(engine)))
 
     def _meet(self, engine: Engine) -> None:
         transport, flat = engine.transport, self._flat()

@@ -14,11 +14,11 @@ from hpc_fl.collectives import reduction
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.intranode import Common, make_common
 from hpc_fl.compression import FP16, Codec
-from hpc_fl.horovod.combine import SMALL, Average, Options, Sum, sum_up
+from hpc_fl.horovod.combine import SMALL, Average, ReduceOptions, Sum, sum_up
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding, HalfCompressor
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.gather import sparse_allreduce_async
-from hpc_fl.horovod.request import Request
+from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.world import engine_of
 from hpc_fl.optimizers.bucket import Bucket, layout_of
 from hpc_fl.optimizers.buckets import BUCKET_BYTES, Buckets, Leaving, Tuning, cut, grouped
@@ -40,7 +40,7 @@ class Gradients:
         self,
         parameters: Sequence[nn.Parameter],
         compression: type[Compressor] | Encoding,
-        options: Options,
+        options: ReduceOptions,
         passes: int = 1,
         groups: Groups = None,
         sparse_as_dense: bool = False,
@@ -109,7 +109,7 @@ class Gradients:
     def _together(self, what: str, carry: Callable[[], None], *facts: tuple[str, object]) -> None:
         """Calls ``carry`` when all ranks have come to it, with the same ``facts``."""
         name = f"{what} {self._number}"
-        self._engine.run(Request(f"{name} of an optimizer", (("operation", name), *facts), carry))
+        self._engine.run(CollectiveRequest(f"{name} of an optimizer", (("operation", name), *facts), carry))
 
     def exchange(self) -> None:
         """Makes every parameter's gradient the ranks' one, unless the backward pass has done so."""
@@ -238,7 +238,9 @@ class Gradients:
             ("weights (set on all ranks, or on none)", weight is not None),
         )
         carry = partial(self._combine, bucket, bucket.flat, 1.0 if weight is None else weight)
-        request = Request(f"gradients {self._number}.{bucket.number}", facts, carry, own=bucket.kinds)
+        request = CollectiveRequest(
+            f"gradients {self._number}.{bucket.number}", facts, carry, own=bucket.kinds
+        )
         wait = engine.run
         if engine.transport.concurrent:
             request, wait = engine.start(request), engine.wait
@@ -277,7 +279,7 @@ class Gradients:
         short, how = self._compression.compress(flat)
         options = self._options
         if bucket.factor != 1.0:
-            options = Options(Sum, 1.0, 1.0, options.members)
+            options = ReduceOptions(Sum, 1.0, 1.0, options.members)
         sum_up(self._engine, [short], [short], options)
         flat.copy_(self._compression.decompress(short, how))
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hpc_fl.errors import few
-from hpc_fl.horovod.combine import Adasum, Average, Op, Options, Sum
+from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding
 from hpc_fl.horovod.gossip import Parameters, WithNeighbours, trained
 from hpc_fl.horovod.gradients import Gradients, Groups
@@ -30,7 +30,7 @@ class _Distributed(Optimizer):
     @property
     def _gradients(self) -> Gradients | None:
         """None where there is nobody to exchange with. A copy has its own from its first use on."""
-        options: Options = self._how[1]
+        options: ReduceOptions = self._how[1]
         if self._exchanged is None and is_initialized() and size() > 1 and options.members.included():
             self._exchanged = Gradients(trained(self), *self._how)
         return self._exchanged
@@ -252,7 +252,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     if op == Adasum and size() > 1:
         check_adasum(parameters, process_set, size())
         return _wrapped(optimizer, _WithAdasum, ())
-    options = Options(Op(op), 1 / gradient_predivide_factor, gradient_predivide_factor, process_set)
+    options = ReduceOptions(Op(op), 1 / gradient_predivide_factor, gradient_predivide_factor, process_set)
     if overlap is None:
         overlap = os.environ.get("HPC_FL_OVERLAP", "1") != "0"
     how = compression, options, backward_passes_per_step, groups, sparse_as_dense, overlap

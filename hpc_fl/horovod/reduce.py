@@ -13,24 +13,24 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.horovod.combine import Adasum, Average, Op, Options, Sum, adasum, sum_up
+from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum, adasum, sum_up
 from hpc_fl.horovod.compressors import Compression, Compressor
 from hpc_fl.horovod.engine import FOR_ABSENT, Engine
-from hpc_fl.horovod.request import Facts, HorovodInternalError, Request, digest
+from hpc_fl.horovod.request import CollectiveRequest, Facts, HorovodInternalError, digest
 from hpc_fl.horovod.tensors import Kinds, described, differentiable, kinds_of, plain, sendable
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
 @lru_cache(4096)
-def _described(options: Options, kinds: Kinds) -> tuple[Facts, int]:
+def _described(options: ReduceOptions, kinds: Kinds) -> tuple[Facts, int]:
     """What ranks must have alike, and its digest."""
     facts: Facts = (("operation", "allreduce"), *options.facts, *described(kinds))
     return facts, digest(facts)
 
 
 def _allreduce(
-    sources: Sequence[Tensor], targets: Sequence[Tensor], name: str | None, options: Options
-) -> Request:
+    sources: Sequence[Tensor], targets: Sequence[Tensor], name: str | None, options: ReduceOptions
+) -> CollectiveRequest:
     """A request that writes into ``targets``, which may be the same as ``sources``; dtypes may differ."""
     if not sources:
         raise ValueError("grouped_allreduce: give at least one tensor")
@@ -56,7 +56,7 @@ def _allreduce(
                 sum_up(engine, [given[n] for n in alike], [wanted[n] for n in alike], options)
         return targets
 
-    return Request(engine.named("allreduce", name), facts, carry, of_facts)
+    return CollectiveRequest(engine.named("allreduce", name), facts, carry, of_facts)
 
 
 def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> None:
@@ -75,13 +75,13 @@ def absent_from_allreduce(facts: Sequence[Sequence[Any]]) -> None:
     before, after = found["factors"]
     kinds = zip(found["dtype"], found["shape"], strict=True)
     zeros = [torch.zeros(shape, dtype=getattr(torch, kind)) for kind, shape in kinds]
-    _allreduce(zeros, zeros, "", Options(Op[found["op"]], before, after, global_process_set)).carry()
+    _allreduce(zeros, zeros, "", ReduceOptions(Op[found["op"]], before, after, global_process_set)).carry()
 
 
 FOR_ABSENT["allreduce"] = absent_from_allreduce
 
 
-def _combined(tensors: Sequence[Tensor], name: str | None, options: Options) -> list[Tensor]:
+def _combined(tensors: Sequence[Tensor], name: str | None, options: ReduceOptions) -> list[Tensor]:
     """The results as new tensors. Their gradient is the same combination of what arrives at all ranks."""
 
     def call(given: Sequence[Tensor]) -> Sequence[Tensor]:
@@ -99,12 +99,12 @@ def _combined(tensors: Sequence[Tensor], name: str | None, options: Options) -> 
 
 def _options(
     average: bool | None, op: int | None, before: float, after: float, members: ProcessSet
-) -> Options:
+) -> ReduceOptions:
     if average is not None and op is not None:
         raise ValueError("The op parameter supersedes average. Please provide only one of them.")
     if average is not None:
         op = Average if average else Sum
-    return Options(Average if op is None else Op(op), before, after, members)
+    return ReduceOptions(Average if op is None else Op(op), before, after, members)
 
 
 def _requested(
@@ -116,19 +116,19 @@ def _requested(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
-) -> tuple[Engine, Request]:
+) -> tuple[Engine, CollectiveRequest]:
     """A request of these arguments, which are Horovod's, and who carries it out."""
     options = _options(average, op, prescale_factor, postscale_factor, process_set)
     return engine_of(process_set), _allreduce(sources, targets, name, options)
 
 
-def grouped_allreduce_async_(tensors: Sequence[Tensor], *args: Any, **more: Any) -> Request:
+def grouped_allreduce_async_(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
     """Starts a :func:`grouped_allreduce_`; takes what that takes."""
     engine, request = _requested(tensors, tensors, *args, **more)
     return engine.start(request)
 
 
-def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **more: Any) -> Request:
+def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
     """Starts a :func:`grouped_allreduce`; takes what :func:`grouped_allreduce_` takes."""
     engine, request = _requested(tensors, [torch.empty_like(one) for one in tensors], *args, **more)
     return engine.start(request)
@@ -161,12 +161,12 @@ def grouped_allreduce(
     return [compression.decompress(tensor, how) for tensor, (_, how) in zip(found, short, strict=True)]
 
 
-def allreduce_async_(tensor: Tensor, *args: Any, **more: Any) -> Request:
+def allreduce_async_(tensor: Tensor, *args: Any, **more: Any) -> CollectiveRequest:
     """Starts an :func:`allreduce_`; takes what that takes."""
     return grouped_allreduce_async_([tensor], *args, **more).alone()
 
 
-def allreduce_async(tensor: Tensor, *args: Any, **more: Any) -> Request:
+def allreduce_async(tensor: Tensor, *args: Any, **more: Any) -> CollectiveRequest:
     """Starts an :func:`allreduce`; takes what :func:`allreduce_` takes."""
     return grouped_allreduce_async([tensor], *args, **more).alone()
 

@@ -30,7 +30,7 @@ def digest(what: object) -> int:
 
 
 @dataclass(eq=False)
-class Request:
+class CollectiveRequest:
     """``carry`` moves the data, together with the other ranks, and returns the result.
 
     ``of_facts``: their digest, where it is known. ``own``: what may differ from rank to rank; ``everyone``
@@ -44,7 +44,7 @@ class Request:
     own: str = ""
     began: float = field(default_factory=time.perf_counter)
     complete = single = False
-    waiting: "Callable[[Request], Any] | None" = None
+    waiting: "Callable[[CollectiveRequest], Any] | None" = None
     result: Any = None
     error: BaseException | None = None
 
@@ -66,12 +66,12 @@ class Request:
         return self
 
 
-def poll(handle: Request) -> bool:
+def poll(handle: CollectiveRequest) -> bool:
     """Whether a call that was started is complete: :func:`synchronize` then returns at once."""
     return handle.complete
 
 
-def synchronize(handle: Request) -> Any:
+def synchronize(handle: CollectiveRequest) -> Any:
     """The result of a call that was started; waits for it. A second time None, as in Horovod."""
     return handle.wait()
 

@@ -6,15 +6,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.horovod.combine import WIDER, Average, Op, Options, Sum, scaled
+from hpc_fl.horovod.combine import WIDER, Average, Op, ReduceOptions, Sum, scaled
 from hpc_fl.horovod.compressors import Compression, Compressor
 from hpc_fl.horovod.gather import grouped_allgather
-from hpc_fl.horovod.request import Facts, HorovodInternalError, Request
+from hpc_fl.horovod.request import CollectiveRequest, Facts, HorovodInternalError
 from hpc_fl.horovod.tensors import described, differentiable, kinds_of, sendable
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
-def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: Options) -> Request:
+def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceOptions) -> CollectiveRequest:
     """A request for this rank's part of the sum, or mean, of each tensor."""
     if not tensors:
         raise ValueError("grouped_reducescatter: give at least one tensor")
@@ -36,7 +36,9 @@ def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: Options
         return scaled(total, share).to(tensor.dtype)
 
     facts: Facts = (("operation", "reducescatter"), *options.facts, *described(kinds_of(tensors)))
-    return Request(engine.named("reducescatter", name), facts, lambda: [part(tensor) for tensor in tensors])
+    return CollectiveRequest(
+        engine.named("reducescatter", name), facts, lambda: [part(tensor) for tensor in tensors]
+    )
 
 
 def grouped_reducescatter_async(
@@ -46,9 +48,9 @@ def grouped_reducescatter_async(
     process_set: ProcessSet = global_process_set,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
-) -> Request:
+) -> CollectiveRequest:
     """Starts a :func:`grouped_reducescatter`."""
-    options = Options(Op(op), prescale_factor, postscale_factor, process_set)
+    options = ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set)
     return engine_of(process_set).start(_reducescatter(tensors, name, options))
 
 
@@ -65,7 +67,10 @@ def grouped_reducescatter(
 
     The gradient is what arrives at the rank that has the part, with the factors of Horovod.
     """
-    engine, options = engine_of(process_set), Options(Op(op), prescale_factor, postscale_factor, process_set)
+    engine, options = (
+        engine_of(process_set),
+        ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set),
+    )
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
         factor = prescale_factor * postscale_factor * (engine.transport.size if op == Sum else 1)
@@ -77,7 +82,7 @@ def grouped_reducescatter(
     return [compression.decompress(tensor, how) for tensor, (_, how) in zip(found, short, strict=True)]
 
 
-def reducescatter_async(tensor: Tensor, *args: Any, **more: Any) -> Request:
+def reducescatter_async(tensor: Tensor, *args: Any, **more: Any) -> CollectiveRequest:
     """Starts a :func:`reducescatter`; takes what :func:`grouped_reducescatter_async` takes."""
     return grouped_reducescatter_async([tensor], *args, **more).alone()
 

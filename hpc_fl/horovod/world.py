@@ -15,7 +15,7 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError
 from hpc_fl.horovod.engine import Engine
-from hpc_fl.horovod.request import HorovodInternalError, Request
+from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError
 from hpc_fl.telemetry.spans import Trace
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ global_process_set.process_set_id = 0
 
 
 @dataclass(eq=False)
-class World:
+class HorovodWorld:
     """What stands between init and shutdown. ``transport``: of all ranks, for making process sets."""
 
     transport: Transport
@@ -113,10 +113,10 @@ class World:
 class _Here:
     """What this process has: a world between init and shutdown."""
 
-    world: World | None = None
+    world: HorovodWorld | None = None
 
 
-def world() -> World:
+def world() -> HorovodWorld:
     """What init has made. Raises ValueError before init and after shutdown."""
     if _Here.world is None:
         raise ValueError("Horovod has not been initialized; use hvd.init().")
@@ -157,7 +157,7 @@ def init(
 def begin(transport: Transport, process_sets: Sequence[ProcessSet] | str = ()) -> None:
     """Starts the collectives over ``transport``, which is closed by shutdown (collective)."""
     runtime.set_threads(transport, None)
-    _Here.world = World(transport)
+    _Here.world = HorovodWorld(transport)
     global_process_set.ranks = list(range(transport.size))
     _Here.world.add(global_process_set)
     for members in () if isinstance(process_sets, str) else process_sets:
@@ -262,7 +262,7 @@ def stop_timeline() -> None:
     _write_timeline(world())
 
 
-def _write_timeline(here: World) -> None:
+def _write_timeline(here: HorovodWorld) -> None:
     """On rank 0: the spans of all its process sets."""
     path, here.timeline = here.timeline, None
     if path is None:
@@ -279,7 +279,7 @@ def _write_timeline(here: World) -> None:
 def barrier(process_set: ProcessSet = global_process_set) -> None:
     """Returns when every rank of the set has called it."""
     engine = engine_of(process_set)
-    engine.run(Request(engine.named("barrier", None), (("operation", "barrier"),), lambda: None))
+    engine.run(CollectiveRequest(engine.named("barrier", None), (("operation", "barrier"),), lambda: None))
 
 
 def join(device: int = -1) -> int:  # noqa: ARG001 - Horovod's signature

@@ -5,7 +5,7 @@ input_shape is the shape of one sample's x. For a regression pass classes=1 and 
 """
 
 from hpc_fl.models.cnn import cnn as cnn
-from hpc_fl.models.ensemble import Ensemble as Ensemble
+from hpc_fl.models.ensemble import EnsembleModule as EnsembleModule
 from hpc_fl.models.hidden import hidden_matrices as hidden_matrices
 from hpc_fl.models.mlp import logistic as logistic
 from hpc_fl.models.mlp import mlp as mlp

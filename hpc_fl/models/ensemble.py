@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
-from hpc_fl.models.small_weights import load_weights
+from hpc_fl.models.int8 import load_weights
 
 Combine = Literal["mean", "vote"]
 
@@ -31,7 +31,7 @@ def verdict(ballots: Tensor, members: int, combine: Combine) -> Tensor:
     return ((ballots + 1) / (members + ballots.shape[-1])).log()
 
 
-class Ensemble(nn.Module):
+class EnsembleModule(nn.Module):
     """``members``: modules by name, of which each sees every sample."""
 
     def __init__(self, members: Mapping[str, nn.Module], combine: Combine = "mean") -> None:
@@ -47,7 +47,7 @@ class Ensemble(nn.Module):
         return verdict(ballots, len(self.members), combine)
 
     @classmethod
-    def load(cls, file: Path | str, make: Callable[[], nn.Module]) -> Ensemble:
+    def load(cls, file: Path | str, make: Callable[[], nn.Module]) -> EnsembleModule:
         """What ``hpc-fl export`` has written; ``make`` gives a module like those that were trained."""
         state = load_weights(file)
         names = dict.fromkeys(key.split(".")[1] for key in state if key.startswith("members."))

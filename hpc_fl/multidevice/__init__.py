@@ -15,9 +15,17 @@ from hpc_fl.multidevice import indexing, pointwise, products, reductions, views 
 from hpc_fl.multidevice.dispatch import HostFallbackWarning, MultiDeviceError
 from hpc_fl.multidevice.joining import concatenate
 from hpc_fl.multidevice.layout import DeviceLayout, layout_of, place_like
-from hpc_fl.multidevice.tensor import MultiDeviceTensor, Span, from_parts, parts_of
+from hpc_fl.multidevice.tensor import DeviceSpan, MultiDeviceTensor, from_parts, parts_of
 
 __all__ = [
-    "DeviceLayout", "HostFallbackWarning", "MultiDeviceError", "MultiDeviceTensor", "Span", "concatenate",
-    "from_parts", "layout_of", "parts_of", "place_like",
+    "DeviceLayout",
+    "DeviceSpan",
+    "HostFallbackWarning",
+    "MultiDeviceError",
+    "MultiDeviceTensor",
+    "concatenate",
+    "from_parts",
+    "layout_of",
+    "parts_of",
+    "place_like",
 ]  # fmt: skip

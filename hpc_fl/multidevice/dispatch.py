@@ -63,7 +63,7 @@ def _is_pointwise(packet: Any) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class OperatorCall:
     """One call of an operator, with its arguments by name."""
 
     operator: Operator
@@ -77,21 +77,23 @@ class Call:
         """Call the operator with some arguments replaced."""
         return self.operator.overload(**{**self.arguments, **replaced})
 
-    def replace(self, /, **replaced: Any) -> Call:
+    def replace(self, /, **replaced: Any) -> OperatorCall:
         """Return this call with some arguments replaced."""
-        return Call(self.operator, {**self.arguments, **replaced})
+        return OperatorCall(self.operator, {**self.arguments, **replaced})
 
     def tensors(self, names: Iterable[str] | None = None) -> list[Tensor]:
         """Return the tensors among the named arguments (by default all), including those in lists."""
         values = self.arguments.values() if names is None else map(self.__getitem__, names)
         return [item for value in values for item in _items(value) if isinstance(item, Tensor)]
 
-    def map(self, convert: Callable[[Tensor], Tensor]) -> Call:
+    def map(self, convert: Callable[[Tensor], Tensor]) -> OperatorCall:
         """Return this call with ``convert`` applied to each tensor argument."""
-        return Call(self.operator, {name: _map(convert, value) for name, value in self.arguments.items()})
+        return OperatorCall(
+            self.operator, {name: _map(convert, value) for name, value in self.arguments.items()}
+        )
 
 
-Rule = Callable[[Call], Any]
+Rule = Callable[[OperatorCall], Any]
 """Computes a call on the devices, or returns NotImplemented before it has written anything."""
 
 _R = TypeVar("_R", bound=Rule)
@@ -114,7 +116,7 @@ def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwarg
     operator = _operator(overload)
     if operator.composite:
         return overload._op_dk(_COMPOSITE, *args, **kwargs)
-    call = Call(operator, {**dict(zip(operator.parameters, args, strict=False)), **kwargs})
+    call = OperatorCall(operator, {**dict(zip(operator.parameters, args, strict=False)), **kwargs})
     result: Any = NotImplemented
     if operator.rule and (not operator.outs or operator.rule is _RULES[POINTWISE]):
         result = operator.rule(call)
@@ -128,7 +130,7 @@ def dispatch(split_type: type[Tensor], overload: Any, args: Sequence[Any], kwarg
     return result
 
 
-def _compute_then_copy(call: Call) -> None:
+def _compute_then_copy(call: OperatorCall) -> None:
     """Compute an ``out=`` variant through the functional operator."""
     operator = call.operator
     outs = call.tensors(operator.outs)
@@ -145,7 +147,7 @@ def _compute_then_copy(call: Call) -> None:
         out.copy_(result)
 
 
-def _compute_on_host(call: Call, split_type: type[Tensor]) -> Any:
+def _compute_on_host(call: OperatorCall, split_type: type[Tensor]) -> Any:
     operator = call.operator
     split = next(tensor for tensor in call.tensors() if isinstance(tensor, split_type))
     if operator.changes_view:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice.dispatch import Call, MultiDeviceError, rule
+from hpc_fl.multidevice.dispatch import MultiDeviceError, OperatorCall, rule
 from hpc_fl.multidevice.pointwise import broadcast_shape, unaliased
 from hpc_fl.multidevice.tensor import (
     MultiDeviceTensor,
@@ -31,13 +31,13 @@ def _is_mask(index: Tensor) -> bool:
     return index.dtype in (torch.bool, torch.uint8)
 
 
-def _on_own_device(call: Call) -> Any:
+def _on_own_device(call: OperatorCall) -> Any:
     """Run a call whose ``self`` is plain, with the split indices or values gathered on its device."""
     device = call["self"].device
     return call.map(lambda t: gather(t, device) if isinstance(t, MultiDeviceTensor) else t).run()
 
 
-def _single_index(call: Call) -> tuple[int, Tensor] | None:
+def _single_index(call: OperatorCall) -> tuple[int, Tensor] | None:
     """Return the first indexed dimension and the index, if the call has exactly one index tensor."""
     given = [(dim, index) for dim, index in enumerate(call["indices"]) if index is not None]
     if len(given) != 1:
@@ -90,14 +90,14 @@ def _read(tensor: MultiDeviceTensor, dim: int, index: Tensor) -> Any:
 
 
 @rule("index")
-def _index(call: Call) -> Any:
+def _index(call: OperatorCall) -> Any:
     if not isinstance(call["self"], MultiDeviceTensor):
         return _on_own_device(call)
     single = _single_index(call)
     return NotImplemented if single is None else _read(call["self"], *single)
 
 
-def _positions(call: Call) -> Tensor:
+def _positions(call: OperatorCall) -> Tensor:
     """Return the ``index`` argument of an ``index_*`` operator as a vector."""
     index: Tensor = call["index"]
     if index.ndim > 1 or index.dtype not in (torch.int32, torch.int64):
@@ -106,7 +106,7 @@ def _positions(call: Call) -> Tensor:
 
 
 @rule("index_select")
-def _index_select(call: Call) -> Any:
+def _index_select(call: OperatorCall) -> Any:
     tensor = call["self"]
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
@@ -114,13 +114,13 @@ def _index_select(call: Call) -> Any:
 
 
 @rule("masked_select")
-def _masked_select(call: Call) -> Any:
+def _masked_select(call: OperatorCall) -> Any:
     shape = broadcast_shape(call["self"].shape, call["mask"].shape)
     return call["self"].expand(shape)[call["mask"].expand(shape)]
 
 
 @rule("nonzero")
-def _nonzero(call: Call) -> Any:
+def _nonzero(call: OperatorCall) -> Any:
     tensor = call["self"]
     if tensor.split_dim:
         return NotImplemented
@@ -137,7 +137,7 @@ def _expanded(values: Tensor, shape: tuple[int, ...]) -> Tensor:
     return values.expand(shape) if values.ndim else values
 
 
-def _write(call: Call, dim: int, index: Tensor, values: Tensor, accumulate: bool) -> Any:
+def _write(call: OperatorCall, dim: int, index: Tensor, values: Tensor, accumulate: bool) -> Any:
     """Assign or add ``values`` at ``index`` along ``dim`` of the call's ``self``, or of a copy of it."""
     tensor = call["self"]
     if not call.operator.written:
@@ -174,20 +174,20 @@ def _write(call: Call, dim: int, index: Tensor, values: Tensor, accumulate: bool
 
 
 @rule("index_put", "_index_put_impl")
-def _index_put(call: Call) -> Any:
+def _index_put(call: OperatorCall) -> Any:
     if not isinstance(call["self"], MultiDeviceTensor):
         return _on_own_device(call)
     single = _single_index(call)
     return NotImplemented if single is None else _write(call, *single, call["values"], call["accumulate"])
 
 
-def _values(call: Call, name: str) -> Any:
+def _values(call: OperatorCall, name: str) -> Any:
     """Return the tensor argument ``name``, or the scalar ``value`` of the overloads that fill."""
     return torch.as_tensor(call["value"], dtype=call["self"].dtype) if call[name] is None else call[name]
 
 
 @rule("index_add", "index_copy", "index_fill")
-def _index_update(call: Call) -> Any:
+def _index_update(call: OperatorCall) -> Any:
     tensor, index, values = call["self"], _positions(call), _values(call, "source")
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)
@@ -200,7 +200,7 @@ def _index_update(call: Call) -> Any:
 
 
 @rule("gather", "scatter", "scatter_add")
-def _gather_or_scatter(call: Call) -> Any:
+def _gather_or_scatter(call: OperatorCall) -> Any:
     tensor, index, name = call["self"], call["index"], call.operator.name
     if not isinstance(tensor, MultiDeviceTensor):
         return _on_own_device(call)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.errors import listed
-from hpc_fl.multidevice.dispatch import Call, MultiDeviceError, rule
+from hpc_fl.multidevice.dispatch import MultiDeviceError, OperatorCall, rule
 from hpc_fl.multidevice.tensor import MultiDeviceTensor, fetch, join_results, parts_of, resized, wrap_index
 
 
@@ -30,7 +30,7 @@ def concatenate(tensors: Sequence[Tensor], dim: int = -1) -> Tensor:
 
 
 @rule("cat")
-def _cat(call: Call) -> Tensor:
+def _cat(call: OperatorCall) -> Tensor:
     return _concatenate(call["tensors"], call["dim"])
 
 
@@ -65,12 +65,12 @@ def _neighbours(tensors: Sequence[Tensor], dim: int) -> list[list[Tensor]]:
 
 
 @rule("stack")
-def _stack(call: Call) -> Tensor:
+def _stack(call: OperatorCall) -> Tensor:
     return torch.cat([tensor.unsqueeze(call["dim"]) for tensor in call["tensors"]], call["dim"])
 
 
 @rule("repeat")
-def _repeat(call: Call) -> Any:
+def _repeat(call: OperatorCall) -> Any:
     tensor, repeats = call["self"], call["repeats"]
     dim = tensor.split_dim + len(repeats) - tensor.ndim
     if len(repeats) < tensor.ndim or repeats[dim] < 1:

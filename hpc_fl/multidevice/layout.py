@@ -9,7 +9,7 @@ from math import prod
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice.tensor import MultiDeviceTensor, Span, from_parts
+from hpc_fl.multidevice.tensor import DeviceSpan, MultiDeviceTensor, from_parts
 
 
 @dataclass(frozen=True, init=False)
@@ -23,10 +23,10 @@ class DeviceLayout:
         ValueError: If the spans are not consecutive.
     """
 
-    spans: tuple[Span, ...]
+    spans: tuple[DeviceSpan, ...]
 
-    def __init__(self, spans: Iterable[Span]) -> None:
-        spans = tuple(Span(start, stop, _indexed(device)) for start, stop, device in spans)
+    def __init__(self, spans: Iterable[DeviceSpan]) -> None:
+        spans = tuple(DeviceSpan(start, stop, _indexed(device)) for start, stop, device in spans)
         starts = [0, *(span.stop for span in spans[:-1])]
         if [span.start for span in spans] != starts or any(span.length < 0 for span in spans):
             raise ValueError(f"A layout needs consecutive spans that start at 0, got {spans}.")
@@ -36,13 +36,13 @@ class DeviceLayout:
     def of(cls, pieces: Iterable[tuple[int, torch.device | str]]) -> DeviceLayout:
         """Build a layout from (length, device) pairs, merging neighbours on one device."""
         pieces = list(pieces)
-        spans: list[Span] = []
+        spans: list[DeviceSpan] = []
         stop = 0
         for length, name in [piece for piece in pieces if piece[0]] or pieces[:1]:
             device = _indexed(name)
             start = spans.pop().start if spans and spans[-1].device == device else stop
             stop += length
-            spans.append(Span(start, stop, device))
+            spans.append(DeviceSpan(start, stop, device))
         return cls(spans)
 
     @property
@@ -64,7 +64,7 @@ class DeviceLayout:
         def shifted(position: int) -> int:
             return max(0, min(position, stop) - start)
 
-        return DeviceLayout(Span(shifted(s.start), shifted(s.stop), s.device) for s in self.spans)
+        return DeviceLayout(DeviceSpan(shifted(s.start), shifted(s.stop), s.device) for s in self.spans)
 
     def __add__(self, other: DeviceLayout) -> DeviceLayout:
         """Return the layout of the concatenation of two vectors."""
@@ -107,7 +107,7 @@ def layout_of(tensor: Tensor) -> DeviceLayout:
     """Return the layout of a split tensor's split dimension, or of a plain tensor's last dimension."""
     if isinstance(tensor, MultiDeviceTensor):
         return DeviceLayout(tensor.spans)
-    return DeviceLayout([Span(0, tensor.shape[-1] if tensor.ndim else 1, tensor.device)])
+    return DeviceLayout([DeviceSpan(0, tensor.shape[-1] if tensor.ndim else 1, tensor.device)])
 
 
 def place_like(tensor: Tensor, reference: Tensor) -> Tensor:

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice.dispatch import FOREACH, POINTWISE, Call, MultiDeviceError, rule
+from hpc_fl.multidevice.dispatch import FOREACH, POINTWISE, MultiDeviceError, OperatorCall, rule
 from hpc_fl.multidevice.layout import layout_of
 from hpc_fl.multidevice.tensor import (
+    DeviceSpan,
     MultiDeviceTensor,
-    Span,
     fetch_broadcast,
     from_parts,
     gather,
@@ -58,7 +58,7 @@ def _extents(tensor: Tensor) -> list[tuple[int, int]]:
     POINTWISE, "fill", "zero", "floor_divide", "masked_fill", "rsub", "heaviside", "complex", "polar", "gelu",
     "leaky_relu", "softshrink", "hardshrink", "__lshift__", "__rshift__", "__ilshift__", "__irshift__",
 )  # fmt: skip
-def _pointwise(call: Call, workplace: torch.device | None = None) -> Any:
+def _pointwise(call: OperatorCall, workplace: torch.device | None = None) -> Any:
     """Run an operator span by span, on the devices of its output or else all on ``workplace``."""
     operator = call.operator
     written = call.tensors(operator.written)
@@ -74,7 +74,7 @@ def _pointwise(call: Call, workplace: torch.device | None = None) -> Any:
         workplace = written[0].device
     call = call.map(partial(unaliased, targets=written))
     results = []
-    for span in split.spans if len(split.spans) > 1 else [Span(0, shape[dim], split.device)]:
+    for span in split.spans if len(split.spans) > 1 else [DeviceSpan(0, shape[dim], split.device)]:
         local = call.map(
             partial(fetch_broadcast, dim=dim, span=span._replace(device=workplace or span.device))
         )
@@ -91,7 +91,7 @@ def _pointwise(call: Call, workplace: torch.device | None = None) -> Any:
     "normal", "uniform", "bernoulli", "random", "exponential", "cauchy", "log_normal", "geometric", "poisson",
     "rand_like", "randn_like", "randint_like",
 )  # fmt: skip
-def _random(call: Call) -> Any:
+def _random(call: OperatorCall) -> Any:
     """Draw all spans from one generator. The GPUs' own generators share a seed and would draw alike."""
     first = call.tensors()[0]
     if _leaves_devices(call, first):
@@ -100,7 +100,7 @@ def _random(call: Call) -> Any:
 
 
 @rule(FOREACH, "_foreach_zero", "_foreach_copy", "_fused_sgd", "_fused_adam", "_fused_adamw")
-def _foreach(call: Call) -> Any:
+def _foreach(call: OperatorCall) -> Any:
     """Run an operator over lists of tensors, one position of the lists at a time."""
     if isinstance(call["scalars"], Tensor):
         return call.operator.overload.overloadpacket(
@@ -116,7 +116,7 @@ def _foreach(call: Call) -> Any:
 
 
 @rule("copy")
-def _copy(call: Call) -> Any:
+def _copy(call: OperatorCall) -> Any:
     """Copy each span straight to its destination, without a temporary on either device."""
     target = call["self"] if call.operator.written else torch.empty_like(call["self"])
     source = unaliased(call["src"], [target])
@@ -132,12 +132,12 @@ def _copy(call: Call) -> Any:
     return target
 
 
-def _leaves_devices(call: Call, tensor: Tensor) -> bool:
+def _leaves_devices(call: OperatorCall, tensor: Tensor) -> bool:
     return call["device"] is not None and call["device"] != tensor.device
 
 
 @rule("_to_copy", "clone")
-def _convert(call: Call) -> Any:
+def _convert(call: OperatorCall) -> Any:
     source = call["self"]
     if call["layout"] not in (None, torch.strided):
         return NotImplemented
@@ -145,7 +145,7 @@ def _convert(call: Call) -> Any:
 
 
 @rule("empty_like", "zeros_like", "ones_like", "full_like", "new_empty", "new_zeros", "new_ones", "new_full")
-def _allocate(call: Call) -> Tensor:
+def _allocate(call: OperatorCall) -> Tensor:
     """Allocate a tensor, split like ``self`` if its trailing dimensions include the same split dimension."""
     like: MultiDeviceTensor = call["self"]
     shape = tuple(like.shape if call["size"] is None else call["size"])
@@ -166,10 +166,10 @@ def _allocate(call: Call) -> Tensor:
 
 
 @rule("is_pinned")
-def _is_pinned(call: Call) -> bool:
+def _is_pinned(call: OperatorCall) -> bool:
     return all(call.run(self=part) for part in call["self"].parts)
 
 
 @rule("is_same_size")
-def _is_same_size(call: Call) -> bool:
+def _is_same_size(call: OperatorCall) -> bool:
     return bool(call["self"].shape == call["other"].shape)

@@ -7,13 +7,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice.dispatch import Call, MultiDeviceError, rule
+from hpc_fl.multidevice.dispatch import MultiDeviceError, OperatorCall, rule
 from hpc_fl.multidevice.pointwise import unaliased
 from hpc_fl.multidevice.reductions import accumulator
-from hpc_fl.multidevice.tensor import MultiDeviceTensor, Span, fetch, gather, join_results, located
+from hpc_fl.multidevice.tensor import DeviceSpan, MultiDeviceTensor, fetch, gather, join_results, located
 
 
-def _factors(call: Call) -> tuple[Tensor, Tensor]:
+def _factors(call: OperatorCall) -> tuple[Tensor, Tensor]:
     left, right = call.tensors()[-2:]
     dims = {"dot": (1, 1), "mv": (2, 1), "mm": (2, 2)}[call.operator.name.removeprefix("add")]
     if (left.ndim, right.ndim) != dims or left.shape[-1] != right.shape[0] or left.dtype != right.dtype:
@@ -24,7 +24,7 @@ def _factors(call: Call) -> tuple[Tensor, Tensor]:
     return left, right
 
 
-def _local_factors(left: Tensor, right: Tensor, dim: int, span: Span) -> tuple[Tensor, Tensor]:
+def _local_factors(left: Tensor, right: Tensor, dim: int, span: DeviceSpan) -> tuple[Tensor, Tensor]:
     """Return the factors that give the rows (``dim`` 0) or columns (1) of the product in ``span``."""
     if dim == 0:
         return fetch(left, 0, span), gather(right, span.device)
@@ -48,12 +48,12 @@ def _multiply(left: Tensor, right: Tensor) -> Any:
 
 
 @rule("dot", "mv", "mm")
-def _product(call: Call) -> Any:
+def _product(call: OperatorCall) -> Any:
     return NotImplemented if call["out_dtype"] else _multiply(*_factors(call))
 
 
 @rule("addmv", "addmm")
-def _add_product(call: Call) -> Any:
+def _add_product(call: OperatorCall) -> Any:
     if call["out_dtype"]:
         return NotImplemented
     target, beta, alpha = call["self"], call["beta"], call["alpha"]

@@ -13,11 +13,11 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice.dispatch import Call, MultiDeviceError, Rule, rule
+from hpc_fl.multidevice.dispatch import MultiDeviceError, OperatorCall, Rule, rule
 from hpc_fl.multidevice.tensor import MultiDeviceTensor, join_results, located, wrap_index
 
 _PIVOT_SAMPLE: Final = 1024
-_Combine = Callable[[Call, MultiDeviceTensor, list[int]], Any]
+_Combine = Callable[[OperatorCall, MultiDeviceTensor, list[int]], Any]
 
 
 def accumulator(dtype: torch.dtype) -> torch.dtype:
@@ -29,7 +29,7 @@ def _along(*names: str) -> Callable[[_Combine], Rule]:
     """Register operators, given the function that computes them along the split dimension."""
 
     def register(combine: _Combine) -> Rule:
-        def compute(call: Call) -> Any:
+        def compute(call: OperatorCall) -> Any:
             tensor, named = call["self"], call["dim"]
             named = [named] if isinstance(named, int) else named or range(tensor.ndim)
             dims = [wrap_index(dim, tensor.ndim) for dim in named]
@@ -57,19 +57,19 @@ def _only_within_parts(*_: Any) -> Any:
 
 
 @_along("amax", "amin", "any", "all", "logsumexp", "count_nonzero")
-def _associative(call: Call, tensor: MultiDeviceTensor, _: list[int]) -> Any:
+def _associative(call: OperatorCall, tensor: MultiDeviceTensor, _: list[int]) -> Any:
     partials = _stacked((call.run(self=part) for part in tensor.parts), tensor)
     name = call.operator.name
     return getattr(partials, "sum" if name == "count_nonzero" else name)(0)
 
 
 @_along("aminmax")
-def _range(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
+def _range(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     return tensor.amin(dims, call["keepdim"]), tensor.amax(dims, call["keepdim"])
 
 
 @_along("sum", "nansum", "prod", "mean", "linalg_vector_norm")
-def _accumulate(call: Call, tensor: MultiDeviceTensor, _: list[int]) -> Tensor:
+def _accumulate(call: OperatorCall, tensor: MultiDeviceTensor, _: list[int]) -> Tensor:
     name, dtype = call.operator.name, call["dtype"] or tensor.dtype
     widened = accumulator(dtype) != dtype
     if widened:
@@ -87,7 +87,7 @@ def _accumulate(call: Call, tensor: MultiDeviceTensor, _: list[int]) -> Tensor:
 
 
 @_along("var", "std", "var_mean", "std_mean")
-def _spread(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
+def _spread(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     mean = tensor.mean(dims, keepdim=True, dtype=accumulator(tensor.dtype))
     correction = 1 if call["correction"] is None else call["correction"]
     freedom = max(0, prod(tensor.shape[dim] for dim in dims) - correction)
@@ -98,7 +98,7 @@ def _spread(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
 
 
 @_along("max", "min", "argmax", "argmin")
-def _extremum(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
+def _extremum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     name = call.operator.name
     extremum = torch.max if name.endswith("max") else torch.min
     if call["dim"] is None:
@@ -112,7 +112,7 @@ def _extremum(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
 
 
 @_along("topk")
-def _topk(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
+def _topk(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     """Merge each part's candidates into the best so far, so that the first device holds at most 2k."""
     k, dim = call["k"], dims[0]
     if k > tensor.shape[dim]:
@@ -127,7 +127,7 @@ def _topk(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
 
 
 @_along("kthvalue", "median")
-def _order_statistic(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
+def _order_statistic(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     if len(dims) < tensor.ndim or not tensor.numel():
         return NotImplemented
     n, nans = tensor.numel(), int(tensor.isnan().count_nonzero())
@@ -161,7 +161,7 @@ def _select(tensor: MultiDeviceTensor, k: int) -> float:
 
 
 @_along("cumsum")
-def _cumsum(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
+def _cumsum(call: OperatorCall, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
     results: list[Tensor] = []
     for part in tensor.parts:
         result = call.run(self=part)
@@ -172,25 +172,25 @@ def _cumsum(call: Call, tensor: MultiDeviceTensor, dims: list[int]) -> Any:
 
 
 @rule("_foreach_norm")
-def _norms(call: Call) -> list[Tensor]:
+def _norms(call: OperatorCall) -> list[Tensor]:
     return [torch.linalg.vector_norm(tensor, call["ord"], dtype=call["dtype"]) for tensor in call["self"]]
 
 
 @rule("_foreach_max")
-def _maxima(call: Call) -> list[Tensor]:
+def _maxima(call: OperatorCall) -> list[Tensor]:
     return [tensor.max() for tensor in call["self"]]
 
 
 @rule("dist")
-def _distance(call: Call) -> Any:
+def _distance(call: OperatorCall) -> Any:
     return torch.linalg.vector_norm(call["self"] - call["other"], call["p"])
 
 
 @rule("equal")
-def _equal(call: Call) -> bool:
+def _equal(call: OperatorCall) -> bool:
     return bool(call["self"].shape == call["other"].shape and (call["self"] == call["other"]).all())
 
 
 @rule("allclose")
-def _allclose(call: Call) -> bool:
+def _allclose(call: OperatorCall) -> bool:
     return bool(torch.ops.aten.isclose(**call.arguments).all())

@@ -15,7 +15,7 @@ from hpc_fl.errors import listed
 from hpc_fl.multidevice.dispatch import MultiDeviceError, dispatch
 
 
-class Span(NamedTuple):
+class DeviceSpan(NamedTuple):
     """The positions ``start:stop`` of the split dimension, which are stored on ``device``."""
 
     start: int
@@ -46,7 +46,7 @@ class MultiDeviceTensor(Tensor):
     """
 
     parts: tuple[Tensor, ...]
-    spans: tuple[Span, ...]
+    spans: tuple[DeviceSpan, ...]
     split_dim: int
 
     def __new__(
@@ -65,7 +65,7 @@ class MultiDeviceTensor(Tensor):
             self = Tensor._make_wrapper_subclass(cls, shape, strides, dtype=first.dtype, device=first.device)
         torch._C._set_throw_on_mutable_data_ptr(self)
         self.parts = tuple(part.detach() if part.requires_grad else part for part in parts)
-        self.spans = tuple(Span(bounds[i], bounds[i + 1], part.device) for i, part in enumerate(parts))
+        self.spans = tuple(DeviceSpan(bounds[i], bounds[i + 1], part.device) for i, part in enumerate(parts))
         self.split_dim = dim
         return self
 
@@ -160,7 +160,7 @@ def join_results(results: Sequence[Any], dim: int) -> Any:
     return type(results[0])(join_results(column, dim) for column in zip(*results, strict=True))
 
 
-def located(tensor: MultiDeviceTensor) -> list[tuple[Span, Tensor]]:
+def located(tensor: MultiDeviceTensor) -> list[tuple[DeviceSpan, Tensor]]:
     """Return each part with its span."""
     return list(zip(tensor.spans, tensor.parts, strict=True))
 
@@ -180,7 +180,7 @@ def gather(tensor: Tensor, device: torch.device) -> Tensor:
     return whole
 
 
-def section(tensor: Tensor, dim: int, span: Span) -> Tensor:
+def section(tensor: Tensor, dim: int, span: DeviceSpan) -> Tensor:
     """Return a view of the positions of ``span`` along ``dim``, wherever they are stored."""
     if (
         isinstance(tensor, MultiDeviceTensor)
@@ -191,12 +191,12 @@ def section(tensor: Tensor, dim: int, span: Span) -> Tensor:
     return tensor.narrow(dim, span.start, span.length)
 
 
-def fetch(tensor: Tensor, dim: int, span: Span) -> Tensor:
+def fetch(tensor: Tensor, dim: int, span: DeviceSpan) -> Tensor:
     """Return the positions of ``span`` along ``dim`` as a plain tensor on the span's device."""
     return gather(section(tensor, dim, span), span.device)
 
 
-def fetch_broadcast(tensor: Tensor, dim: int, span: Span) -> Tensor:
+def fetch_broadcast(tensor: Tensor, dim: int, span: DeviceSpan) -> Tensor:
     """Like :func:`fetch`, for an operand that may be broadcast along the negative dimension ``dim``."""
     if tensor.ndim >= -dim and tensor.shape[dim] != 1:
         return fetch(tensor, dim, span)

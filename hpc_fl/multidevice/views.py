@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice.dispatch import Call, Rule, rule
+from hpc_fl.multidevice.dispatch import OperatorCall, Rule, rule
 from hpc_fl.multidevice.tensor import MultiDeviceTensor, from_parts, located, resized
 
 _Parts = tuple[list[Tensor], int]
 """The parts of a view and its split dimension."""
-_ViewRule = Callable[[Call, MultiDeviceTensor, torch.Size], _Parts | None]
+_ViewRule = Callable[[OperatorCall, MultiDeviceTensor, torch.Size], _Parts | None]
 
 
 def _unsplit(tensor: Tensor) -> Tensor:
@@ -27,7 +27,7 @@ def _view_rule(*names: str) -> Callable[[_ViewRule], Rule]:
     """Register a function that maps a call, its base and the view's shape to the parts of the view."""
 
     def register(find_parts: _ViewRule) -> Rule:
-        def make_view(call: Call) -> Any:
+        def make_view(call: OperatorCall) -> Any:
             base = call["self"]
             if call.operator.written:
                 base.data = call.operator.functional(**call.arguments)
@@ -45,18 +45,18 @@ def _view_rule(*names: str) -> Callable[[_ViewRule], Rule]:
     return register
 
 
-def _each(call: Call) -> list[Tensor]:
+def _each(call: OperatorCall) -> list[Tensor]:
     return [call.run(self=part) for part in call["self"].parts]
 
 
 @rule("detach", "alias", "lift_fresh")
-def _alias(call: Call) -> Tensor:
+def _alias(call: OperatorCall) -> Tensor:
     base = call["self"]
     return MultiDeviceTensor(base.parts, base.split_dim, base.stride())
 
 
 @_view_rule("slice")
-def _slice(call: Call, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
+def _slice(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
     dim = base.split_dim
     if call["dim"] % base.ndim != dim:
         return _each(call), dim
@@ -70,7 +70,7 @@ def _slice(call: Call, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
 
 
 @_view_rule("select")
-def _select(call: Call, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
+def _select(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
     dim = call["dim"] % base.ndim
     if dim != base.split_dim:
         return _each(call), base.split_dim - (dim < base.split_dim)
@@ -79,20 +79,20 @@ def _select(call: Call, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
 
 
 @_view_rule("t", "transpose", "permute")
-def _permute(call: Call, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
+def _permute(call: OperatorCall, base: MultiDeviceTensor, _: torch.Size) -> _Parts:
     marker = torch.empty(resized([1] * base.ndim, base.split_dim, 2), device="meta")
     return _each(call), call.run(self=marker).shape.index(2)
 
 
 @_view_rule("expand")
-def _expand(_: Call, base: MultiDeviceTensor, shape: torch.Size) -> _Parts:
+def _expand(_: OperatorCall, base: MultiDeviceTensor, shape: torch.Size) -> _Parts:
     dim = base.split_dim + len(shape) - base.ndim
     sizes = resized(shape, dim, -1) if len(base.parts) > 1 else shape
     return [part.expand(sizes) for part in base.parts], dim
 
 
 @_view_rule("view", "_unsafe_view", "_reshape_alias", "squeeze", "unsqueeze")
-def _reshape(call: Call, base: MultiDeviceTensor, shape: torch.Size) -> _Parts | None:
+def _reshape(call: OperatorCall, base: MultiDeviceTensor, shape: torch.Size) -> _Parts | None:
     if call["dtype"] is not None:
         return [part.view(call["dtype"]) for part in base.parts], base.split_dim
     if len(base.parts) == 1:
@@ -114,7 +114,7 @@ def _view_parts(parts: Sequence[Tensor], rows: int, shape: torch.Size) -> _Parts
 
 
 @rule("resize")
-def _resize(call: Call) -> Any:
+def _resize(call: OperatorCall) -> Any:
     """Change the shape but not the number of elements, as ``matmul(out=)`` does internally."""
     base = call["self"]
     if not call.operator.written or prod(call["size"]) != base.numel() or not base.is_contiguous():
@@ -124,13 +124,13 @@ def _resize(call: Call) -> Any:
 
 
 @rule("split", "split_with_sizes", "unsafe_split", "unsafe_split_with_sizes")
-def _split(call: Call) -> list[Tensor]:
+def _split(call: OperatorCall) -> list[Tensor]:
     base, dim = call["self"], call["dim"]
     sizes = [piece.shape[dim] for piece in call.run(self=_unsplit(base))]
     return [base.narrow(dim, stop - size, size) for size, stop in zip(sizes, accumulate(sizes), strict=True)]
 
 
 @rule("unbind")
-def _unbind(call: Call) -> list[Tensor]:
+def _unbind(call: OperatorCall) -> list[Tensor]:
     base, dim = call["self"], call["dim"]
     return [base.select(dim, index) for index in range(base.size(dim))]

@@ -20,9 +20,9 @@ from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
 from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers.local import require_one_device, require_one_start
 from hpc_fl.robust import SendersMean
-from hpc_fl.state import part_of
+from hpc_fl.state import substate
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
-from hpc_fl.strategies.streams import Fragment, Local, Streams, cut
+from hpc_fl.strategies.streams import Fragment, PartyModel, Streams, cut
 from hpc_fl.telemetry.ledger import Ledger
 
 _STEPS: Final = "steps"
@@ -93,7 +93,7 @@ class DiLoCo:
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
         agreed = self._flat.params.clone()
         self._streams = Streams(OuterStep(**options), self.every, agreed, fragments, local=self.local)
-        self._own = {transport.rank: Local(self._flat.params)}
+        self._own = {transport.rank: PartyModel(self._flat.params)}
 
     def _exchange(self, n: int) -> Exchange:
         lengths, device = {"update": n}, self._flat.device
@@ -152,7 +152,7 @@ class DiLoCo:
         """Takes over :meth:`state_dict` of this rank. Every rank must call it, with states of the same step.
         Raises :class:`CheckpointError` for the state of another model or other fragments.
         """
-        self._streams.restore(state, {self._transport.rank: part_of(state, _KEPT)})
+        self._streams.restore(state, {self._transport.rank: substate(state, _KEPT)})
         self.steps = int(state[_STEPS])
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from hpc_fl.exchange import Transforms
 from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers.late import mean_variances, noted, say_late
 from hpc_fl.optimizers.local import GRADIENT, PerStep
-from hpc_fl.state import part_of, together
+from hpc_fl.state import flatten_state, substate
 
 _STEPS: Final = "steps"
 
@@ -253,7 +253,7 @@ class Moments(PerStep):
     def state_dict(self) -> dict[str, Tensor]:
         """Copies of what is kept between steps, also by the reductions for this rank; not the parameters."""
         kept = {_STEPS: torch.tensor([self.steps, self.refreshes])} | self._state()
-        kept |= together({"dense": self.dense.state(), "compressed": self.compressed.state()})
+        kept |= flatten_state({"dense": self.dense.state(), "compressed": self.compressed.state()})
         return {name: tensor.detach().clone() for name, tensor in kept.items()}
 
     def load_state_dict(self, first: Mapping[str, Tensor], *others: Mapping[str, Tensor]) -> None:
@@ -271,8 +271,8 @@ class Moments(PerStep):
         self.steps, self.refreshes = counts.tolist()
         endless = self.denominator.isinf()
         self._idle = endless.nonzero().squeeze(1) if bool(endless.any()) else None
-        self.dense.restore(*(part_of(state, "dense") for state in (first, *others)))
-        self.compressed.restore(*(part_of(state, "compressed") for state in (first, *others)))
+        self.dense.restore(*(substate(state, "dense") for state in (first, *others)))
+        self.compressed.restore(*(substate(state, "compressed") for state in (first, *others)))
 
     def _state(self) -> dict[str, Tensor]:
         """What is kept beside the reductions: the tensors themselves."""

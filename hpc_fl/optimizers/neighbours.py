@@ -16,8 +16,8 @@ from hpc_fl.exchange import GossipExchange
 from hpc_fl.exchange.gossip import Mixing
 from hpc_fl.flat import STATISTICS
 from hpc_fl.gossip import mixing
-from hpc_fl.state import part_of, together
-from hpc_fl.strategies import MODEL, Decentralised, Local, Own, earlier, schedule_of
+from hpc_fl.state import flatten_state, substate
+from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
 from hpc_fl.strategies.decentralised import rows_of
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Topology
@@ -47,7 +47,7 @@ class Neighbours:
     ) -> None:
         ledger = ledger or Ledger()
         self.schedule = schedule = schedule_of(strategy, topology)
-        self.strategy = earlier.decentralised(strategy)
+        self.strategy = legacy.decentralised(strategy)
         self._rank = transport.rank
         self._rows = rows_of(self.strategy, params, 1)
         mixers = {
@@ -94,7 +94,7 @@ class Neighbours:
         if not all_finite(as_array(update)):
             update, sound = update.zero_(), False
         mass = self.strategy.mass(own)
-        self.strategy.before_mixing(own, Local(update, self.rate, sound))
+        self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, sound))
         if self.strategy.overlap:
             self.wait()
         else:
@@ -129,7 +129,7 @@ class Neighbours:
     def tensors(self) -> dict[str, Tensor]:
         """What is kept between steps beside the mixers: the tensors themselves."""
         mixed = self._copies if self.strategy.overlap else {}
-        return together(
+        return flatten_state(
             {
                 "row": {name: row[0] for name, row in self._rows.items()},
                 "mixed": {name: row[0] for name, row in mixed.items()},
@@ -140,11 +140,11 @@ class Neighbours:
     def state(self) -> dict[str, Tensor]:
         """The same with what the mixers keep, for a checkpoint; waits for the mixing under way."""
         self.wait()
-        return {**self.tensors(), **together({_MIXER: self._exchange.state().get(self._rank, {})})}
+        return {**self.tensors(), **flatten_state({_MIXER: self._exchange.state().get(self._rank, {})})}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Takes over what the mixers of :meth:`state` kept. Every rank must call it."""
-        self._exchange.restore({self._rank: part_of(state, _MIXER)})
+        self._exchange.restore({self._rank: substate(state, _MIXER)})
 
     def close(self) -> None:
         """Waits for what is under way, and frees what it holds (collective)."""

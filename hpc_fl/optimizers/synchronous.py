@@ -14,7 +14,7 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.compression import Codec
 from hpc_fl.optimizers.bucket import Bucket
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
-from hpc_fl.state import part_of, together
+from hpc_fl.state import flatten_state, substate
 
 
 @dataclass(eq=False)
@@ -62,7 +62,7 @@ class SynchronousOptimizer(LocalOptimizer):
 
         Every rank saves its own, together with the state of the model and of the wrapped optimiser.
         """
-        state = together({"reduction": self._reduction.state(), "carry": self._bucket.state()})
+        state = flatten_state({"reduction": self._reduction.state(), "carry": self._bucket.state()})
         return {"steps": torch.tensor(self.steps)} | {name: tensor.clone() for name, tensor in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -77,8 +77,8 @@ class SynchronousOptimizer(LocalOptimizer):
         steps = torch.tensor(0)
         self._fill({"steps": steps}, state)
         self.steps = int(steps)
-        self._reduction.restore(part_of(state, "reduction"))
-        self._bucket.restore(part_of(state, "carry"))
+        self._reduction.restore(substate(state, "reduction"))
+        self._bucket.restore(substate(state, "carry"))
 
     def close(self) -> None:
         """Frees what it holds (collective)."""

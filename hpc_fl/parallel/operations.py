@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from hpc_fl.counter import key
 from hpc_fl.parallel.batchnorm import Statistics, add_, batch_norm
+from hpc_fl.rng import key
 
 aten: Final = torch.ops.aten
 

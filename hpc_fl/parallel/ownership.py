@@ -14,7 +14,7 @@ from hpc_fl.parallel.messages import receive_value, send_value
 from hpc_fl.slots import Slot, as_bytes, named_tensors, named_weights
 
 
-class Ownership:
+class TensorOwnership:
     """The owners of a module's tensors. Every rank of the party must make the same calls.
 
     A tensor belongs to the rank of the first stage that uses it, and to rank 0 if no stage does.

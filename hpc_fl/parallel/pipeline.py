@@ -17,16 +17,16 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.counter import key
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.multidevice import place_like
 from hpc_fl.parallel.links import Links, Parcel, RankLinks
 from hpc_fl.parallel.operations import add_gradient
-from hpc_fl.parallel.ownership import Ownership
+from hpc_fl.parallel.ownership import TensorOwnership
 from hpc_fl.parallel.plan import Checkpointing, keeps_little
 from hpc_fl.parallel.schedule import Kind, Schedule, Task, make_schedule
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.workers import Workers
+from hpc_fl.rng import key
 
 Loss = Callable[[dict[str, Any], int], Tensor]
 """The loss of a micro-batch by its number, a scalar, given the values that the module returns, by name."""
@@ -86,7 +86,9 @@ class Pipeline:
             (name, self._maker[name], taker) for name, takers in self._takers.items() for taker in takers
         ]
         uses = [(rank, stage.part.named) for rank, stage in zip(rank_of, stages, strict=True)]
-        self.ownership = Ownership(module, uses, party, tag=2 * len(streams))  # the links use the tags below
+        self.ownership = TensorOwnership(
+            module, uses, party, tag=2 * len(streams)
+        )  # the links use the tags below
         self.owner = self.ownership.owners
         self._last = rank_of[-1]
         on = [*(stage.device for stage in stages), stages[-1].device]

@@ -20,7 +20,7 @@ from hpc_fl.parallel.plan import Options, Plan, activation_bytes
 from hpc_fl.parallel.profile import Cost, measure_layers
 from hpc_fl.parallel.proof import require_same
 from hpc_fl.parallel.schedule import make_schedule
-from hpc_fl.parallel.shards import shardable
+from hpc_fl.parallel.tensor_parallel import shardable
 from hpc_fl.parallel.workers import Workers
 
 _ATTEMPTS: Final = 3

@@ -17,8 +17,8 @@ from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.parallel.capture import Arguments, Capture
 from hpc_fl.parallel.cut import Layer, Part, parts_of
 from hpc_fl.parallel.operations import RANDOM
-from hpc_fl.parallel.shards import shardable, sharded
 from hpc_fl.parallel.stage import Stage
+from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.slots import named_tensors
 
 _TIMES: Final = 5

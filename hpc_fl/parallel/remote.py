@@ -17,7 +17,7 @@ from torch.utils import _pytree as pytree
 from hpc_fl.comm.transport import Transport
 from hpc_fl.multidevice.forward import DeviceDispatcher, name_of, tensors_in
 from hpc_fl.parallel.messages import receive_value, send_value
-from hpc_fl.parallel.ownership import Ownership
+from hpc_fl.parallel.ownership import TensorOwnership
 from hpc_fl.slots import named_tensors
 
 _LAYERS: Final = frozenset({
@@ -37,7 +37,7 @@ class RankDispatcher(DeviceDispatcher):
         ownership: The rank that stores each weight.
     """
 
-    def __init__(self, module: nn.Module, party: Transport, ownership: Ownership) -> None:
+    def __init__(self, module: nn.Module, party: Transport, ownership: TensorOwnership) -> None:
         super().__init__(module)
         self._party = party
         tensors = named_tensors(module)

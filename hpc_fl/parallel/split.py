@@ -21,9 +21,9 @@ from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.samples import divide
-from hpc_fl.parallel.shards import shardable, sharded
 from hpc_fl.parallel.shares import BatchLoss
 from hpc_fl.parallel.stage import Stage
+from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.slots import Slot, named_tensors
 

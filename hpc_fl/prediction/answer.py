@@ -13,8 +13,8 @@ from hpc_fl.config import Config
 from hpc_fl.config.load import make_section
 from hpc_fl.config.numbers import read_value
 from hpc_fl.errors import ConfigError
-from hpc_fl.prediction.forecast import FLOPS, Round, nodes_for, rounds
-from hpc_fl.prediction.job import Job, job_of
+from hpc_fl.prediction.forecast import FLOPS, RoundForecast, nodes_for, rounds
+from hpc_fl.prediction.job import Workload, job_of
 from hpc_fl.prediction.machine import Machine
 from hpc_fl.prediction.picture import draw, growth_of, machine_table, table_of
 from hpc_fl.prediction.simulate import Scenario, simulate
@@ -60,7 +60,9 @@ def answer(
         yield str(plot)
 
 
-def _advice(machine: Machine, job: Job, ranks: int, nodes: int, found: Sequence[Round]) -> Iterator[str]:
+def _advice(
+    machine: Machine, job: Workload, ranks: int, nodes: int, found: Sequence[RoundForecast]
+) -> Iterator[str]:
     """Which codec for an allreduce, and what the fastest topology would take beside it."""
     choice = choose_codec(machine.world(ranks, nodes), job.n, job.shapes)
     yield f"use {choice.why}"
@@ -76,7 +78,7 @@ def _advice(machine: Machine, job: Job, ranks: int, nodes: int, found: Sequence[
         )
 
 
-def _used(machine: Machine, found: list[Round]) -> Machine:
+def _used(machine: Machine, found: list[RoundForecast]) -> Machine:
     """Without the kernels of codecs that are not in the table."""
     names = {one.codec.split()[0] for one in found}
     return machine.model_copy(
@@ -93,7 +95,7 @@ def scenario_of(text: str) -> Scenario:
         raise ConfigError(f"--simulate: {str(error).splitlines()[0]}") from error
 
 
-def _simulated(scenario: Scenario, round_: Round, ranks: int, steps: float) -> Iterator[str]:
+def _simulated(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float) -> Iterator[str]:
     outcome = simulate(scenario, round_, ranks, steps)
     done = len(outcome.ends)
     if not done:

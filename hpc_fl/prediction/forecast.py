@@ -10,7 +10,7 @@ from hpc_fl.collectives.world import Work
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.errors import ConfigError
 from hpc_fl.prediction.gossip import Gossip
-from hpc_fl.prediction.job import Job
+from hpc_fl.prediction.job import Workload
 from hpc_fl.prediction.machine import Machine
 
 MOST_RANKS: Final = 100_000
@@ -19,7 +19,7 @@ FLOPS: Final = 50e9
 
 
 @dataclass(frozen=True)
-class Round:
+class RoundForecast:
     """Seconds of a round on the slowest rank, by phase, and the bytes that it sends.
 
     ``codec`` and ``how`` (collective or topology) say of what; ``agreed_after``: rounds until all parties
@@ -39,7 +39,7 @@ class Round:
         return self.compute + self.encode + self.exchange
 
 
-def rounds(machine: Machine, job: Job, ranks: int, nodes: int) -> Iterator[Round]:
+def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[RoundForecast]:
     """The configured round first (where the codec is left open: the one that ``auto`` would take), then the
     others by allreduce, and by gossip over sparse topologies.
     """
@@ -47,15 +47,15 @@ def rounds(machine: Machine, job: Job, ranks: int, nodes: int) -> Iterator[Round
     step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
     compute = world.crowding * -(-job.cohort // ranks) * job.steps * step  # of all parties on a rank
 
-    def made(codec: Codec, how: str, work: Work, after: int | None = 1) -> Round:
+    def made(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
         # Parties whose payloads travel singly send one each.
         singly = -(-job.cohort // ranks) if how == "allgather" else 1
         encode, exchange = world.crowding * work.computing, agreement(world) + world.network(work)
-        return Round(
+        return RoundForecast(
             _named(codec), how, compute, singly * encode, singly * exchange, singly * work.nbytes, after
         )
 
-    def mixed(codec: Codec, gossip: Gossip) -> Round:
+    def mixed(codec: Codec, gossip: Gossip) -> RoundForecast:
         return made(codec, gossip.schedule.name, gossip.work(world, codec, n), gossip.agreed_after)
 
     first = job.codec

@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.collectives.world import Work, World
+from hpc_fl.collectives.world import ClusterModel, Work
 from hpc_fl.compression import Codec
 from hpc_fl.data import place
 from hpc_fl.data.source import Int64Array
@@ -38,7 +38,7 @@ class Gossip:
         known = self._present == len(self.sizes) <= MOST_PARTIES
         return self.schedule.rounds_to_consensus() if known else None
 
-    def work(self, world: World, codec: Codec, n: int) -> Work:
+    def work(self, world: ClusterModel, codec: Codec, n: int) -> Work:
         """What the busiest rank does, in the mean of the rounds."""
         host = np.empty(len(self.sizes), np.int64)
         for rank, parties in enumerate(place(self.sizes, min(world.ranks, len(host)))):

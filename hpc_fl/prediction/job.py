@@ -28,7 +28,7 @@ Neural Language Models, 2020). Too few where weights are used several times, as 
 
 
 @dataclass(frozen=True)
-class Job:
+class Workload:
     """``n`` parameters in tensors of these ``shapes`` (empty: not known); ``cohort`` parties in a round, each
     with ``steps`` local steps of ``flop`` operations.
 
@@ -47,7 +47,7 @@ class Job:
     compared: Sequence[Gossip] = ()
 
 
-def job_of(config: Config, parameters: int | None = None) -> Job:
+def job_of(config: Config, parameters: int | None = None) -> Workload:
     """What ``config`` describes; ``parameters``: the size of a model that is not built, in place of the
     configuration's. Parties count as equally large, but where they are placed on ranks.
 
@@ -78,7 +78,7 @@ def job_of(config: Config, parameters: int | None = None) -> Job:
         parameters, shapes = model.trainable, tuple(segment.shape for segment in model.segments)
     local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
     cohort = _cohort(config)
-    return Job(
+    return Workload(
         parameters,
         cohort,
         steps=float(local.total(np.array([samples or 1]), [0])[0]),

@@ -11,7 +11,7 @@ import yaml
 from pydantic import Field
 
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import Kernel, World
+from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config.load import make_section, read_yaml
 from hpc_fl.config.section import Section
@@ -80,10 +80,10 @@ class Machine(Section):
     kernels: dict[str, KernelSpeed]
     step: Estimate | None = None
 
-    def world(self, ranks: int, nodes: int) -> World:
+    def world(self, ranks: int, nodes: int) -> ClusterModel:
         """So many ranks, spread evenly over so many of these nodes."""
         per_node = -(-ranks // nodes)
-        return World(
+        return ClusterModel(
             ranks,
             self.between.link,
             {name: speed.kernel for name, speed in self.kernels.items()},

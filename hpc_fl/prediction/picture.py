@@ -6,7 +6,7 @@ from typing import Final
 
 from rich.table import Table
 
-from hpc_fl.prediction.forecast import Round
+from hpc_fl.prediction.forecast import RoundForecast
 from hpc_fl.prediction.machine import Machine
 from hpc_fl.telemetry.units import format_bytes, format_seconds, plain_table
 
@@ -16,7 +16,7 @@ _WIDTH: Final = 30
 _SHADES: Final = "█▓░"
 
 
-def table_of(rounds: Sequence[Round]) -> Table:
+def table_of(rounds: Sequence[RoundForecast]) -> Table:
     """A line for each codec and way to exchange, the configured one first."""
     table = plain_table("codec", "by", *PHASES, "round", "sent", "agreed after", words=2)
     for one in rounds:
@@ -27,7 +27,7 @@ def table_of(rounds: Sequence[Round]) -> Table:
     return table
 
 
-def growth_of(by_ranks: Mapping[int, Round]) -> Table:
+def growth_of(by_ranks: Mapping[int, RoundForecast]) -> Table:
     """The configured round on more and more ranks, with a bar of its phases."""
     longest = max(one.seconds for one in by_ranks.values()) or 1.0
     table = plain_table(
@@ -57,7 +57,7 @@ def _plain(value: float) -> str:
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
-def draw(by_ranks: Mapping[int, Sequence[Round]], path: Path) -> None:
+def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
     """Writes a picture (PNG or SVG): phases of the configured round, and what encoding and exchanging take by
     each codec and way, against the ranks. Raises :class:`HpcFlError` without matplotlib, and where the file
     cannot be written.

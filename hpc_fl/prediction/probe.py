@@ -10,12 +10,12 @@ from typing import Final
 import numpy as np
 import torch
 
-from hpc_fl.assemble import make_site
+from hpc_fl.assemble import make_context
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.collectives.probe import bandwidths, kernels, latencies
 from hpc_fl.collectives.reduction import reduction
-from hpc_fl.collectives.world import World
+from hpc_fl.collectives.world import ClusterModel
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.measured import slowest
 from hpc_fl.comm.runtime import available_cores
@@ -71,7 +71,7 @@ def measure_machine(
         within = _link(transport, near, ASSUMED.within)
         with closing(transport.split(near.rank)) as far:
             between = _link(transport, far if near.rank == 0 else None, ASSUMED.between)
-    world = World(
+    world = ClusterModel(
         transport.size,
         between.link if len(set(hosts)) > 1 else within.link,
         {},
@@ -117,7 +117,7 @@ def _link(transport: Transport, group: Transport | None, otherwise: LinkSpeed) -
     return LinkSpeed(latency=estimate(found[0].tolist()), bandwidth=estimate(speeds, best=max))
 
 
-def _speeds(transport: Transport, world: World) -> dict[str, KernelSpeed]:
+def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]:
     """Every codec's kernels on a core, as fast as they are in whole calls."""
     repeated = [kernels(transport, _FURTHER) for _ in range(_TIMES)]
     speeds = {
@@ -136,7 +136,7 @@ def _speeds(transport: Transport, world: World) -> dict[str, KernelSpeed]:
     return speeds
 
 
-def _in_calls(transport: Transport, world: World, codec: Codec) -> Estimate | None:
+def _in_calls(transport: Transport, world: ClusterModel, codec: Codec) -> Estimate | None:
     """How many times as long as alone the kernels take in a reduction, which also looks for NaN, keeps
     residuals and touches memory that no cache holds; None where that cannot be told.
     """
@@ -167,7 +167,7 @@ def _times(alone: Estimate, slower: Estimate) -> Estimate:
 def _step(transport: Transport, config: Config, crowding: float) -> Estimate:
     """Seconds of a party's local step as ``config`` describes it, where every rank has a place."""
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
-    site = make_site(config.model_copy(update={"training": training}), transport, Spans())
+    site = make_context(config.model_copy(update={"training": training}), transport, Spans())
     parties, received = site.parties.store.party_ids[:_PARTIES], site.model.values.clone()
     gpus = [device for device in site.model.devices if device.type == "cuda"]
     taken: list[float] = []

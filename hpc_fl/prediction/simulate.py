@@ -14,7 +14,7 @@ from pydantic import Field
 
 from hpc_fl.config.section import Section
 from hpc_fl.limits import Count, NotNegative, Positive
-from hpc_fl.prediction.forecast import Round
+from hpc_fl.prediction.forecast import RoundForecast
 
 _MEAN, _DEVIATION = math.sqrt(2 / math.pi), math.sqrt(1 - 2 / math.pi)
 """Of the magnitude of a normal variable."""
@@ -46,7 +46,7 @@ class Scenario(Section):
 
 
 @dataclass(frozen=True)
-class Outcome:
+class SimulationResult:
     """``ends``: by round, the second at which the last rank has finished it; ``waited``: the mean share of
     the time in which a rank that lives waits for others; ``dead``: ranks that died.
     """
@@ -56,7 +56,7 @@ class Outcome:
     dead: int
 
 
-def simulate(scenario: Scenario, round_: Round, ranks: int, steps: float = 1.0) -> Outcome:
+def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float = 1.0) -> SimulationResult:
     """The rounds of a run of which ``round_`` is one on equal ranks, with ``steps`` local steps each."""
     rng = np.random.default_rng(scenario.seed)
     slow = np.where(rng.random(ranks) < scenario.stragglers, scenario.slowdown, 1.0)
@@ -83,7 +83,7 @@ def simulate(scenario: Scenario, round_: Round, ranks: int, steps: float = 1.0) 
     living = deaths > total
     working = float(busy[:, living].sum()) / max(1, int(living.sum()))
     waited = 1 - (working + round_.exchange * len(ends)) / total if total else 0.0
-    return Outcome(tuple(ends), max(0.0, waited), ranks - int(living.sum()))
+    return SimulationResult(tuple(ends), max(0.0, waited), ranks - int(living.sum()))
 
 
 def _exchanged(start: _Floats, deaths: _Floats, seconds: _Floats, notice: float) -> _Floats:

@@ -17,7 +17,7 @@ _GAPS_AT_ONCE: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class PrivateBatch:
     """The samples of one noisy gradient.
 
     Attributes:
@@ -34,7 +34,7 @@ class Batch:
 class Sampler(Protocol):
     """Draws a party's batches."""
 
-    def draw(self, step: int) -> Batch:
+    def draw(self, step: int) -> PrivateBatch:
         """Return the batch for one gradient in a local step. Call it again for each further gradient."""
         ...
 
@@ -50,9 +50,9 @@ class ShuffleSampler:
     def __init__(self, plan: BatchPlan, uses: SampleUses) -> None:
         self._plan, self._uses = plan, uses
 
-    def draw(self, step: int) -> Batch:
+    def draw(self, step: int) -> PrivateBatch:
         rows = self._plan.rows[step, 0, : self._plan.sizes[step, 0]]
-        return Batch(torch.from_numpy(rows), len(rows), self._uses.add(rows))
+        return PrivateBatch(torch.from_numpy(rows), len(rows), self._uses.add(rows))
 
 
 class PoissonSampler:
@@ -73,14 +73,14 @@ class PoissonSampler:
         self._included = np.empty(0, np.int64)
         """Positions in an endless row of independent trials. Each batch consumes ``samples`` trials."""
 
-    def draw(self, step: int) -> Batch:
+    def draw(self, step: int) -> PrivateBatch:
         if self._expected == self._samples:
-            return Batch(torch.arange(self._samples), self._expected, 1)
+            return PrivateBatch(torch.arange(self._samples), self._expected, 1)
         while not len(self._included) or self._included[-1] < self._samples:
             self._extend()
         size = self._included.searchsorted(self._samples)
         rows, self._included = self._included[:size], self._included[size:] - self._samples
-        return Batch(torch.from_numpy(rows), self._expected, 1)
+        return PrivateBatch(torch.from_numpy(rows), self._expected, 1)
 
     def _extend(self) -> None:
         """Draw the geometric gaps between included samples, so that the time grows with the batch only."""

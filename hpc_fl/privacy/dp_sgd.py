@@ -22,14 +22,14 @@ from torch import Tensor
 
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
-from hpc_fl.privacy.batches import Batch, PoissonSampler, Sampler, ShuffleSampler
+from hpc_fl.privacy.batches import PoissonSampler, PrivateBatch, Sampler, ShuffleSampler
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.per_sample import Chunk, PerSampleGradients
 from hpc_fl.privacy.record import Event, Group, PrivacyRecord, SampleUses
 from hpc_fl.training.batches import BatchPlan
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalBuffers, LocalWork, step_count
-from hpc_fl.training.loop import LoopExecutor, Step, Stepper
+from hpc_fl.training.loop import LocalStepper, LoopExecutor, Step
 from hpc_fl.training.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.upload import upload
@@ -133,7 +133,7 @@ class PrivateBackward:
         event = Event("sample", multiplier, "replace_one")
         self._mechanism = GaussianMechanism(norm, event, record or PrivacyRecord())
         self._group: Group = None
-        self._batch: Batch | None = None
+        self._batch: PrivateBatch | None = None
         self._warned: set[Group] = set()
 
     def of_party(self, party: int, event: Event) -> Self:
@@ -142,7 +142,7 @@ class PrivateBackward:
         bound._group, bound._mechanism = party, replace(self._mechanism, event=event)
         return bound
 
-    def on_batch(self, x: Tensor, y: Tensor, batch: Batch) -> Tensor:
+    def on_batch(self, x: Tensor, y: Tensor, batch: PrivateBatch) -> Tensor:
         """Run the backward pass on a batch of the samples ``x`` and ``y``, with its divisor and its cost."""
         rows = upload(batch.rows, x.device)
         self._batch = batch
@@ -228,7 +228,7 @@ class PrivateExecutor(LoopExecutor):
         def evaluate(step: int) -> Tensor:
             return backward.on_batch(x, y, sampler.draw(step))
 
-        def take(stepper: Stepper, step: int) -> Tensor:
+        def take(stepper: LocalStepper, step: int) -> Tensor:
             loss = evaluate(step)
             if not self._work.optimizer.searches:
                 stepper.step(loss)

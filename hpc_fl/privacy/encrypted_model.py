@@ -16,7 +16,7 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
-from hpc_fl.privacy.integers import Integers, exponents_of
+from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 from hpc_fl.telemetry.ledger import Ledger
 
 _ASKED, _LENGTH, _MESSAGE = 4720, 4721, 4722
@@ -47,7 +47,7 @@ class EncryptedModel:
         self._ledger, self._bound = ledger or Ledger(), bound
         self._scheme = EncryptedSum(transport, self._ledger, adder=server, scheme=scheme).scheme
         self._most, self._terms = most, 1
-        self._integers = Integers(32, most + 1)
+        self._integers = FixedPoint(32, most + 1)
         self._exponents = exponents_of(np.full(self._n, bound, np.float32))
         self._model = self._encrypted(initial) if transport.rank == server else b""
 

@@ -17,9 +17,9 @@ from hpc_fl.collectives.dense.algorithm import Floats
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import PrivacyError
-from hpc_fl.privacy.integers import Integers
+from hpc_fl.privacy.fixed_point import FixedPoint
+from hpc_fl.privacy.homomorphic import SCHEMES, HomomorphicScheme
 from hpc_fl.privacy.masks import agree
-from hpc_fl.privacy.schemes import SCHEMES, Scheme
 from hpc_fl.privacy.secure_sum import SecureSum, add_noise
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -46,7 +46,7 @@ class EncryptedSum(SecureSum):
     def needed(self) -> int:
         return 1
 
-    def _share_key(self, kind: type[Scheme]) -> Scheme:
+    def _share_key(self, kind: type[HomomorphicScheme]) -> HomomorphicScheme:
         transport, rank = self._transport, self._transport.rank
         maker = next(one for one in range(transport.size) if one != self._adder)
         if rank == maker:
@@ -76,7 +76,7 @@ class EncryptedSum(SecureSum):
             raise PrivacyError("encrypted sum: the rank that adds up has parties of its own")
 
     def _sum_on_grid(
-        self, array: Floats, integers: Integers, exponents: NDArray[np.int8], deviation: float
+        self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under encryption, after each rank has added its share of the noise on the grid."""
         transport, here = self._transport, self._transport.rank in self.present

@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.privacy.masks import Stream
+from hpc_fl.privacy.masks import KeyStream
 
 _CHUNK: Final = 1 << 14
 """The number of 64-bit words that are drawn and processed at once, so that they stay in cache."""
@@ -29,7 +29,7 @@ class Uniform:
     """
 
     def __init__(self, key: bytes | None = None) -> None:
-        self._stream, self._next = Stream(key or secrets.token_bytes(32)), 0
+        self._stream, self._next = KeyStream(key or secrets.token_bytes(32)), 0
 
     def __call__(self, count: int) -> NDArray[np.float64]:
         """Return the next ``count`` numbers."""

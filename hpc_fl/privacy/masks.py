@@ -27,7 +27,7 @@ def agree(mine: X25519PrivateKey, theirs: bytes, purpose: bytes) -> bytes:
     return HKDF(SHA256(), 32, salt=None, info=purpose).derive(shared)
 
 
-class Stream:
+class KeyStream:
     """Words by AES-256 in counter mode; any part of them can be made without those before it."""
 
     def __init__(self, key: bytes) -> None:

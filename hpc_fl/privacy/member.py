@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from hpc_fl.errors import PrivacyError
-from hpc_fl.privacy.masks import Stream, agree
+from hpc_fl.privacy.masks import KeyStream, agree
 from hpc_fl.privacy.shamir import SHARE, join, split, weights_at
 
 SEALED: Final = 2 * SHARE + 16
@@ -87,9 +87,9 @@ class Member:
             plain = self._cipher(place, place, self.place).decrypt(_NONCE, text, None)
             self._held[place] = int.from_bytes(plain[:SHARE]), int.from_bytes(plain[SHARE:])
 
-    def masks(self) -> list[tuple[Stream, bool]]:
+    def masks(self) -> list[tuple[KeyStream, bool]]:
         """Words that it adds to its numbers, or subtracts where that is said."""
-        return [(Stream(self._seed), False), *_pairs(self.place, self._key, self._publics, self._held)]
+        return [(KeyStream(self._seed), False), *_pairs(self.place, self._key, self._publics, self._held)]
 
     def open(self, present: Set[int]) -> dict[int, int]:
         """By member, its share of one of the two secrets, once it is known whose numbers are in the sum."""
@@ -106,7 +106,7 @@ def left_over(
     present: Set[int],
     opened: Mapping[int, Mapping[int, int]],
     threshold: int,
-) -> list[tuple[Stream, bool]]:
+) -> list[tuple[KeyStream, bool]]:
     """What takes off what the sum of those ``present`` still has on it: words to add, or to subtract where
     that is said.
 
@@ -115,11 +115,11 @@ def left_over(
     if len(opened) < threshold:
         raise PrivacyError(f"secure sum: {len(opened)} members helped to open it; {threshold} are needed")
     holders, numbers = sorted(opened)[:threshold], {place: i for i, place in enumerate(sorted(publics))}
-    weights, found = weights_at([numbers[holder] for holder in holders]), list[tuple[Stream, bool]]()
+    weights, found = weights_at([numbers[holder] for holder in holders]), list[tuple[KeyStream, bool]]()
     for place in opened[holders[0]]:
         secret = join({holder: opened[holder][place] for holder in holders}, weights)
         if place in present:
-            found.append((Stream(secret), True))
+            found.append((KeyStream(secret), True))
         else:  # what it would have added itself is missing from the sum
             found += _pairs(place, X25519PrivateKey.from_private_bytes(secret), publics, present)
     return found
@@ -127,12 +127,12 @@ def left_over(
 
 def _pairs(
     place: int, key: X25519PrivateKey, publics: Mapping[int, Public], others: Iterable[int]
-) -> list[tuple[Stream, bool]]:
+) -> list[tuple[KeyStream, bool]]:
     """The words that a member has in common with each of the others: the lower adds, the higher subtracts."""
     found = []
     for other in sorted(others):
         if other != place:
             low, high = sorted((place, other))
             purpose = b"hpc_fl mask" + publics[low].mask + publics[high].mask
-            found.append((Stream(agree(key, publics[other].mask, purpose)), place > other))
+            found.append((KeyStream(agree(key, publics[other].mask, purpose)), place > other))
     return found

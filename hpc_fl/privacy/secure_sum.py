@@ -25,9 +25,9 @@ from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, dense_bytes
 from hpc_fl.collectives.dense.ring import Course, Ring
 from hpc_fl.comm.transport import Transport
+from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 from hpc_fl.privacy.gaussian import discrete_gaussian
-from hpc_fl.privacy.integers import Integers, exponents_of
-from hpc_fl.privacy.masks import Stream, Words
+from hpc_fl.privacy.masks import KeyStream, Words
 from hpc_fl.privacy.member import SEALED, Member, Public, left_over
 from hpc_fl.privacy.shamir import SHARE
 from hpc_fl.telemetry.ledger import Ledger
@@ -109,7 +109,7 @@ class SecureSum(Algorithm):
         self._noise = _NO_NOISE
         if transport.size == 1 and not deviation:
             return
-        integers, here = Integers(self._bits, transport.size), transport.rank in self.present
+        integers, here = FixedPoint(self._bits, transport.size), transport.rank in self.present
         if bound:
             exponents = exponents_of(np.full_like(array, bound))
             deviation *= integers.unit(bound)
@@ -130,7 +130,7 @@ class SecureSum(Algorithm):
             self._sum_words(integers.view(np.uint32), lambda _: None, lambda _: None)
 
     def _sum_on_grid(
-        self, array: Floats, integers: Integers, exponents: NDArray[np.int8], deviation: float
+        self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
         in_place = integers.each == 1
@@ -187,7 +187,7 @@ class SecureSum(Algorithm):
             member.take({place: received[place].tobytes() for place in publics if place != rank})
         return publics, member
 
-    def _open(self, publics: Mapping[int, Public], member: Member | None) -> list[tuple[Stream, bool]]:
+    def _open(self, publics: Mapping[int, Public], member: Member | None) -> list[tuple[KeyStream, bool]]:
         """Reconstruct the masks that remain on the sum from the shares of the present members."""
         mine = {} if member is None else member.open(self.present)
         said = self._from_all(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
@@ -214,7 +214,7 @@ def add_noise(words: Words, deviation: float) -> None:
         words += discrete_gaussian(deviation, len(words)).astype(np.int32).view(np.uint32)
 
 
-def _put_on(masks: Sequence[tuple[Stream, bool]], words: Words, part: slice) -> None:
+def _put_on(masks: Sequence[tuple[KeyStream, bool]], words: Words, part: slice) -> None:
     for stream, subtract in masks:
         stream.add(words[part], part.start, subtract=subtract)
 

@@ -45,8 +45,16 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         "state": "NodeStates=PartyStates",
     },
     "hpc_fl.collectives.dense": {"collectives": "DenseAllreduce dense_bytes"},
+    "hpc_fl.collectives.sharded": {"collectives.ownership": "Ownership=ShardOwnership"},
     "hpc_fl.comm": {"comm.threads.transport": "InProcessTransport run_ranks solo"},
     "hpc_fl.comm.staging": {"comm.buffers": "on_device=is_device_buffer"},
+    "hpc_fl.config.run": {
+        "config.cohort": "All Cohort FixedRounds Lazy=LazySection Norm Poisson=PoissonSection PowerOfChoice",
+        "config.schema": (
+            "Checkpoint=CheckpointSection Comm Device Evaluate Parallel Stop StudentSection Telemetry"
+        ),
+        "config.timing": "Attack Pace Simulate Ssp",
+    },
     "hpc_fl.config.section": {"limits": "Count Fraction NotNegative Positive Share"},
     "hpc_fl.data": {
         "data.picture": "draw label_matrix table",
@@ -79,7 +87,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         "topology.graph": "Edge",
         "topology.topology": "periodic",
     },
-    "hpc_fl.training.executor": {"strategies.earlier": "Correction"},
+    "hpc_fl.training.executor": {"strategies.legacy": "Correction"},
 }
 """By package: where its old names are today, OLD=NEW where they are called otherwise."""
 

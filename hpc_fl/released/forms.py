@@ -16,7 +16,7 @@ from hpc_fl.gossip import Placement
 from hpc_fl.resilience.files import FileRecord
 from hpc_fl.resilience.lazy import materialize_all
 from hpc_fl.resilience.tensor_file import open_tensors
-from hpc_fl.state import PartyStates, part_of_parties
+from hpc_fl.state import PartyStates, party_substates
 from hpc_fl.telemetry import totals
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Graph, Topology, varying
@@ -81,7 +81,7 @@ def endless(name: str, size: int, graph: Callable[[int], Graph], window: int | N
 
 def part(parties: PartyStates, prefix: str) -> PartyStates:
     """The party state whose names start with ``prefix``, without it; parties that have none are absent."""
-    return part_of_parties(parties, prefix.removesuffix("."))
+    return party_substates(parties, prefix.removesuffix("."))
 
 
 def read_tensors(path: Path, record: FileRecord, wanted: Callable[[str], bool]) -> dict[str, Tensor]:

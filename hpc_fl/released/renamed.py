@@ -7,12 +7,36 @@ from types import ModuleType
 from typing import Any, Final
 
 MOVED: Final[dict[str, dict[str, str]]] = {
-    "assemble.pace": {"assemble.scheduler": "make_pace=in_virtual_time buffer_of=buffer_size"},
+    "assemble.before": {"assemble.resume": "Before=ResumeInfo known_before=read_resume_info"},
+    "assemble.linked": {"assemble.alignment": "Linked=AlignedTables linked=align_tables"},
+    "assemble.pace": {"assemble.scheduler": "buffer_of=buffer_size make_pace=in_virtual_time"},
+    "assemble.site": {"assemble.context": "Site=RunContext make_site=make_context"},
+    "comm.attendance": {"comm.stall_detector": "Attendance=StallDetector"},
+    "comm.tls.parcels": {"comm.tls.serialization": ""},
     "config.pairing": {
-        "config.compatibility": "problems_of=check_config problems_of_counts=check_party_counts"
+        "config.compatibility": ("problems_of=check_config problems_of_counts=check_party_counts")
     },
+    "counter": {"rng": ""},
+    "data.recipe": {"data.preprocessing": "Recipe=Preprocessor"},
+    "data.tables.separated": {
+        "data.tables.delimited": "open_separated=open_delimited read_separated=read_delimited"
+    },
+    "data.tables.words": {"data.tables.type_inference": ""},
+    "data.told": {"data.column_summary": "Told=ColumnSummary"},
+    "exchange.common": {"exchange.shared_indices": "CommonElements=SharedIndices"},
+    "exchange.elements": {
+        "exchange.personal_sparsity": ("OwnElements=PersonalSparsifier Unsent=LocalResidualSparsifier")
+    },
+    "formats": {"migrations": "Checkpoint=MigratableSnapshot Step=Migration"},
+    "models.small_weights": {"models.int8": "make_small=quantize_int8"},
+    "parallel.shards": {"parallel.tensor_parallel": "Apart=ShardedValue"},
     "privacy.budget": {"released.privacy_budget": ""},
+    "privacy.integers": {"privacy.fixed_point": "Integers=FixedPoint"},
+    "privacy.intersection": {"privacy.psi": "common=intersect"},
+    "privacy.schemes": {"privacy.homomorphic": "Scheme=HomomorphicScheme"},
     "privacy.steps": {"privacy.dp_sgd": "", "privacy.per_sample": ""},
+    "resilience.behind": {"resilience.rejoin": "read_behind=read_for_rejoin"},
+    "resilience.survival": {"resilience.elastic": "survive=run_elastic"},
     "rounds.agreed": {"rounds.global_model": "AgreedRounds=GlobalModelRounds"},
     "rounds.ahead": {"rounds.asynchronous.overlap": "Ahead=OverlapScheduler"},
     "rounds.apart": {"rounds.asynchronous.push_pull": "Apart=PushPullExecutor Legs=Pulls"},
@@ -31,10 +55,56 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     },
     "rounds.prune": {"rounds.callbacks.pruning": ""},
     "rounds.pupil": {"rounds.student": "Pupil=StudentTrainer"},
+    "strategies.earlier": {"strategies.legacy": ""},
+    "training.chances": {"training.binary_metrics": "area=auroc"},
 }
 """For each old module: the modules that hold its contents now, each with its renamed names as OLD=NEW."""
 
-RENAMED: Final[dict[str, str]] = {}
+RENAMED: Final[dict[str, str]] = {
+    "assemble": "Site=RunContext make_site=make_context",
+    "assemble.apply": "Scores=Predictions",
+    "backends.chunks": "Chunks=ChunkKernels",
+    "backends.sparse": "Sparse=SparseKernels",
+    "batch.allocation": "Request=AllocationRequest",
+    "batch.defaults": "Site=ClusterDefaults",
+    "batch.slurm": "Job=SlurmJob",
+    "batch.sweep": "Task=SweepTask",
+    "bench.kernels.cases": "Machine=KernelTarget",
+    "bench.scaling.sweep": "Table=SweepResults",
+    "collectives.agreement": "Facts=CallSignature",
+    "collectives.compressed": "Call=CollectiveCall",
+    "collectives.sparse.scheme": "Scheme=SparseScheme",
+    "collectives.sparse.split": "Split=SplitScheme",
+    "collectives.world": "World=ClusterModel",
+    "compression.specs": "Selection=SparsitySpec",
+    "config.training": "Cocoa=CocoaSection Towers=TowersSection",
+    "data": "Recipe=Preprocessor",
+    "data.tables": "read_separated=read_delimited",
+    "exchange": "Mixed=ExchangeResult",
+    "exchange.exchange": "Exchanging=PendingExchange Mixed=ExchangeResult",
+    "exchange.outbox": "Facts=RoundTotals",
+    "gossip.columns": "Columns=SegmentMixer",
+    "gossip.encoded": "Arrivals=IncomingPayloads",
+    "horovod.combine": "Options=ReduceOptions",
+    "horovod.request": "Request=CollectiveRequest",
+    "horovod.world": "World=HorovodWorld",
+    "models": "Ensemble=EnsembleModule",
+    "models.ensemble": "Ensemble=EnsembleModule",
+    "prediction.forecast": "Round=RoundForecast",
+    "prediction.job": "Job=Workload",
+    "prediction.simulate": "Outcome=SimulationResult",
+    "privacy.masks": "Stream=KeyStream",
+    "rounds.vertical": "Apart=LocalColumns",
+    "state": (
+        "part_of=substate part_of_parties=party_substates parties_together=flatten_party_states "
+        "together=flatten_state"
+    ),
+    "strategies": "Local=LocalWorkResult",
+    "strategies.decentralised": "Local=LocalWorkResult",
+    "strategies.specs": "Spec=StrategySpec",
+    "strategies.streams": "Local=PartyModel",
+    "training.context": "serving=with_round",
+}
 """For each module that has not moved: its renamed names as OLD=NEW."""
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import yaml
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.formats import config_of_today, unsaid_format
+from hpc_fl.migrations import config_of_today, unsaid_format
 from hpc_fl.report.folder import RunRecords, read_run
 from hpc_fl.rundir import RunDir
 

@@ -28,7 +28,7 @@ from torch import Tensor
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.formats import FORMAT
+from hpc_fl.migrations import FORMAT
 from hpc_fl.resilience import layout
 from hpc_fl.resilience.agreement import Turn, on_every, on_root
 from hpc_fl.resilience.files import (
@@ -57,7 +57,7 @@ class Snapshot:
     parties hosted on this rank, by party id; `hosted` names all that are, with or without state, so that a
     party that a checkpoint lacks is known to be an error. Tensors may be of any shape (0-d and empty too), on
     any device, and views of one buffer. `meta` is JSON: keys are text (refused otherwise), tuples come back
-    as lists. `format`: that of the tensors, see hpc_fl/formats.py.
+    as lists. `format`: that of the tensors, see hpc_fl/migrations.py.
     """
 
     round: int

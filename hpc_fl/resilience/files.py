@@ -17,7 +17,7 @@ import torch
 from pydantic import TypeAdapter
 from torch import Tensor
 
-from hpc_fl import formats
+from hpc_fl import migrations
 from hpc_fl.errors import CheckpointError
 from hpc_fl.resilience.lazy import byte_chunks
 
@@ -133,7 +133,7 @@ def _chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
 @dataclass(frozen=True, slots=True)
 class Manifest:
     """`files` by name; `parties`: the file that holds each party's state; `stateless`: the other parties, as
-    the arguments of `range`; `round` and `meta` of the snapshot; `run_format`: see hpc_fl/formats.py.
+    the arguments of `range`; `round` and `meta` of the snapshot; `run_format`: see hpc_fl/migrations.py.
 
     On disk it is one JSON object whose first line holds the SHA-256 of all bytes after that line.
     """
@@ -143,7 +143,7 @@ class Manifest:
     files: dict[str, FileRecord]
     parties: dict[int, str]
     stateless: list[tuple[int, int, int]] = field(default_factory=list)
-    run_format: int = formats.FORMAT
+    run_format: int = migrations.FORMAT
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest file; CheckpointError when `meta` is not JSON with string keys."""
@@ -172,7 +172,7 @@ class Manifest:
                 )
             body.setdefault("run_format", 2 if "stateless" in body else 1)
             if type(body["run_format"]) is int:
-                formats.require_known(source, body["run_format"])
+                migrations.require_known(source, body["run_format"])
             return TypeAdapter(cls).validate_python(body)
         except (ValueError, KeyError, TypeError) as error:
             raise DamagedError(f"{MANIFEST} cannot be understood: {' '.join(str(error).split())}") from error

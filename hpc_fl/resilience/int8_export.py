@@ -4,13 +4,13 @@ from functools import partial
 
 from torch import Tensor
 
-from hpc_fl.models.small_weights import make_small
+from hpc_fl.models.int8 import quantize_int8
 from hpc_fl.resilience.lazy import CHUNK, LazyTensor, materialize, read_range
 from hpc_fl.state import State
 
 
 def quantize_lazily(state: State) -> dict[str, Tensor]:
-    """Return the result of :func:`make_small` as lazy tensors. Each row is quantised independently."""
+    """Return the result of :func:`quantize_int8` as lazy tensors. Each row is quantised independently."""
     result: dict[str, Tensor] = {}
     for name, tensor in state.items():
         if tensor.ndim == 0 or tensor.numel() == 0:
@@ -24,7 +24,7 @@ def quantize_lazily(state: State) -> dict[str, Tensor]:
 
 def _quantize_rows(name: str, tensor: Tensor, first: int, last: int) -> dict[str, Tensor]:
     width = tensor.numel() // len(tensor)
-    return make_small({name: read_range(tensor, first * width, last * width).view(-1, *tensor.shape[1:])})
+    return quantize_int8({name: read_range(tensor, first * width, last * width).view(-1, *tensor.shape[1:])})
 
 
 def _read(name: str, tensor: Tensor, key: str, like: Tensor, start: int, stop: int) -> Tensor:

@@ -14,7 +14,7 @@ from hpc_fl.resilience.files import DamagedError, write_tensors
 from hpc_fl.resilience.lazy import Range, concatenated, materialize_all
 from hpc_fl.resilience.tensor_file import open_tensors
 from hpc_fl.resilience.torch_file import write_torch_file
-from hpc_fl.state import part_of
+from hpc_fl.state import substate
 
 FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
     "safetensors": write_tensors,
@@ -145,12 +145,12 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
     if not snapshot.hosted:
         raise CheckpointError(f"--party: what {party} keeps is not in {folder}; is it at its own site?")
     state = read_model(folder, lazy=True)
-    if state is not None and (member := part_of(state, f"members.{known[party]}")):
+    if state is not None and (member := substate(state, f"members.{known[party]}")):
         return member  # of an ensemble
     kept = snapshot.parties.get(known[party], {})
     if state == {}:  # nobody has a whole model
         return kept
-    found = part_of(kept, "buffer")
+    found = substate(kept, "buffer")
     for parts in _WHOLE:
         if parts[0] in kept and state is not None:
             if not snapshot.meta.get("layout"):

@@ -15,12 +15,12 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.counter import key
 from hpc_fl.data import PartyStore
 from hpc_fl.multidevice import place_like
+from hpc_fl.rng import key
 from hpc_fl.robust.aggregator import Aggregator
 from hpc_fl.robust.attribution import Spread, contributions
-from hpc_fl.training.context import Round, serving
+from hpc_fl.training.context import Round, with_round
 from hpc_fl.training.losses import IGNORED
 from hpc_fl.training.seeding import Stream
 
@@ -63,11 +63,13 @@ class Attacked:
     round: ClassVar[Round] = Round()
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        return serving(self.aggregator, self.round)(self._forge(rows), weights)
+        return with_round(self.aggregator, self.round)(self._forge(rows), weights)
 
     def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
         """Return the updates, forged ones included, as far as the rule has admitted them."""
-        return contributions(serving(self.aggregator, self.round), self._forge(rows), weights, result, spread)
+        return contributions(
+            with_round(self.aggregator, self.round), self._forge(rows), weights, result, spread
+        )
 
     def _forge(self, rows: Tensor) -> Tensor:
         attacks = torch.tensor([party < self.parties for party in self.round.counted], device=rows.device)

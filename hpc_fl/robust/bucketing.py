@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.counter import key
+from hpc_fl.rng import key
 from hpc_fl.robust.aggregator import Aggregator
 from hpc_fl.robust.attribution import Spread, contributions
 from hpc_fl.training.context import Round

@@ -11,7 +11,7 @@ from torch import Tensor
 from hpc_fl.robust.aggregator import Aggregator
 from hpc_fl.robust.attribution import Spread, contributions
 from hpc_fl.robust.median import FEWEST_FOR_MEDIAN, Median
-from hpc_fl.training.context import Round, serving
+from hpc_fl.training.context import Round, with_round
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Quorum:
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         if len(rows) >= self.fewest:
-            return serving(self.aggregator, self.round)(rows, weights)
+            return with_round(self.aggregator, self.round)(rows, weights)
         padding = [torch.zeros_like(rows[0])] * (FEWEST_FOR_MEDIAN - len(rows))
         return Median()(torch.stack([*rows, *padding]), weights)
 
@@ -40,5 +40,5 @@ class Quorum:
         """Return the updates as far as they were admitted. Fewer than three all count as ``result``."""
         if len(rows) < FEWEST_FOR_MEDIAN:
             return rows.zero_()
-        rule = serving(self.aggregator, self.round) if len(rows) >= self.fewest else Median()
+        rule = with_round(self.aggregator, self.round) if len(rows) >= self.fewest else Median()
         return contributions(rule, rows, weights, result, spread)

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
-from hpc_fl.counter import extend_keys, key
+from hpc_fl.rng import extend_keys, key
 from hpc_fl.training.executor import Trained
 from hpc_fl.training.seeding import Stream
 

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from hpc_fl.exchange import Exchange, Mixed, Updates
+from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.flat import STATISTICS
 from hpc_fl.multidevice import concatenate
@@ -26,10 +26,10 @@ from hpc_fl.rounds.registry import RoundState
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.rounds.selection import Selection
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies import earlier
+from hpc_fl.strategies import legacy
 from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
-from hpc_fl.training.context import Round, round_of, serving
+from hpc_fl.training.context import Round, round_of, with_round
 from hpc_fl.training.evaluate import Evaluator, Scores
 from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, rows_of
 from hpc_fl.training.hooks import chain_hooks
@@ -96,7 +96,7 @@ class GlobalModelRounds(Rounds):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._hosted = self.hosted if isinstance(self.hosted, range) else frozenset(self.hosted)
-        self.strategy = earlier.agreed(self.strategy)
+        self.strategy = legacy.agreed(self.strategy)
         self._server_state = self._initial_server_state()
         self._party_state: PartyStates = {}
         self._rollback = self.registry.rollback
@@ -134,7 +134,7 @@ class GlobalModelRounds(Rounds):
         super().renew(cohort)
         self._total_weight = float(self.strategy.weights(self.samples * self.tokens).sum())
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         self.scheduler.begin_round(round_, self.params, self._background_hook)
         with self.spans("train"):  # in real time, this waits for parties to finish
             cohort = self.cohort(round_)
@@ -149,7 +149,7 @@ class GlobalModelRounds(Rounds):
             robust=self.exchange.robust,
             sparse=self.exchange.sparse,
         )
-        strategy = serving(self.strategy, context)
+        strategy = with_round(self.strategy, context)
         self.exchange.serve(
             context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
         )
@@ -176,7 +176,7 @@ class GlobalModelRounds(Rounds):
                 own.update(strategy.reconcile(before[party], delivery, self._server_state))
             self.selection.reconcile(party, delivery)
 
-    def _server_step(self, strategy: Strategy, context: Round, mixed: Mixed, total: float) -> None:
+    def _server_step(self, strategy: Strategy, context: Round, mixed: ExchangeResult, total: float) -> None:
         """Apply the aggregate to the global model, identically on every rank."""
         means = {name: mean for name, mean in mixed.buffers.items() if name != STATISTICS}
         self.selection.complete(means, mixed.weight / total if total else 0.0)
@@ -185,7 +185,7 @@ class GlobalModelRounds(Rounds):
         with self.spans("decode"), unmoved(self._without_gradient(mixed.buffers)):
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)
-            serving(strategy, ended).apply(
+            with_round(strategy, ended).apply(
                 self.params[: self.model.shared], mixed.buffers, self._server_state
             )
             if STATISTICS in mixed.buffers:
@@ -213,7 +213,7 @@ class GlobalModelRounds(Rounds):
 
     def _background_hook(self) -> StepHook | None:
         """Return the step hook for parties that start before their round and its cohort are known."""
-        strategy = serving(self.strategy, Round(agreed=self.params))
+        strategy = with_round(self.strategy, Round(agreed=self.params))
         return chain_hooks([strategy.hook(self._server_state, self._party_state), self.callbacks.step_hook()])
 
     def _updates(self, strategy: Strategy, mine: Sequence[int], round_: int) -> Iterator[Updates]:

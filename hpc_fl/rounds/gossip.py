@@ -16,16 +16,16 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.exchange import GossipExchange, Mixed, Transforms
+from hpc_fl.exchange import ExchangeResult, GossipExchange, Transforms
 from hpc_fl.exchange.outbox import all_finite, finite_rows
 from hpc_fl.flat import STATISTICS
 from hpc_fl.multidevice import concatenate
 from hpc_fl.resilience.lazy import copy_into, materialize
 from hpc_fl.rounds.placement import model_placement
 from hpc_fl.rounds.rounds import Rounds
-from hpc_fl.strategies import earlier
-from hpc_fl.strategies.decentralised import MODEL, Decentralised, Local, Own, rows_of
-from hpc_fl.training.context import round_of, serving
+from hpc_fl.strategies import legacy
+from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, rows_of
+from hpc_fl.training.context import round_of, with_round
 from hpc_fl.training.evaluate import ConsensusEvaluator, Scores
 from hpc_fl.training.executor import LocalWork, Trained
 
@@ -48,7 +48,7 @@ class GossipRounds(Rounds):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.strategy = earlier.decentralised(self.strategy)
+        self.strategy = legacy.decentralised(self.strategy)
         model, count = self.model, len(self.hosted)
         self._place = {party: place for place, party in enumerate(self.hosted)}
         self.rows = rows_of(self.strategy, model.values[: model.shared], count)
@@ -97,13 +97,13 @@ class GossipRounds(Rounds):
             if party not in self._gone:
                 self.strategy.parties_gone(own)
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         cohort = tuple(party for party in self.cohort(round_) if party not in self._gone)
         present = None if len(cohort) == len(self.samples) else frozenset(cohort)
         alike, parties = np.ones(len(cohort), np.float32), float(len(self.samples))
         context = round_of(self.work, round_, cohort, self.samples, alike, parties)
         self.transforms.serve(context)
-        strategy = serving(self.strategy, context)
+        strategy = with_round(self.strategy, context)
         mixed = {name: rows.clone() for name, rows in self.rows.items()} if self.strategy.overlap else None
         under_way = None if mixed is None else self.exchange.start(mixed, round_, present)
         rates: dict[int, float] = {}
@@ -152,7 +152,7 @@ class GossipRounds(Rounds):
 
     def _take_in(
         self, strategy: Decentralised, trained: Trained, rate: float
-    ) -> Iterator[tuple[int, Local, float]]:
+    ) -> Iterator[tuple[int, LocalWorkResult, float]]:
         """Takes what parties have trained into their buffers; gives each with its work and its loss."""
         sound = [True] * len(trained.party_ids)
         if not all_finite(trained.loss, {"update": trained.update}):
@@ -168,7 +168,7 @@ class GossipRounds(Rounds):
             update, _, change = update.tensor_split([self.model.shared, self.model.trainable])
             for statistics in self._statistics.values():
                 statistics[self._place[party]].add_(change).mul_(strategy.mass(own))
-            local = Local(update, rate * steps[place], sound[place])
+            local = LocalWorkResult(update, rate * steps[place], sound[place])
             strategy.before_mixing(own, local)
             yield party, local, float(trained.loss[place])
 

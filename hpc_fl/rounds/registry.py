@@ -23,7 +23,7 @@ from torch import Tensor
 from hpc_fl.errors import CheckpointError
 from hpc_fl.resilience.lazy import copy_into, materialize
 from hpc_fl.rounds.rollback import PartyStateRollback
-from hpc_fl.state import PartyStates, State, part_of, part_of_parties, parties_together, together
+from hpc_fl.state import PartyStates, State, flatten_party_states, flatten_state, party_substates, substate
 
 T = TypeVar("T")
 
@@ -214,12 +214,12 @@ class StateRegistry:
     def state(self) -> RoundState:
         """Return all registered state. The tensors are not copies, and are valid until the next round."""
         shared = {name: entry.save() for name, entry in self._tensors.items()}
-        shared |= together({prefix: entry.save() for prefix, entry in self._shared.items()})
+        shared |= flatten_state({prefix: entry.save() for prefix, entry in self._shared.items()})
         return RoundState(shared, self.party_state())
 
     def party_state(self) -> PartyStates:
         """Return only the parties' part of :meth:`state`."""
-        return parties_together({prefix: entry.save() for prefix, entry in self._parties.items()})
+        return flatten_party_states({prefix: entry.save() for prefix, entry in self._parties.items()})
 
     def restore(self, state: RoundState) -> None:
         """Load every component from ``state``.
@@ -235,13 +235,13 @@ class StateRegistry:
                 raise _missing(name)
             tensor.load(state.shared[name])
         for prefix, entry in self._shared.items():
-            entry.load(part_of(state.shared, prefix))
+            entry.load(substate(state.shared, prefix))
         self.restore_parties(state.parties)
 
     def restore_parties(self, states: PartyStates) -> None:
         """Load only the parties' state, from a result of :meth:`party_state`."""
         for prefix, entry in self._parties.items():
-            entry.load(part_of_parties(states, prefix))
+            entry.load(party_substates(states, prefix))
 
 
 def _add(entries: dict[str, _Entry[T]], name: str, entry: _Entry[T]) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from hpc_fl.exchange import Mixed, Transforms
+from hpc_fl.exchange import ExchangeResult, Transforms
 from hpc_fl.flat import FlatModel
 from hpc_fl.rounds.callbacks.group import CallbackGroup
 from hpc_fl.rounds.placement import model_placement, optimizer_placement
@@ -62,7 +62,7 @@ class Rounds(ABC):
         self.cohort = cohort
 
     @abstractmethod
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         """Round ``round_`` (from 0): its cohort and result, the same on every rank. ``stop``: asks all to
         stop.
         """

@@ -11,12 +11,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.counter import extend_keys, key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.exchange import Updates
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.exchange.outbox import finite_rows
 from hpc_fl.flat import STATISTICS, FlatModel
+from hpc_fl.rng import extend_keys, key
 from hpc_fl.state import PartyStates
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.measure import Measure

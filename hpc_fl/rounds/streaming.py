@@ -15,7 +15,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
-from hpc_fl.exchange import Exchange, Mixed
+from hpc_fl.exchange import Exchange, ExchangeResult
 from hpc_fl.exchange.outbox import names_everywhere, share_facts
 from hpc_fl.resilience.lazy import read_range
 from hpc_fl.resilience.resharding import EARLY
@@ -23,7 +23,7 @@ from hpc_fl.rounds.placement import model_placement
 from hpc_fl.rounds.registry import RoundState
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.streams import Local, Streams
+from hpc_fl.strategies.streams import PartyModel, Streams
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round, round_of
 from hpc_fl.training.evaluate import Evaluator, Scores
@@ -51,7 +51,7 @@ class StreamingRounds(Rounds):
         super().__post_init__()
         self.params = self.streams.agreed
         self.streams.left_out = self._left_out
-        self._own: dict[int, Local] = {}
+        self._own: dict[int, PartyModel] = {}
         self._register_state()
 
     def _register_state(self) -> None:
@@ -70,9 +70,9 @@ class StreamingRounds(Rounds):
         return {party: {"model": own.model} for party, own in self._own.items()}
 
     def _restore_local_models(self, states: PartyStates) -> None:
-        self._own = {party: Local(state["model"]) for party, state in states.items()}
+        self._own = {party: PartyModel(state["model"]) for party, state in states.items()}
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
         counts = self.samples * self.tokens
         weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
@@ -86,7 +86,7 @@ class StreamingRounds(Rounds):
         self.streams.serve = serve
         models = {party: own.model for party, own in self._own.items()}
         mine = [party for party in cohort if party in here]
-        self._own = {party: Local(models.get(party, self.params).clone()) for party in mine}
+        self._own = {party: PartyModel(models.get(party, self.params).clone()) for party in mine}
         self.causes, every, done, losses = {}, self.streams.every, 0, dict.fromkeys(mine, 0.0)
         for step in range(1, every + 1):
             now = round_ * every + step
@@ -116,7 +116,7 @@ class StreamingRounds(Rounds):
         self.causes.setdefault(party, self.model.why_left_out(update))
         self.executor.optimizers.pop(party, None)
 
-    def _ended(self, context: Round, losses: dict[int, float], stop: bool) -> Mixed:
+    def _ended(self, context: Round, losses: dict[int, float], stop: bool) -> ExchangeResult:
         """What all ranks know of the round."""
         sums = np.zeros(3)
         for party, own in self._own.items():
@@ -126,7 +126,7 @@ class StreamingRounds(Rounds):
         facts = share_facts(self.transport, self.ledger, sums, len(self.causes), stop)
         left_out = names_everywhere(self.transport, [*self.causes]) if facts.left_out else ()
         weight, loss, parties = facts.sums.sum(0).tolist()
-        return Mixed(
+        return ExchangeResult(
             buffers={},
             weight=weight,
             loss=loss / weight if weight > 0 else float("nan"),

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.counter import below, key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
+from hpc_fl.rng import below, key
 from hpc_fl.robust.consensus import median_over_ranks
 from hpc_fl.robust.norms import norm
 from hpc_fl.training.determinism import seed_generators

@@ -27,15 +27,15 @@ from torch import Tensor, nn
 from hpc_fl.comm.control import allgather_integers, broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
-from hpc_fl.counter import key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.errors import CheckpointError
-from hpc_fl.exchange import Mixed, Transforms
+from hpc_fl.exchange import ExchangeResult, Transforms
 from hpc_fl.exchange.activations import Activations
 from hpc_fl.models.towers import as_towers
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.resilience.lazy import copy_into
+from hpc_fl.rng import key
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.slots import fitting_input
 from hpc_fl.state import PartyStates
@@ -54,7 +54,7 @@ _TOWER, _TOP = "tower", "top"
 
 
 @dataclass(frozen=True)
-class Apart:
+class LocalColumns:
     """The additions of a run in which no rank has all columns.
 
     Attributes:
@@ -100,7 +100,7 @@ class VerticalRounds(Rounds):
     transforms: Transforms | None = None
     measured_by: Loss | None = None
     targets: Sequence[Target] = ()
-    apart: Apart | None = None
+    apart: LocalColumns | None = None
     mechanism: GaussianMechanism | None = None
 
     def __post_init__(self) -> None:
@@ -137,7 +137,7 @@ class VerticalRounds(Rounds):
         """The modules that this rank trains."""
         return [*self._towers.values(), *([] if self._top is None else [self._top])]
 
-    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], Mixed]:
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         before = {
             party: {name: tensor.clone() for name, tensor in state.items()}
             for party, state in self.registry.party_state().items()
@@ -156,7 +156,7 @@ class VerticalRounds(Rounds):
         if unsound:
             self.registry.restore_parties(before)
         cohort = self.cohort(round_)
-        mixed = Mixed(
+        mixed = ExchangeResult(
             buffers={},
             weight=0.0 if unsound else samples,
             loss=torch.nan if unsound else loss,

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from hpc_fl.strategies.d2 import D2 as D2
     from hpc_fl.strategies.decentralised import MODEL as MODEL
     from hpc_fl.strategies.decentralised import Decentralised as Decentralised
-    from hpc_fl.strategies.decentralised import Local as Local
+    from hpc_fl.strategies.decentralised import LocalWorkResult as LocalWorkResult
     from hpc_fl.strategies.decentralised import Own as Own
     from hpc_fl.strategies.decentralised import buffers_of as buffers_of
     from hpc_fl.strategies.decentralised import schedule_of as schedule_of
@@ -41,7 +41,9 @@ if TYPE_CHECKING:
     from hpc_fl.strategies.strategy import Strategy as Strategy
 
 _HOME: Final = {
-    **dict.fromkeys(("MODEL", "Decentralised", "Local", "Own", "buffers_of", "schedule_of"), "decentralised"),
+    **dict.fromkeys(
+        ("MODEL", "Decentralised", "LocalWorkResult", "Own", "buffers_of", "schedule_of"), "decentralised"
+    ),
     **dict.fromkeys(("FedAdagrad", "FedAdam", "FedYogi"), "fedopt"),
     "GradientTracking": "gradient_tracking", "QuasiGlobal": "quasi_global",
 }  # fmt: skip

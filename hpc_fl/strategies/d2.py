@@ -18,7 +18,7 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.strategies.decentralised import Decentralised, Local, Own
+from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import D2Spec
 
 _BEFORE: Final = "psi"
@@ -41,7 +41,7 @@ class D2(D2Spec, Decentralised):
     def parties_gone(self, own: Own) -> None:
         own.kept[_BEFORE].copy_(own.model)
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         model, before = own.model, own.kept[_BEFORE]
         correction = model - before
         torch.add(model, local.update, out=before).add_(correction)

@@ -15,7 +15,7 @@ from torch import Tensor
 from hpc_fl.errors import TopologyError
 from hpc_fl.flat import FlatModel
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.earlier import DecentralisedNames
+from hpc_fl.strategies.legacy import DecentralisedNames
 from hpc_fl.topology import Rule, Schedule, Topology, push_sum
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import StepHook
@@ -30,7 +30,7 @@ MASS: Final = "mass"
 
 
 @dataclass(frozen=True)
-class Local:
+class LocalWorkResult:
     """One party's finished local work: ``update`` (n,), local values minus those that it started from, which
     may be overwritten; ``rate``: learning rate times local steps. ``sound``: whether all of it was finite;
     where it was not, ``update`` is zeros: the party keeps its model and takes part in the mixing.
@@ -90,7 +90,7 @@ class Decentralised(DecentralisedNames):
         """What is done during the local steps of the parties hosted here, if anything."""
         return None
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         """Takes the local work into the buffers that are mixed next."""
         own.model.add_(local.update)
 
@@ -100,7 +100,7 @@ class Decentralised(DecentralisedNames):
 
     def after_mixing(self, own: Own, mixed: Tensor, rate: float) -> None:
         """``mixed`` (n,) is the mixed model: ``own.model`` itself, unless the algorithm overlaps. ``rate`` as
-        in :class:`Local`.
+        in :class:`LocalWorkResult`.
         """
 
 

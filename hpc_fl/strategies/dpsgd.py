@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from hpc_fl.strategies.decentralised import Decentralised, Local, Own
+from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import DpsgdSpec
 
 
@@ -22,7 +22,7 @@ from hpc_fl.strategies.specs import DpsgdSpec
 class DPSGD(DpsgdSpec, Decentralised):
     """``overlap``: models travel while the parties train, at the price of one buffer more a party."""
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         if self.overlap:
             own.model.copy_(local.update)
         else:

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.decentralised import Decentralised, Local, Own
+from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import GradientTrackingSpec
 from hpc_fl.training.executor import Corrected, StepHook
 
@@ -59,7 +59,7 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
 
         return Corrected(correct)
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.model.add_(local.update)
         mean = own.kept[_GRADIENTS]
         if not local.sound:

@@ -14,7 +14,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.strategies.decentralised import Decentralised, Local, Own
+from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import NoLoCoSpec
 
 _UPDATE: Final = "update"
@@ -35,7 +35,7 @@ class NoLoCo(NoLoCoSpec, Decentralised):
         own.kept[_MOMENTUM] = torch.zeros_like(own.model)
         own.kept[_BEFORE] = own.model.clone()
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.kept[_BEFORE].copy_(own.model)
         own.mixed[_UPDATE].copy_(local.update)
 

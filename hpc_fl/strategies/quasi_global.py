@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.decentralised import Decentralised, Local, Own
+from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import QuasiGlobalSpec
 from hpc_fl.training.executor import Corrected, StepHook
 
@@ -42,7 +42,7 @@ class QuasiGlobal(QuasiGlobalSpec, Decentralised):
 
         return Corrected(add_momentum)
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.kept[_BEFORE].copy_(own.model)
         own.model.add_(local.update)
 

@@ -13,7 +13,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from hpc_fl.strategies.decentralised import MASS, Decentralised, Local, Own
+from hpc_fl.strategies.decentralised import MASS, Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import SgpSpec
 
 
@@ -29,7 +29,7 @@ class SGP(SgpSpec, Decentralised):
     def init(self, own: Own) -> None:
         own.mixed[MASS].fill_(1.0)
 
-    def before_mixing(self, own: Own, local: Local) -> None:
+    def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.model.mul_(self.mass(own)).add_(local.update)
 
     def mass(self, own: Own) -> float:

@@ -14,7 +14,7 @@ Weighting = Literal["samples", "equal", "tokens"]
 
 
 @dataclass(frozen=True)
-class Spec:
+class StrategySpec:
     """The options of an algorithm, and what is true of it.
 
     ``made_by``: its class, ``module:Class`` of this package. ``corrects``: it changes the gradients of local
@@ -37,7 +37,7 @@ class Spec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class AgreedSpec(Spec):
+class AgreedSpec(StrategySpec):
     """An algorithm of parties that agree on one model; ``weighting``: by what they count in it."""
 
     weighting: Weighting = "samples"
@@ -258,7 +258,7 @@ class FedYogiSpec(AdaptiveSpec):
 
 
 @dataclass(frozen=True)
-class MixedSpec(Spec):
+class MixedSpec(StrategySpec):
     """An algorithm of parties that keep models of their own, over ``exchange.topology``."""
 
 
@@ -324,9 +324,9 @@ class AdpsgdSpec(MixedSpec):
     name, made_by = "adpsgd", "adpsgd:ADPSGD"
 
 
-SPECS: Final[dict[str, type[Spec]]] = {
+SPECS: Final[dict[str, type[StrategySpec]]] = {
     one.name: one
     for one in list(vars().values())
-    if isinstance(one, type) and issubclass(one, Spec) and "made_by" in vars(one)
+    if isinstance(one, type) and issubclass(one, StrategySpec) and "made_by" in vars(one)
 }
 """By name: all above that have a class."""

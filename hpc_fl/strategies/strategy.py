@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.state import PartyStates, State
-from hpc_fl.strategies.earlier import AgreedNames
+from hpc_fl.strategies.legacy import AgreedNames
 from hpc_fl.strategies.specs import Weighting
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import Received, StepHook, Trained

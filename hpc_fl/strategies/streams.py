@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.exchange import Exchange, Mixed, Updates
-from hpc_fl.exchange.exchange import Exchanging
+from hpc_fl.exchange import Exchange, ExchangeResult, Updates
+from hpc_fl.exchange.exchange import PendingExchange
 from hpc_fl.flat import Segment
 from hpc_fl.multidevice import layout_of, place_like
-from hpc_fl.state import PartyStates, part_of_parties, parties_together
+from hpc_fl.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.strategies.diloco import DiLoCo
 
 
@@ -52,13 +52,13 @@ class Fragment:
     exchange: Exchange
     due: int = 0
     weight: float = 0.0
-    under_way: Exchanging | None = None
+    under_way: PendingExchange | None = None
     update: Tensor = field(init=False)
 
     def __post_init__(self) -> None:
         self.update = torch.zeros(1).expand(self.place.stop - self.place.start)
 
-    def arrived(self, mixed: Mixed) -> None:
+    def arrived(self, mixed: ExchangeResult) -> None:
         self.update, self.weight, self.under_way = mixed.buffers["update"], mixed.weight, None
 
     def wait(self) -> None:
@@ -68,7 +68,7 @@ class Fragment:
 
 
 @dataclass(eq=False)
-class Local:
+class PartyModel:
     """A party of this rank: its own ``model`` (n,), its weight and the loss of its last steps, (1,) each."""
 
     model: Tensor
@@ -79,7 +79,8 @@ class Local:
 @dataclass(eq=False)
 class Streams:
     """The fragments of a model, each of which travels once in ``every`` steps; ``agreed`` (n,): the same bits
-    on every rank. ``local``: parties keep what nobody has sent, see :class:`hpc_fl.exchange.elements.Unsent`.
+    on every rank. ``local``: parties keep what nobody has sent, see
+    :class:`hpc_fl.exchange.personal_sparsity.LocalResidualSparsifier`.
 
     Every rank must make the same calls. ``serve``: called with each exchange before it begins. ``left_out``:
     called with each party of this rank whose update is not finite, and that update; the party goes on with
@@ -109,7 +110,9 @@ class Streams:
         """Whether something leaves or is taken after so many steps."""
         return bool(self._sent(steps)) or any(fragment.due == steps for fragment in self.fragments)
 
-    def meet(self, steps: int, parties: Mapping[int, Local], round_: int = 0, total: float = 0.0) -> bool:
+    def meet(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> bool:
         """Sends and takes what is due; whether something was taken. ``total``: see :class:`Exchange`."""
         delay, taken = self.strategy.delay, False
         for fragment in self._sent(steps):
@@ -121,7 +124,9 @@ class Streams:
                 taken = True
         return taken
 
-    def finish(self, steps: int, parties: Mapping[int, Local], round_: int = 0, total: float = 0.0) -> None:
+    def finish(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> None:
         """Ends the training after so many steps, :meth:`meet` included: takes what is under way, and lets
         travel what has changed since it was sent.
         """
@@ -133,7 +138,7 @@ class Streams:
                 self._take(fragment, parties)
 
     def _send(
-        self, fragment: Fragment, parties: Mapping[int, Local], round_: int, total: float, *, wait: bool
+        self, fragment: Fragment, parties: Mapping[int, PartyModel], round_: int, total: float, *, wait: bool
     ) -> None:
         updates, exchange = self._updates(fragment, parties), fragment.exchange
         self.serve(exchange)
@@ -142,7 +147,7 @@ class Streams:
         else:
             fragment.under_way = exchange.start(updates, round_, total=total)
 
-    def _updates(self, fragment: Fragment, parties: Mapping[int, Local]) -> Iterator[Updates]:
+    def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
         for party, own in parties.items():
             change = own.model[fragment.place] - self.agreed[fragment.place]
             yield Updates([party], {"update": change[None]}, own.weights, own.losses)
@@ -150,13 +155,13 @@ class Streams:
                 self.left_out(party, own.model - self.agreed)
                 own.model.copy_(self.agreed)
 
-    def _take(self, fragment: Fragment, parties: Mapping[int, Local]) -> None:
+    def _take(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
         fragment.wait()
         fragment.due = 0
         self.apply_now(fragment.place, fragment.update, parties, counted=fragment.weight > 0)
 
     def apply_now(
-        self, place: slice, update: Tensor, parties: Mapping[int, Local], *, counted: bool = True
+        self, place: slice, update: Tensor, parties: Mapping[int, PartyModel], *, counted: bool = True
     ) -> None:
         """Take the outer step on a range of the global model and blend the result into the parties' models.
 
@@ -205,7 +210,7 @@ class Streams:
         """Return :meth:`shared_state` and the per-party state of each fragment's exchange."""
         shared = self.shared_state()
         kept = {f"{number}": fragment.exchange.state() for number, fragment in enumerate(self.fragments)}
-        return shared, parties_together(kept)
+        return shared, flatten_party_states(kept)
 
     def restore(self, shared: Mapping[str, Tensor], kept: PartyStates) -> None:
         """Restore the result of :meth:`state`. ``shared`` also holds the global model as ``params``.
@@ -216,4 +221,4 @@ class Streams:
         self.restore_shared(shared)
         self.agreed.copy_(shared["params"])
         for number, fragment in enumerate(self.fragments):
-            fragment.exchange.restore(part_of_parties(kept, f"{number}"))
+            fragment.exchange.restore(party_substates(kept, f"{number}"))

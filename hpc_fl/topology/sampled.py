@@ -13,8 +13,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.counter import Words, key, words
 from hpc_fl.errors import TopologyError
+from hpc_fl.rng import Words, key, words
 from hpc_fl.topology.graph import Edge, Graph
 from hpc_fl.topology.matrix import contraction
 from hpc_fl.topology.topology import Topology, circulant, fixed, varying

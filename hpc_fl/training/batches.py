@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.counter import columns_of, extend_keys, key
+from hpc_fl.rng import columns_of, extend_keys, key
 from hpc_fl.training.seeding import Stream, permutations
 from hpc_fl.training.upload import upload
 

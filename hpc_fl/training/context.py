@@ -129,7 +129,7 @@ def round_of(
 S = TypeVar("S")
 
 
-def serving(one: S, round_: Round) -> S:
+def with_round(one: S, round_: Round) -> S:
     """Return a copy of a strategy, transform or aggregator with its ``round`` set, if its class has one."""
     if not hasattr(type(one), "round"):
         return one

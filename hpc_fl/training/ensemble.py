@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.models.ensemble import Combine, Ensemble, ballot, verdict
+from hpc_fl.models.ensemble import Combine, EnsembleModule, ballot, verdict
 from hpc_fl.slots import as_bytes
 from hpc_fl.training.evaluate import Evaluator, Scores
 from hpc_fl.training.measure import Values, ratios, read_samples, scores_of, table_of
@@ -89,4 +89,4 @@ class EnsembleEvaluator(Evaluator):
                 state[name] = sent.view(tensor.dtype).view(tensor.shape)
             self.model.load_local_state(state)
             made[str(party)] = deepcopy(self.model.module)
-        return Ensemble(made or {"0": deepcopy(self.model.module)}, self.combine)
+        return EnsembleModule(made or {"0": deepcopy(self.model.module)}, self.combine)

@@ -14,7 +14,7 @@ from hpc_fl.data.source import Source
 from hpc_fl.flat import FlatModel
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.training.chances import area
+from hpc_fl.training.binary_metrics import auroc
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.losses import Loss
 from hpc_fl.training.measure import Measure, Spread, Values, ratios, read_samples, scores_of, share_of
@@ -145,7 +145,7 @@ class Evaluator:
 
     def _auroc_by_party(self) -> dict[str, float] | None:
         """Return the AUROC of each party's model on that party's samples (collective)."""
-        found = [area(self._sums_of(*self.store[party])[0]) for party in self._each_own_model()]
+        found = [auroc(self._sums_of(*self.store[party])[0]) for party in self._each_own_model()]
         areas = np.array([(one or 0.0, float(one is not None)) for one in found])
         return self._measure.by_party(self.store, areas.reshape(-1, 2))
 

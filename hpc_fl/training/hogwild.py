@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.counter import key
 from hpc_fl.data.parties import PartyStore
+from hpc_fl.rng import key
 from hpc_fl.training.batches import plan_batches
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import StepHook, Trained, samples_of, step_count

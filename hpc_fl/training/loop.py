@@ -10,10 +10,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.counter import key
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice import parts_of
+from hpc_fl.rng import key
 from hpc_fl.slots import Share
 from hpc_fl.state import PartyStates, State
 from hpc_fl.training.batches import BatchPlan, plan_batches
@@ -35,7 +35,7 @@ from hpc_fl.training.svrg import VarianceReduced
 Backward = Callable[[Tensor, Tensor], Tensor]
 """Adds the gradients of a batch (x, y) to the parameters' ``.grad``, and returns the scalar loss."""
 
-Step = Callable[["Stepper", int], Tensor]
+Step = Callable[["LocalStepper", int], Tensor]
 """Takes a party's local step with the given number, and returns the scalar loss of its batch."""
 
 
@@ -92,7 +92,7 @@ class LoopExecutor:
         x, y = store[party_id]
         take_step = self._steps_of(party_id, x, y, plan)
         steps = range(int(plan.steps[0]))[self.part]
-        stepper = Stepper(
+        stepper = LocalStepper(
             model, work, party_id, received, round_, hook, self.optimizers.get(party_id, {}), steps.start
         )
         total = torch.zeros((), device=model.device)
@@ -119,7 +119,7 @@ class LoopExecutor:
         if self._work.variance_reduced and plan.steps[0]:
             backward = VarianceReduced(self._model, backward, x, y, self._work.steps.batch_size or len(x))
 
-        def take(stepper: Stepper, step: int) -> Tensor:
+        def take(stepper: LocalStepper, step: int) -> Tensor:
             rows = batch_rows(step)
             batch = x.index_select(0, rows), y.index_select(0, rows)
             loss = backward(*batch)
@@ -154,7 +154,7 @@ def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor
 
 
 @dataclass(eq=False)
-class Stepper:
+class LocalStepper:
     """Applies the strategy's hook, gradient clipping and the optimiser after each backward pass."""
 
     model: FlatModel

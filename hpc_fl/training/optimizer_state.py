@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from hpc_fl.errors import ConfigError
 from hpc_fl.flat import FlatModel
-from hpc_fl.state import part_of
+from hpc_fl.state import substate
 from hpc_fl.training.optim import OptimizerSpec, Stepper
 
 _SIDE: Final = 4
@@ -60,7 +60,7 @@ def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dic
     leaf.grad = torch.ones_like(leaf)
     stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), [True])
     stepper.step()
-    return part_of(remembered(stepper, [leaf]), "0")
+    return substate(remembered(stepper, [leaf]), "0")
 
 
 def moved_by(optimizer: OptimizerSpec, model: FlatModel) -> list[tuple[OptimizerSpec, int]]:

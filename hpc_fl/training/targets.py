@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.training.chances import counts_of, scores
+from hpc_fl.training.binary_metrics import counts_of, scores
 
 Sums = NDArray[np.float64]
 

@@ -18,8 +18,8 @@ from hpc_fl.compression.specs import SPECS as CODECS
 from hpc_fl.config import Config
 from hpc_fl.config.exchange import Dense, ExchangeSection, GossipSection
 from hpc_fl.config.privacy import NoiseSection, Secure
-from hpc_fl.config.run import Attack
 from hpc_fl.config.section import Named, name_of
+from hpc_fl.config.timing import Attack
 from hpc_fl.config.training import Training
 from hpc_fl.strategies.specs import SPECS as STRATEGIES
 from hpc_fl.strategies.specs import MixedSpec

@@ -9,7 +9,7 @@ import standin
 import torch
 
 from hpc_fl.collectives import ownership, reduction, sharded
-from hpc_fl.collectives.ownership import Ownership
+from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.sparse import scheme
 from hpc_fl.collectives.sparse.scheme import pieces_for
 from hpc_fl.collectives.sparse.vector import sparse_size
@@ -202,9 +202,9 @@ def assert_few_waits_and_launches(make):
 @pytest.mark.standin
 @pytest.mark.parametrize("codec", [OneBit(), OneBit(block=512), SignSGD()], ids=["onebit", "blocks", "vote"])
 def test_sign_exchange_takes_at_most_8_synchronisations_and_24_launches(codec, monkeypatch):
-    pieces = len(Ownership.cut(FULL_SIZE, RANKS).turns(0))
+    pieces = len(ShardOwnership.cut(FULL_SIZE, RANKS).turns(0))
     monkeypatch.setattr(ownership, "_PIECE", ownership._PIECE // SCALE)
-    assert len(Ownership.cut(FULL_SIZE // SCALE, RANKS).turns(0)) == pieces
+    assert len(ShardOwnership.cut(FULL_SIZE // SCALE, RANKS).turns(0)) == pieces
     assert_few_waits_and_launches(lambda transport: reduction(transport, codec))
 
 

@@ -13,8 +13,8 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import ErrorFeedback, RandomK
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.exchange import DenseExchange, PayloadExchange, ReducedExchange, Updates
-from hpc_fl.exchange.common import CommonElements
 from hpc_fl.exchange.secure import SecureExchange
+from hpc_fl.exchange.shared_indices import SharedIndices
 from hpc_fl.multidevice import layout_of
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.robust import Median
@@ -40,7 +40,7 @@ def payloads(name, transport, n, _placement, **options):
 
 def secure(sparse, transport, n, placement, **options):
     by = SecureSum(transport, Ledger(), threshold=0.6, bits=32, seed=0)
-    elements = {"update": CommonElements(RandomK(0.5), n, shapes=[(n,)])} if sparse else {}
+    elements = {"update": SharedIndices(RandomK(0.5), n, shapes=[(n,)])} if sparse else {}
     options |= {"exact": by, "sums": {"update": by}, "elements": elements}
     return SecureExchange(transport, Ledger(), placement=placement, threshold=0.6, **options)
 

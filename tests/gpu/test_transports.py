@@ -20,7 +20,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.tls.keys import make_keys
 from hpc_fl.errors import TransportError
 from hpc_fl.horovod.engine import Engine
-from hpc_fl.horovod.request import Request
+from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.launch.mpirun import environment, mpirun_command
 
 
@@ -164,7 +164,7 @@ def test_background_threads_inherit_the_device_the_streams_and_the_thread_count(
     def in_background():
         if runner == "lane":
             return lane.submit(job).wait(30)
-        return engine.wait(engine.start(Request("settings", (), job)))
+        return engine.wait(engine.start(CollectiveRequest("settings", (), job)))
 
     caller = threading.current_thread()
     with closing(Lane("test")) as lane, closing(Engine(solo(), "test")) as engine:

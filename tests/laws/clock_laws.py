@@ -12,7 +12,7 @@ from laws.training_laws import config
 from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
-from hpc_fl.exchange import DenseExchange, Mixed, Updates
+from hpc_fl.exchange import DenseExchange, ExchangeResult, Updates
 from hpc_fl.rounds import RoundDeadline
 from hpc_fl.session import Session
 from hpc_fl.telemetry import Ledger
@@ -34,7 +34,7 @@ def train(ids: Sequence[int], begun: list[int], group: int, seconds: float) -> I
 
 def round_of(
     transport: Transport, clock: RoundDeadline, group: int = 1, seconds: float = 0.0
-) -> tuple[Mixed, set[int], set[int]]:
+) -> tuple[ExchangeResult, set[int], set[int]]:
     """A round's result, and of all ranks the parties that count and those that began."""
     exchange = DenseExchange(
         transport, DenseAllreduce(transport, Ledger()), lengths={"x": N}, device=torch.device("cpu")

@@ -16,7 +16,7 @@ from hpc_fl.exchange import (
     DenseExchange,
     Encoder,
     Exchange,
-    Mixed,
+    ExchangeResult,
     PayloadExchange,
     Plain,
     ReducedExchange,
@@ -125,7 +125,7 @@ def mean(parties: Sequence[int], buffer: int = 0) -> torch.Tensor:
     return (rows.sum(0) / sum(p + 1 for p in parties)).float()
 
 
-def same_everywhere(transport: Transport, mixed: Mixed) -> None:
+def same_everywhere(transport: Transport, mixed: ExchangeResult) -> None:
     bits = b"".join(b.numpy().tobytes() for b in mixed.buffers.values())
     assert len(set(allgather_bytes(transport, bits))) == 1, "all ranks hold identical bits"
 

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class _PerThread(threading.local):
-    world: there.World | None = None
+    world: there.HorovodWorld | None = None
 
 
 def on_ranks(size: int, work: Callable[[], T]) -> list[T]:

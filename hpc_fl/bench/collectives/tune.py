@@ -13,7 +13,7 @@ from hpc_fl.bench.collectives.cases import transformer_shapes
 from hpc_fl.bench.processes import worker
 from hpc_fl.collectives.cost import CodecChoice, Shapes, choose_codec
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.collectives.world import World
+from hpc_fl.collectives.world import ClusterModel
 from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import load_config
@@ -68,7 +68,7 @@ def _model(settings: Sequence[str], transport: Transport) -> tuple[str, int, Sha
     return f"model of {files[0]}", model.trainable, tuple(segment.shape for segment in model.segments)
 
 
-def _print(model: str, carrier: str, world: World, choice: CodecChoice) -> None:
+def _print(model: str, carrier: str, world: ClusterModel, choice: CodecChoice) -> None:
     console = wide_terminal()
     link = world.link
     console.print(

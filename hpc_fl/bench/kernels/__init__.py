@@ -15,7 +15,7 @@ import torch
 
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.kernels import cases
-from hpc_fl.bench.kernels.cases import Machine, Operation, Update
+from hpc_fl.bench.kernels.cases import KernelTarget, Operation, Update
 from hpc_fl.bench.record import Record, interleave
 from hpc_fl.telemetry.track import track
 
@@ -46,7 +46,9 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             yield measure()
 
 
-def _beside_stream(machine: Machine, kind: str, n: int, times: int, peers: bool, only: str) -> list[Record]:
+def _beside_stream(
+    machine: KernelTarget, kind: str, n: int, times: int, peers: bool, only: str
+) -> list[Record]:
     """All operations, or those with ``only`` in their names, beside the stream: on a GPU, beside the time in
     which it would move their floors.
     """
@@ -101,7 +103,7 @@ def _size(n: int) -> dict[str, int]:
     return {"n": n, "threads": torch.get_num_threads()}
 
 
-def _small(machine: Machine) -> list[Record]:
+def _small(machine: KernelTarget) -> list[Record]:
     """A whole call on so few elements that only its overhead counts."""
     update, records = Update(machine, "gaussian", _SMALL), []
     for operation in _best(update):
@@ -111,7 +113,7 @@ def _small(machine: Machine) -> list[Record]:
     return records
 
 
-def _scaling(machine: Machine, n: int, times: int) -> list[Record]:
+def _scaling(machine: KernelTarget, n: int, times: int) -> list[Record]:
     """Two threads beside one, of all kernels in turn and of an addition alone: two cores of a virtual machine
     share a memory, and now and then a core. Nothing on a single core.
     """

@@ -31,7 +31,7 @@ IN_PLACE: Final = "torch.add in place"
 _KEY: Final = 0x5DEECE66D
 
 
-class Machine:
+class KernelTarget:
     """The CPU: the native kernels on ``threads`` threads, beside ``torch.add``.
 
     ``backends``: by instruction set, the one that runs use first.
@@ -70,7 +70,7 @@ class Machine:
         return np.packbits(np.signbit(c.numpy()), bitorder="little")
 
 
-class GpuMachine(Machine):
+class GpuMachine(KernelTarget):
     """The CUDA kernels on the current device, beside a copy from and to its memory."""
 
     name = "cuda"
@@ -101,11 +101,11 @@ class GpuMachine(Machine):
         return self._cupy.packbits(self._cupy.signbit(self._cupy.from_dlpack(c)), bitorder="little")
 
 
-def machine_of(device: str, threads: int) -> Machine:
+def machine_of(device: str, threads: int) -> KernelTarget:
     """By the name on the command line. Raises :class:`ConfigError` for another one."""
     if device not in ("cpu", "cuda"):
         raise ConfigError(f"bench kernels: device: {device!r} given, allowed: cpu, cuda")
-    return Machine(threads) if device == "cpu" else GpuMachine()
+    return KernelTarget(threads) if device == "cpu" else GpuMachine()
 
 
 TIES: Final = ("equal", "crowded")
@@ -123,7 +123,7 @@ _DATA: Final[dict[str, Callable[[int, np.random.Generator], Floats]]] = {
 class Update:
     """An update and what was kept back, restored before each measurement, as kernels work in place."""
 
-    def __init__(self, machine: Machine, kind: str, n: int) -> None:
+    def __init__(self, machine: KernelTarget, kind: str, n: int) -> None:
         self.machine, self.kind, self.n = machine, kind, n
         first, second, third = (_DATA[kind](n, np.random.default_rng(seed)) for seed in (1, 2, 3))
         self._pristine = machine.array(first)

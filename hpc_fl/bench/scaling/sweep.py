@@ -81,7 +81,7 @@ Rows: TypeAlias = Mapping[Point, Row]
 """What was found, by point."""
 
 
-class Table:
+class SweepResults:
     """A CSV file with a line for each measurement: what was asked for, machine, commit, and what was found.
 
     Lines of other machines and commits stay in the file, and answer nothing here. Raises :class:`ConfigError`
@@ -120,7 +120,7 @@ class Table:
 
 def run(got: BenchmarkOptions) -> Iterator[list[Record]]:
     """Every combination of the values that options have is a point."""
-    table = Table(Path(got["csv"]))
+    table = SweepResults(Path(got["csv"]))
     more = {"rounds": got.number("rounds", 2), "accuracy": got.number("accuracy", 0)}
     points = _points(got)
 

@@ -21,11 +21,11 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.agreement import compare
-from hpc_fl.collectives.compressed import Call, Compressed, too_large
+from hpc_fl.collectives.compressed import CollectiveCall, Compressed, too_large
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.sparse.output import output_for
-from hpc_fl.collectives.sparse.scheme import Load, Peers, Scheme
-from hpc_fl.collectives.sparse.split import REFRESH, Regions, Split
+from hpc_fl.collectives.sparse.scheme import Load, Peers, SparseScheme
+from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_of
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
 from hpc_fl.compression.arrays import HOST
@@ -33,7 +33,7 @@ from hpc_fl.compression.sparse import Sparse, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError
 
 AUTO: Final = "auto"
-EXACT: Final[dict[str, type[Scheme]]] = {one.name: one for one in (Gather, SparseDoubling, Split)}
+EXACT: Final[dict[str, type[SparseScheme]]] = {one.name: one for one in (Gather, SparseDoubling, SplitScheme)}
 """What ``auto`` chooses among: the result is the same."""
 SCHEMES: Final = (AUTO, *EXACT, Regions.name)
 _LARGEST: Final = float(np.finfo(np.float32).max)
@@ -76,12 +76,12 @@ class SparseSum(Compressed):
         compare(self._transport, {option: getattr(self, option) for option in options})
         self._growth = 1.0
         self._peers = Peers(self._transport, self.ledger)
-        split = {one.name: partial(one, refresh=self.refresh) for one in (Split, Regions)}
-        makers: dict[str, Callable[[Peers], Scheme]] = {**EXACT, **split}
+        split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
+        makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
         names = list(EXACT) if self.scheme == AUTO else [self.scheme]
         self._schemes = {name: makers[name](self._peers) for name in names}
 
-    def _reduce(self, x: Tensor, call: Call) -> tuple[int, ...]:
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank, output = self._transport.rank, output_for(x)
         mine, code = self._selected(x, call)
         counts = self._peers.allgather(code)[:, 0].tolist()
@@ -104,7 +104,7 @@ class SparseSum(Compressed):
             self._residual.commit()
         return left_out
 
-    def _selected(self, x: Tensor, call: Call) -> tuple[SparseVector, int]:
+    def _selected(self, x: Tensor, call: CollectiveCall) -> tuple[SparseVector, int]:
         """Select on the devices of ``x``. Return the selection on the host, and its size or an error code."""
         weight = call.weights[self._transport.rank]
         none = SparseVector.none(x.numel(), HOST)
@@ -121,7 +121,7 @@ class SparseSum(Compressed):
             return none, _TOO_LARGE
         return mine, len(mine)
 
-    def choose(self, load: Load) -> Scheme:
+    def choose(self, load: Load) -> SparseScheme:
         """The scheme for such a call: the same on every rank, as all that it depends on is."""
         return min(self._schemes.values(), key=lambda scheme: scheme.seconds(load, self.link))
 
@@ -129,7 +129,7 @@ class SparseSum(Compressed):
         """Also ``agreed``: what the ranks found in earlier calls and build upon, so that a run that is
         resumed takes the same way: growth of the union, threshold of the sum, bounds of the regions.
         """
-        split = [one for one in self._schemes.values() if isinstance(one, Split)]
+        split = [one for one in self._schemes.values() if isinstance(one, SplitScheme)]
         agreed = [self._growth, *(number for one in split for number in one.agreed())]
         return super().state() | {_AGREED: torch.tensor(agreed, dtype=torch.float64)}
 
@@ -139,5 +139,5 @@ class SparseSum(Compressed):
         agreed = states[0][_AGREED].tolist() if len(states) == 1 and _AGREED in states[0] else [1.0]
         self._growth = agreed[0]
         for one in self._schemes.values():
-            if isinstance(one, Split):
+            if isinstance(one, SplitScheme):
                 one.restore(agreed[1:])

@@ -98,7 +98,7 @@ class Peers:
         self._ledger.add("headers", dense_bytes(numbers.size, self.size, numbers.itemsize))
 
 
-class Scheme(ABC):
+class SparseScheme(ABC):
     """A way to add up what the ranks bring; all of them end with identical bits."""
 
     name: str

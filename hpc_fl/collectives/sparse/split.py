@@ -22,7 +22,7 @@ from hpc_fl.collectives.compressed import too_large
 from hpc_fl.collectives.messages import Link, progress, wait_for
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.largest import ROUNDS, Largest, gathered
-from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Peers, Put, Scheme, equal_parts, pieces_for
+from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Peers, Put, SparseScheme, equal_parts, pieces_for
 from hpc_fl.collectives.sparse.vector import SparseVector, added, sparse_size
 from hpc_fl.comm.transport import Request
 
@@ -30,7 +30,7 @@ REFRESH: Final = 32
 """Calls for which bounds are used: where elements lie changes slowly."""
 
 
-class Split(Scheme):
+class SplitScheme(SparseScheme):
     """The scheme above. Where only the largest of the sum are wanted, owners send these."""
 
     name = "split"
@@ -150,7 +150,7 @@ class Split(Scheme):
         return merge, sends
 
 
-class Regions(Split):
+class Regions(SplitScheme):
     """About the k largest of the sum, by a threshold that is used again.
 
     Every ``refresh`` calls it is the k-th largest magnitude of the sum, exactly (with :attr:`Load.keep` in

@@ -18,14 +18,14 @@ from typing import Final
 from hpc_fl.collectives.compressed import too_large
 from hpc_fl.collectives.messages import Link, progress, wait_for
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Put, Scheme, equal_parts, pieces_for, sound
+from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Put, SparseScheme, equal_parts, pieces_for, sound
 from hpc_fl.collectives.sparse.vector import SparseVector, added, joined, sparse_size, sum_is_finite
 
 _COUNT_EVERY: Final = 32
 """Calls after which the union is counted again: how large it is decides which scheme costs least."""
 
 
-class Gather(Scheme):
+class Gather(SparseScheme):
     """Everything to everybody; added up in rank order."""
 
     name = "gather"
@@ -68,7 +68,7 @@ class Gather(Scheme):
         return sum(map(len, sums)) if counts else None
 
 
-class SparseDoubling(Scheme):
+class SparseDoubling(SparseScheme):
     """Recursive doubling. Both ranks of a pair add the same two sums: a + b has the bits of b + a."""
 
     name = "doubling"

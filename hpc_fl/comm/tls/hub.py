@@ -18,7 +18,7 @@ from importlib.metadata import version
 from typing import Any, Final
 
 from hpc_fl.comm.threads.hub import Hub, Key
-from hpc_fl.comm.tls.parcels import packed, unpacked
+from hpc_fl.comm.tls.serialization import packed, unpacked
 from hpc_fl.errors import TransportError
 
 RELEASE: Final = f"{version('hpc_fl')}+protocol.2"

@@ -23,7 +23,7 @@ from hpc_fl.comm.tls.hub import (
     received,
 )
 from hpc_fl.comm.tls.keys import context
-from hpc_fl.comm.tls.parcels import packed
+from hpc_fl.comm.tls.serialization import packed
 from hpc_fl.errors import ConfigError, few
 
 _APART: Final = 60.0

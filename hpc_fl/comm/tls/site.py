@@ -24,7 +24,7 @@ from hpc_fl.comm.tls.hub import (
     received,
 )
 from hpc_fl.comm.tls.keys import LEAD, context
-from hpc_fl.comm.tls.parcels import unpacked
+from hpc_fl.comm.tls.serialization import unpacked
 from hpc_fl.errors import ConfigError
 
 _ASK: Final = ". Does a firewall hold it up? Ask for outgoing TCP connections to {}"

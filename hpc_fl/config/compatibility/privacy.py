@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import comb
 from typing import Final
 
-from hpc_fl.config.cohort import Poisson
+from hpc_fl.config.cohort import PoissonSection
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection
@@ -95,7 +95,7 @@ def _check_clip(exchange: ExchangeSection, noise: NoiseSection) -> Iterator[str]
 
 def _too_few_parties_is_likely(config: RunSchema) -> bool:
     """Whether some Poisson cohort is too small for a secure sum with a probability above delta."""
-    if not isinstance(config.cohort, Poisson):
+    if not isinstance(config.cohort, PoissonSection):
         return False
     rate, parties = config.cohort.rate, config.parties
     sizes = range(min(_FEWEST_IN_A_SUM, parties + 1))

@@ -4,7 +4,7 @@ What a person would read out of a table without a second look is read, and what 
 mean two things is refused with its line.
 """
 
+from hpc_fl.data.tables.delimited import read_delimited as read_delimited
 from hpc_fl.data.tables.raw import RawTable as RawTable
-from hpc_fl.data.tables.separated import read_separated as read_separated
 from hpc_fl.data.tables.table import Table as Table
 from hpc_fl.data.tables.table import read_parquet as read_parquet

@@ -9,11 +9,11 @@ from typing import Final
 
 import numpy as np
 
+from hpc_fl.data.tables.delimited import open_delimited
 from hpc_fl.data.tables.names import is_number, plain
 from hpc_fl.data.tables.raw import Known, RawColumn, RawTable
-from hpc_fl.data.tables.separated import open_separated
 from hpc_fl.data.tables.table import REPEATS, Columns, numbering, open_parquet
-from hpc_fl.data.tables.words import Words
+from hpc_fl.data.tables.type_inference import Words
 from hpc_fl.errors import DataError
 
 TEXT: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xls", ".ods")
@@ -23,7 +23,7 @@ _SUMS: Final = frozenset(
 )
 """What the last row of a table may be called that no row is."""
 _OPENED_BY: Final[dict[str, Callable[..., tuple[Columns, Sequence[str]]]]] = {
-    **dict.fromkeys(TEXT, open_separated),
+    **dict.fromkeys(TEXT, open_delimited),
     ".parquet": open_parquet,
 }
 

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_map_only
 from hpc_fl.models.deferred import operators
 from hpc_fl.models.deferred.files import file_range
 from hpc_fl.models.deferred.graph import CPU, META, Geometry, Input, Uninitialized, Value, allocate
-from hpc_fl.models.deferred.operators import Call, Operand, Operator, name_of, tensors_in
+from hpc_fl.models.deferred.operators import Operand, Operator, RecordedCall, name_of, tensors_in
 from hpc_fl.models.deferred.storage import DeferredStorage, value_of
 from hpc_fl.models.deferred.tensor import DeferredTensor, assign_data
 
@@ -120,7 +120,7 @@ def _cast(tensor: DeferredTensor, options: dict[str, Any]) -> Tensor:
         return result
     value, geometry = tensor.deferred_storage.snapshot(), Geometry.of(tensor)
     if Geometry.of(result) != geometry or result.nbytes != tensor.deferred_storage.nbytes:
-        call = Call(operator, {"self": Operand(0, geometry), **options}, [Input(value, value.device)])
+        call = RecordedCall(operator, {"self": Operand(0, geometry), **options}, [Input(value, value.device)])
         value = Value(call, 1, value.device)
     device = torch.empty(0, device=device).device  # This validates the device and fills in its index.
     return tensor.over(DeferredStorage(value, result.nbytes, device), Geometry.of(result))
@@ -214,7 +214,7 @@ class _Execution:
             deferred[id(result)] = DeferredTensor.over(owners[data._cdata], Geometry.of(result))
         return deferred
 
-    def _depends_on_default_dtype(self, call: Call, result: Tensor) -> bool:
+    def _depends_on_default_dtype(self, call: RecordedCall, result: Tensor) -> bool:
         """Return whether integers were promoted to a default dtype that the factory has changed."""
         return (
             result.dtype == torch.get_default_dtype() != torch.float32
@@ -222,7 +222,7 @@ class _Execution:
             and not any(one.is_floating_point() for one in self._operands)
         )
 
-    def _call(self, results: list[Tensor], random: tuple[torch.device, Tensor] | None) -> Call:
+    def _call(self, results: list[Tensor], random: tuple[torch.device, Tensor] | None) -> RecordedCall:
         inputs = [Input(self._value(one), one.device, one in self._written) for one in self._storages]
 
         def operand(tensor: Tensor) -> Operand:
@@ -237,7 +237,7 @@ class _Execution:
         if {"dtype", "device"} <= {one.name for one in self._operator._schema.arguments}:
             # The default dtype and the current GPU may be different when the call is replayed.
             arguments |= {"dtype": results[0].dtype, "device": results[0].device}
-        return Call(operators.replayable(self._operator), arguments, inputs, random)
+        return RecordedCall(operators.replayable(self._operator), arguments, inputs, random)
 
     def _value(self, storage: DeferredStorage) -> Value:
         if storage is self._unread:

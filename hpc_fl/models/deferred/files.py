@@ -17,7 +17,7 @@ import torch
 from torch import UntypedStorage
 
 from hpc_fl.errors import ModelError
-from hpc_fl.models.deferred.graph import CPU, Step
+from hpc_fl.models.deferred.graph import CPU, ReplayStep
 
 _PRESENT_OR_SWAPPED: Final = np.uint64(3 << 62)
 _FILE_PAGE: Final = np.uint64(1 << 61)
@@ -41,7 +41,7 @@ class _OpenFile:
 _OPEN: Final = weakref.WeakValueDictionary[tuple[int, ...], _OpenFile]()
 
 
-class FileRange(Step):
+class FileRange(ReplayStep):
     """A range of bytes in a file."""
 
     def __init__(self, path: str, offset: int, nbytes: int) -> None:

@@ -51,7 +51,7 @@ def moved(storage: UntypedStorage, device: torch.device, copy: bool = False) -> 
 class Value(NamedTuple):
     """One output of a step, and the device on which the step produces that output."""
 
-    step: Step
+    step: ReplayStep
     output: int = 0
     device: torch.device = CPU
 
@@ -64,7 +64,7 @@ class Input(NamedTuple):
     written: bool = False
 
 
-class Step(ABC):
+class ReplayStep(ABC):
     """A repeatable computation of storages."""
 
     inputs: Sequence[Input] = ()
@@ -74,7 +74,7 @@ class Step(ABC):
         """Compute the outputs, which the caller may modify, from one storage for each input."""
 
 
-class Uninitialized(Step):
+class Uninitialized(ReplayStep):
     """A storage whose contents are never read."""
 
     def __init__(self, nbytes: int, device: torch.device) -> None:
@@ -84,7 +84,7 @@ class Uninitialized(Step):
         return [allocate(self._nbytes, self._device)]
 
 
-class HostData(Step):
+class HostData(ReplayStep):
     """Data that cannot be recomputed and therefore stays in host memory."""
 
     def __init__(self, storage: UntypedStorage) -> None:
@@ -94,9 +94,9 @@ class HostData(Step):
         return [moved(self.storage, CPU, copy=True)]
 
 
-def steps_for(values: Iterable[Value]) -> list[Step]:
+def steps_for(values: Iterable[Value]) -> list[ReplayStep]:
     """Return the steps that produce ``values``, each after its inputs."""
-    order, seen = list[Step](), set[Step]()
+    order, seen = list[ReplayStep](), set[ReplayStep]()
     stack = [(value.step, False) for value in values]
     while stack:  # An initialiser that writes row by row makes a chain too long for recursion.
         step, expanded = stack.pop()
@@ -113,7 +113,7 @@ def evaluate(value: Value) -> UntypedStorage:
     """Replay the steps of ``value``, freeing each intermediate result after its last use."""
     steps = steps_for([value])
     uses = Counter([value[:2], *(one.value[:2] for step in steps for one in step.inputs)])
-    live: dict[tuple[Step, int], UntypedStorage] = {}
+    live: dict[tuple[ReplayStep, int], UntypedStorage] = {}
 
     def fetch(one: Input) -> UntypedStorage:
         return moved(live[one.value[:2]], one.device, copy=one.written and uses[one.value[:2]] > 1)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, UntypedStorage
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from hpc_fl.models.deferred.graph import CPU, Geometry, Input, Step
+from hpc_fl.models.deferred.graph import CPU, Geometry, Input, ReplayStep
 
 Operator: TypeAlias = Any
 """An overload such as ``torch.ops.aten.add.Tensor``, for which torch has no public type."""
@@ -97,7 +97,7 @@ class Operand:
 
 
 @dataclass(eq=False, repr=False)
-class Call(Step):
+class RecordedCall(ReplayStep):
     """A recorded call. Its outputs are the storages of its inputs, followed by those of its results."""
 
     operator: Operator

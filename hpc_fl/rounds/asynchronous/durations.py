@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import cos, exp, log, pi, sqrt
 
-from hpc_fl.counter import key
+from hpc_fl.rng import key
 from hpc_fl.training.seeding import Stream
 
 

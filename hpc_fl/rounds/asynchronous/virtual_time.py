@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.counter import extend_keys, key
+from hpc_fl.rng import extend_keys, key
 from hpc_fl.rounds.asynchronous.durations import Durations
 from hpc_fl.rounds.asynchronous.scheduler import Arrivals, ArrivalScheduler
 from hpc_fl.training.cohort import Cohort

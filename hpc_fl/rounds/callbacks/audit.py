@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.exchange.secure import ProtectedResult
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.rounds.callbacks.base import Callback
@@ -32,7 +32,7 @@ class AuditLogging(Callback):
     hosted: Collection[int] = ()
     _form: str = field(default="", init=False)
 
-    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         noised = {group for group, event in self.record.calls() if event.unit == "sample"}
         sent = {party for party in result.counted if party in self.hosted}
         noisy, form = bool(noised & sent if sent else noised), "in the clear"

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.rounds.callbacks.base import Callback, PartyPlacement
 
 _WORTHWHILE: Final = 0.9
@@ -43,7 +43,7 @@ class LoadBalancing(Callback):
         self._hosted = np.isin(np.arange(len(sizes)), placement[transport.rank])
         self._samples_trained = 0
 
-    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         ids = np.asarray(cohort, np.int64)
         self._samples_trained += int(self._sizes[ids[self._hosted[ids]]].sum())
 

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.rounds.registry import StateRegistry
 from hpc_fl.training.context import Round
 from hpc_fl.training.evaluate import Scores
@@ -62,7 +62,7 @@ class Callback:
     def after_server_step(self, params: Tensor, round_: Round) -> None:
         """Change the new global model in place, identically on every rank. Skipped if no update counted."""
 
-    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         """Run when the round's exchange and server step are done."""
 
     def after_evaluation(self, scores: Scores) -> None:

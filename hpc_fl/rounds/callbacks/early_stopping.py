@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from math import inf, isfinite
 from typing import Any, Final
 
-from hpc_fl.config.run import Stop
+from hpc_fl.config.schema import Stop
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.rounds.callbacks.base import Callback
 from hpc_fl.training.evaluate import Scores

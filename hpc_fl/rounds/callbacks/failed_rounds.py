@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.rounds.callbacks.base import Callback
 
 
@@ -19,7 +19,7 @@ class FailedRoundLimit(Callback):
     limit: int
     failed: int = 0
 
-    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         self.failed = 0 if result.changes else self.failed + bool(cohort or result.refused)
 
     def failure(self) -> str | None:

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.rounds.callbacks.base import Callback, PartyPlacement
 from hpc_fl.rounds.registry import StateRegistry
 from hpc_fl.training.context import Round
@@ -61,7 +61,7 @@ class CallbackGroup(Callback):
         for member in self.members:
             member.after_server_step(params, round_)
 
-    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         for member in self.members:
             member.after_round(round_, cohort, result)
 

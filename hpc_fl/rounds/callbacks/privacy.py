@@ -20,7 +20,7 @@ from typing import Any
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, PrivacyError
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.privacy.account import Account, Guarantee, decode_calls, encode_calls, times, worst_epsilon
 from hpc_fl.privacy.record import Calls, Event, Group, PrivacyRecord
 from hpc_fl.rounds.callbacks.base import Callback
@@ -150,7 +150,7 @@ class PrivacyCallback(Callback):
         self._rounds, self._stop = self._rounds + 1, None
         self._calls_before_round = self._session.total()
 
-    def after_round(self, round_: int, cohort: Sequence[int], result: Mixed) -> None:
+    def after_round(self, round_: int, cohort: Sequence[int], result: ExchangeResult) -> None:
         had_bound = not self.account.unbounded
         self._collect()
         self._check_units()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from laws.training_laws import config
 
-from hpc_fl.assemble import make_site
+from hpc_fl.assemble import make_context
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.rundir import RunDir, newest_run
 from hpc_fl.session import make_sinks, write_beginning
@@ -20,7 +20,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_what_was_left_open_is_decided_and_kept(tmp_path: Path) -> None:
     asked = config(exchange={"codec": "auto"}, training={"executor": "auto"})
-    site = make_site(asked, solo(), Spans())
+    site = make_context(asked, solo(), Spans())
     assert site.config.training.executor == site.executor_choice.name != "auto"
     assert site.config.exchange.codec.name != "auto"
     assert site.facts()["codec"] == f"{site.config.exchange.codec.name} ({site.why_codec})"
@@ -29,7 +29,7 @@ def test_what_was_left_open_is_decided_and_kept(tmp_path: Path) -> None:
 
 
 def test_what_may_surprise_is_said() -> None:
-    site = make_site(config(exchange={"codec": "onebit"}, training={"dtype": "bfloat16"}), solo(), Spans())
+    site = make_context(config(exchange={"codec": "onebit"}, training={"dtype": "bfloat16"}), solo(), Spans())
     dtype, alone = site.remarks()
     assert "the model's parameters are bfloat16" in dtype
     assert "onebit encodes nothing" in alone

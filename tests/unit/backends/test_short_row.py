@@ -64,7 +64,7 @@ def test_one_element_that_is_not_finite_is_found_anywhere(dtype: str, spoilt: fl
 
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_weights_are_rounded_before_they_multiply(dtype: str) -> None:
-    """As :class:`hpc_fl.gossip.columns.Columns` does, so that a neighbour may go either way."""
+    """As :class:`hpc_fl.gossip.columns.SegmentMixer` does, so that a neighbour may go either way."""
     rng = np.random.default_rng(5)
     row, slots = rng.standard_normal(1023).astype(dtype), rng.standard_normal((2, 1023)).astype(dtype)
     third = np.asarray(1 / 3, dtype)

@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from hpc_fl.batch import slurm
-from hpc_fl.batch.allocation import Request, settle
-from hpc_fl.batch.defaults import Site, read_site
+from hpc_fl.batch.allocation import AllocationRequest, settle
+from hpc_fl.batch.defaults import ClusterDefaults, read_site
 from hpc_fl.batch.script import BODY, render
 from hpc_fl.batch.slurm import Nodes, seconds
 from hpc_fl.batch.status import print_progress
@@ -76,35 +76,38 @@ CLUSTER = [
 @pytest.mark.parametrize(
     ("request_", "words"),
     [
-        (Request(partition="gpu"), "--partition: got 'gpu', expected one of cpu, mixed"),
-        (Request(nodes=5), "5 nodes with 1 CPUs and 0 GPUs"),
-        (Request(ntasks_per_node=3, cpus_per_task=3), "with 9 CPUs"),
-        (Request(gpus_per_node=1), "1 GPUs"),
-        (Request(nodes=3, gpus_per_node=4, partition="mixed"), "2 with 8 CPUs and 4 GPUs in partition mixed"),
-        (Request(ntasks_per_node=64, gpus_per_node=4, partition="mixed"), "64 CPUs and 4 GPUs"),
-        (Request(time="61", partition="mixed"), "mixed allows 1:00:00"),
-        (Request(time="soon"), "--time: got 'soon'"),
+        (AllocationRequest(partition="gpu"), "--partition: got 'gpu', expected one of cpu, mixed"),
+        (AllocationRequest(nodes=5), "5 nodes with 1 CPUs and 0 GPUs"),
+        (AllocationRequest(ntasks_per_node=3, cpus_per_task=3), "with 9 CPUs"),
+        (AllocationRequest(gpus_per_node=1), "1 GPUs"),
+        (
+            AllocationRequest(nodes=3, gpus_per_node=4, partition="mixed"),
+            "2 with 8 CPUs and 4 GPUs in partition mixed",
+        ),
+        (AllocationRequest(ntasks_per_node=64, gpus_per_node=4, partition="mixed"), "64 CPUs and 4 GPUs"),
+        (AllocationRequest(time="61", partition="mixed"), "mixed allows 1:00:00"),
+        (AllocationRequest(time="soon"), "--time: got 'soon'"),
     ],
 )
-def test_what_no_node_has_is_refused(request_: Request, words: str) -> None:
+def test_what_no_node_has_is_refused(request_: AllocationRequest, words: str) -> None:
     with pytest.raises(ConfigError) as caught:
         request_.check(CLUSTER)
     assert words in str(caught.value)
 
 
 def test_what_the_cluster_has_is_accepted() -> None:
-    Request(nodes=4, ntasks_per_node=8, time="9-0").check(CLUSTER)
-    Request(nodes=4, ntasks_per_node=8, partition="mixed", time="60").check(CLUSTER)
-    Request(nodes=2, gpus_per_node=4, partition="mixed,cpu", time="9-0").check(CLUSTER)
+    AllocationRequest(nodes=4, ntasks_per_node=8, time="9-0").check(CLUSTER)
+    AllocationRequest(nodes=4, ntasks_per_node=8, partition="mixed", time="60").check(CLUSTER)
+    AllocationRequest(nodes=2, gpus_per_node=4, partition="mixed,cpu", time="9-0").check(CLUSTER)
 
 
 def test_the_sites_file_uses_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "slurm.yaml"
-    assert read_site(file) == Site()
+    assert read_site(file) == ClusterDefaults()
     monkeypatch.setenv("PROJECT", "p1")
     monkeypatch.setenv("EMPTY", "")
     file.write_text("account: $PROJECT\nsbatch: {mem: 4G, exclusive: true}\nprolog: ['echo $HOME']\n")
-    assert read_site(file) == Site(
+    assert read_site(file) == ClusterDefaults(
         account="p1", sbatch={"mem": "4G", "exclusive": True}, prolog=("echo $HOME",)
     )
     for text, words in {
@@ -125,14 +128,16 @@ def test_the_sites_file_uses_the_environment(tmp_path: Path, monkeypatch: pytest
 def test_a_value_cannot_become_a_line_of_its_own(tmp_path: Path) -> None:
     for value in ("a\n#SBATCH --exclusive", "a\rb"):
         with pytest.raises(ConfigError, match="one line"):
-            render(Request(), Site(sbatch={"comment": value}), "x", tmp_path)
+            render(AllocationRequest(), ClusterDefaults(sbatch={"comment": value}), "x", tmp_path)
 
 
 def test_a_script_hands_on_odd_folders_as_they_are(tmp_path: Path) -> None:
     folder = tmp_path / "it's $HOME; `x` 100%"
     for array, run in ((None, folder), ("0-1", folder / "1-seed-1")):
         run.mkdir(parents=True)
-        script = render(Request(), Site(), "x", folder, array).replace(shlex.quote(str(BODY)), "/dev/stdin")
+        script = render(AllocationRequest(), ClusterDefaults(), "x", folder, array).replace(
+            shlex.quote(str(BODY)), "/dev/stdin"
+        )
         done = subprocess.run(
             ["bash", "-c", script], input='echo "$1"; echo other >>"${run_dir%/1-*}/job.id"',
             env={"SLURM_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"},
@@ -298,11 +303,13 @@ def test_ranks_that_are_no_whole_parties_are_refused(desk: Desk) -> None:
 
 
 def test_the_command_line_comes_before_the_sites_file() -> None:
-    site = Site(partition="a", sbatch={"nodes": 2, "time": "0:07:00", "mem": "4G", "exclusive": True})
+    site = ClusterDefaults(
+        partition="a", sbatch={"nodes": 2, "time": "0:07:00", "mem": "4G", "exclusive": True}
+    )
     given: dict[str, bool | int | str | None]
     given = {"mem": "8G", "ntasks-per-node": "3", "nodes": 3, "time": None, "partition": "b"}
     request, rest = settle(site, given.items())
-    assert request == Request(nodes=3, ntasks_per_node=3, time="0:07:00", partition="b")
+    assert request == AllocationRequest(nodes=3, ntasks_per_node=3, time="0:07:00", partition="b")
     assert rest.sbatch == {"mem": "8G", "exclusive": True}
     for wrong in ("ntasks", "nodes"):
         with pytest.raises(ConfigError, match=f"^{wrong}: "):

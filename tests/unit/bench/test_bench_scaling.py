@@ -10,7 +10,7 @@ from hpc_fl.bench import run_benchmark
 from hpc_fl.bench.collectives.ranks import Series, Timing
 from hpc_fl.bench.processes import peak_share, resident
 from hpc_fl.bench.scaling import CASES, growth, parties, run, sweep, weak
-from hpc_fl.bench.scaling.sweep import Point, Table
+from hpc_fl.bench.scaling.sweep import Point, SweepResults
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 from hpc_fl.netlab import namespaces
@@ -102,17 +102,17 @@ def test_a_sweep_goes_on_where_it_ended(monkeypatch: pytest.MonkeyPatch, tmp_pat
 
 
 def test_another_commit_s_measurements_answer_nothing(tmp_path: Path) -> None:
-    table = Table(tmp_path / "x.csv")
+    table = SweepResults(tmp_path / "x.csv")
     table.add({"ranks": 2}, {"seconds": 1.5})
-    assert Table(tmp_path / "x.csv").find({"ranks": 2}) == table.find({"ranks": 2})
+    assert SweepResults(tmp_path / "x.csv").find({"ranks": 2}) == table.find({"ranks": 2})
     assert table.find({"ranks": 3}) is None
     text = (tmp_path / "x.csv").read_text().splitlines()
     text[1] = ",".join([*text[1].split(",")[:2], "0" * 40, "1.5"])
     (tmp_path / "x.csv").write_text("\n".join(text))
-    assert Table(tmp_path / "x.csv").find({"ranks": 2}) is None
+    assert SweepResults(tmp_path / "x.csv").find({"ranks": 2}) is None
     (tmp_path / "y.csv").write_text("a,b\n1,2\n")
     with pytest.raises(ConfigError, match="another table"):
-        Table(tmp_path / "y.csv")
+        SweepResults(tmp_path / "y.csv")
 
 
 def test_shared_pages_are_divided_and_own_ones_are_not() -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hpc_fl.collectives.cost import CANDIDATES, RANK, WORTH, choose_codec, forecasts
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.collectives.world import Kernel, World
+from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 
@@ -22,8 +22,8 @@ SHAPES = ((1024, 1000), (1000, 24), (576,))
 KERNELS = {one.codec: Kernel(2e-9, 1e-9) for one in CANDIDATES} | {"identity": Kernel(0.0, 3e-10)}
 
 
-def world(ranks: int = 4, gbit: float = 1.0, latency: float = 5e-5) -> World:
-    return World(ranks, Link(latency, gbit * 1e9 / 8), KERNELS)
+def world(ranks: int = 4, gbit: float = 1.0, latency: float = 5e-5) -> ClusterModel:
+    return ClusterModel(ranks, Link(latency, gbit * 1e9 / 8), KERNELS)
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4, 8])
@@ -101,7 +101,7 @@ def test_one_rank_has_nobody_to_send_to() -> None:
 
 
 def test_all_ranks_measure_the_same_world_and_choose_the_same() -> None:
-    def program(transport: Transport) -> tuple[World, str]:
+    def program(transport: Transport) -> tuple[ClusterModel, str]:
         here = measure_world(transport)
         return here, choose_codec(here, N, SHAPES).why
 

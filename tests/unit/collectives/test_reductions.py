@@ -13,7 +13,7 @@ from laws.reduction_laws import CASES, Case, buffer
 
 from hpc_fl import collectives
 from hpc_fl.collectives import LowRankMean, Sharded, Vote, sharded_bytes
-from hpc_fl.collectives.sharded import Ownership
+from hpc_fl.collectives.sharded import ShardOwnership
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Chunks, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, TopK
@@ -96,7 +96,7 @@ def test_a_matrix_too_large_for_its_factors_is_named() -> None:
 
 @given(n=st.integers(0, 10**6), ranks=st.integers(1, 600))
 def test_shards_cover_the_buffer_once(n: int, ranks: int) -> None:
-    shards = Ownership.cut(n, ranks)
+    shards = ShardOwnership.cut(n, ranks)
     pieces = [piece for of in shards.of for piece in of]
     assert [piece.start for piece in pieces] == [0, *(piece.stop for piece in pieces[:-1])][: len(pieces)]
     assert (pieces[-1].stop if pieces else 0) == n
@@ -109,19 +109,19 @@ def test_shards_cover_the_buffer_once(n: int, ranks: int) -> None:
 
 @given(n=st.integers(0, 10**6), ranks=st.integers(1, 64))
 def test_shards_are_of_whole_chunks_where_there_are_enough(n: int, ranks: int) -> None:
-    pieces = [piece for of in Ownership.cut(n, ranks, grain=4096).of for piece in of]
+    pieces = [piece for of in ShardOwnership.cut(n, ranks, grain=4096).of for piece in of]
     assert sum(map(len, pieces)) == n
     if n >= 4096 * ranks:
         assert all(piece.start % 4096 == 0 for piece in pieces)
         whole = sum(sharded_bytes(Chunks(), n, ranks, rank) for rank in range(ranks))
         assert whole <= 2 * (ranks - 1) * 84 * -(-n // 4096)
     else:
-        assert pieces == [piece for of in Ownership.cut(n, ranks).of for piece in of]
+        assert pieces == [piece for of in ShardOwnership.cut(n, ranks).of for piece in of]
 
 
 @given(n=st.integers(0, 10**9), ranks=st.integers(1, 64), rank=st.integers(0, 63))
 def test_one_bit_sends_no_more_than_the_formula(n: int, ranks: int, rank: int) -> None:
-    pieces = max(map(len, Ownership.cut(n, ranks).of))
+    pieces = max(map(len, ShardOwnership.cut(n, ranks).of))
     bound = 2 * (ranks - 1) * (-(-n // (8 * ranks)) + 4 * pieces)
     assert sharded_bytes(OneBit(), n, ranks, rank % ranks) <= bound
 

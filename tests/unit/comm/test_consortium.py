@@ -17,7 +17,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.robust import Mean, Median
 from hpc_fl.robust.attack import Attacked
 from hpc_fl.telemetry import read_jsonl
-from hpc_fl.training.context import Round, serving
+from hpc_fl.training.context import Round, with_round
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def test_liars_send_something_else_and_others_what_they_did(name: str) -> None:
         seen.append(rows)
         return Mean()(rows, weights)
 
-    rule = serving(Attacked(watch, name, 3), Round(cohort=tuple(range(10)), counted=tuple(range(10))))
+    rule = with_round(Attacked(watch, name, 3), Round(cohort=tuple(range(10)), counted=tuple(range(10))))
     rule(rows.clone(), torch.ones(10))
     assert torch.equal(seen[0][3:], rows[3:])
     assert not torch.isclose(seen[0][:3], rows[:3]).any()
@@ -152,6 +152,6 @@ def test_a_lie_needs_someone_who_sees_it() -> None:
 
 @pytest.mark.parametrize("liars", [1, 2, 3])
 def test_liars_may_be_a_majority_of_a_round(liars: int) -> None:
-    rule = serving(Attacked(Mean(), "a_little", liars), Round(cohort=(0, 1, 2, 3), counted=(0, 1, 2, 3)))
+    rule = with_round(Attacked(Mean(), "a_little", liars), Round(cohort=(0, 1, 2, 3), counted=(0, 1, 2, 3)))
     assert rule(torch.randn(4, 6), torch.ones(4)).isfinite().all()
     assert Median()(torch.tensor([[1.0], [2.0], [9.0]]), torch.ones(3)) == 2

@@ -11,7 +11,7 @@ import torch
 from hpc_fl.comm.horovod.engine import HorovodRequest, flat_tensor, load_horovod
 from hpc_fl.comm.runtime import TRANSPORTS, check_installed, start
 from hpc_fl.comm.transport import Calls
-from hpc_fl.config.run import Comm
+from hpc_fl.config.schema import Comm
 from hpc_fl.errors import ConfigError, TransportError, TransportTimeout
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.exchange import Mixed
+from hpc_fl.exchange import ExchangeResult
 from hpc_fl.metrics import KINDS, RoundRecords
 from hpc_fl.telemetry import Ledger, Spans
 from hpc_fl.training.evaluate import Scores
@@ -13,9 +13,9 @@ EXCHANGED = {"allreduce", "shared_memory", "allgather", "gossip", "activations",
 DENSE = 1000
 
 
-def mixed() -> Mixed:
+def mixed() -> ExchangeResult:
     """A round in which nothing was encoded."""
-    return Mixed(
+    return ExchangeResult(
         buffers={},
         weight=1.0,
         loss=0.5,

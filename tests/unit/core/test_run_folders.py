@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from hpc_fl import formats
+from hpc_fl import migrations
 from hpc_fl.cli.app import load
 from hpc_fl.cli.export import export
 from hpc_fl.comm.threads.transport import run_ranks, solo
@@ -95,8 +95,8 @@ def test_a_run_without_further_rounds_leaves_its_model(tmp_path: Path) -> None:
 
 
 def test_every_format_has_a_folder() -> None:
-    """A step in hpc_fl/formats.py needs one in tests/released."""
-    assert {kept(folder).format for folder in FOLDERS} == set(range(1, formats.FORMAT))
+    """A step in hpc_fl/migrations.py needs one in tests/released."""
+    assert {kept(folder).format for folder in FOLDERS} == set(range(1, migrations.FORMAT))
 
 
 def keys(kind: type[BaseModel], section: str = "") -> Iterator[str]:
@@ -110,7 +110,7 @@ def keys(kind: type[BaseModel], section: str = "") -> Iterator[str]:
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_runs_of_a_release_get_every_key_that_came_later(release: Path) -> None:
-    """A key without a value here needs one in hpc_fl/formats.py."""
+    """A key without a value here needs one in hpc_fl/migrations.py."""
     before = set((release / "keys.txt").read_text().split())
     format_ = kept(next(release.glob("*/config.yaml")).parent).format
     missing = []
@@ -123,7 +123,7 @@ def test_runs_of_a_release_get_every_key_that_came_later(release: Path) -> None:
             name, _, chosen = part.rstrip("]").partition("[")
             holder[name] = holder = {"name": chosen}
         holder.update({name: None for name in there if name != "name"})
-        found = formats.config_of_today(tree, since=format_)
+        found = migrations.config_of_today(tree, since=format_)
         for part in filter(None, section.split(".")):
             found = found[part.partition("[")[0]]
         missing += [key] if there and last not in found else []
@@ -138,7 +138,7 @@ def test_a_run_with_a_patient_number_as_a_feature_keeps_it(tmp_path: Path) -> No
         "data": {"name": "files", "train": str(tmp_path / "a.csv"), "holdout": 0.2}, "parties": 1,
         "partition": "shuffle", "model": "logistic", "rounds": 1,
     }  # fmt: skip
-    old = formats.config_of_today(asked, since=2)
+    old = migrations.config_of_today(asked, since=2)
     assert run(solo(), tmp_path / "run", **old).site.parties.dataset.train.shape == (2,)
     resumed = run(solo(), tmp_path / "run", resume=True, **(asked | {"rounds": 2}))
     assert resumed.site.parties.dataset.train.shape == (2,)
@@ -156,7 +156,7 @@ def test_statistics_that_travelled_with_the_parameters_are_found_again(tmp_path:
     former.tensors["params"] = torch.cat([parameters, mask, statistics])
     for state in former.parties.values():
         state["own.model"] = torch.cat([state["own.model"], mask, state.pop("own.statistics")])
-    formats.checkpoint_of_today(former, session.site.model)
+    migrations.checkpoint_of_today(former, session.site.model)
     assert torch.equal(former.tensors["params"], today.tensors["params"])
     for party, state in today.parties.items():
         assert former.parties[party].keys() == state.keys()
@@ -220,12 +220,12 @@ def test_a_damaged_configuration_of_the_first_format_is_refused(key: str, tmp_pa
 
 def of_later_configuration(folder: Path) -> None:
     text = (folder / "config.yaml").read_text()
-    (folder / "config.yaml").write_text(f"format: {formats.FORMAT + 1}\nnovelty: 1\n{text}")
+    (folder / "config.yaml").write_text(f"format: {migrations.FORMAT + 1}\nnovelty: 1\n{text}")
 
 
 def of_later_checkpoint(folder: Path) -> None:
     snapshot = kept(folder)
-    snapshot.format = formats.FORMAT + 1
+    snapshot.format = migrations.FORMAT + 1
     CheckpointStore(folder / "checkpoints").write(snapshot, solo())
 
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.data import synthetic
 from hpc_fl.data.source import Dataset
 from hpc_fl.data.synthetic import TaskName
@@ -112,9 +112,9 @@ def test_arguments_that_cannot_be_used_are_named(change: dict[str, object], says
 
 def test_counter_based_numbers_are_uniform_and_normal() -> None:
     rows = np.arange(2000)
-    uniform = counter.below(16, counter.key(0, 1), rows, 50)
+    uniform = rng.below(16, rng.key(0, 1), rows, 50)
     assert np.abs(np.bincount(uniform.ravel(), minlength=16) / 6250 - 1).max() < 0.06
-    normal = counter.normal(counter.key(0, 2), rows, 50).astype(np.float64)
+    normal = rng.normal(rng.key(0, 2), rows, 50).astype(np.float64)
     assert abs(normal.mean()) < 0.02
     assert abs(normal.var() - 1) < 0.02
     assert abs(np.corrcoef(normal[:, 0], normal[:, 1])[0, 1]) < 0.1
@@ -123,5 +123,5 @@ def test_counter_based_numbers_are_uniform_and_normal() -> None:
 
 @given(st.integers(-(2**70), 2**70), st.integers(0, 5), st.integers(0, 5))
 def test_keys_differ_by_path(seed: int, first: int, second: int) -> None:
-    assert counter.key(seed, first, second) == counter.key(seed, first, second)
-    assert counter.key(seed, first, second) != counter.key(seed, second + 1, first + 7)
+    assert rng.key(seed, first, second) == rng.key(seed, first, second)
+    assert rng.key(seed, first, second) != rng.key(seed, second + 1, first + 7)

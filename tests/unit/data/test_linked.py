@@ -21,7 +21,7 @@ from hpc_fl.data import LinkedTable
 from hpc_fl.data.linked import alike
 from hpc_fl.errors import ConfigError, DataError, ModelError
 from hpc_fl.models import Towers
-from hpc_fl.privacy.intersection import common
+from hpc_fl.privacy.psi import intersect
 from hpc_fl.session import Session
 
 
@@ -32,7 +32,7 @@ def test_the_intersection_is_exact(ranks: int) -> None:
         sets = [[str(one) for one in rng.permutation(60)[: rng.integers(0, 60)]] for _ in range(ranks)]
 
         def rank(transport: Transport, judge: int = judge, sets: Any = sets) -> Any:
-            return common(transport, sets[transport.rank], judge)
+            return intersect(transport, sets[transport.rank], judge)
 
         shared = set.intersection(*map(set, sets))
         for own, found in zip(sets, run_ranks(ranks, rank), strict=True):

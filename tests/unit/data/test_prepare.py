@@ -18,17 +18,17 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from typer.testing import CliRunner
 
 from hpc_fl import data
-from hpc_fl.assemble.apply import Scores, score, write_scores
+from hpc_fl.assemble.apply import Predictions, score, write_scores
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.data.recipe import order_of
+from hpc_fl.data.preprocessing import order_of
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.rundir import RunDir
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
-from hpc_fl.training.chances import counts_of, scores
+from hpc_fl.training.binary_metrics import counts_of, scores
 
 SITES = ("mayo", "charite", "hug")
 PENALTY = 0.01
@@ -112,12 +112,12 @@ def test_a_regression_is_scaled_and_back(tmp_path: Path) -> None:
     assert r2_score(y[parts[3]], scored.values[:, 0]) == pytest.approx(wanted, abs=0.005)
 
 
-def recipe_of(tmp_path: Path, *tables: str, **options: Any) -> tuple[data.LocalData, data.Recipe]:
+def recipe_of(tmp_path: Path, *tables: str, **options: Any) -> tuple[data.LocalData, data.Preprocessor]:
     for place, text in enumerate(tables):
         (tmp_path / f"{place}.csv").write_text(text)
     made = data.files(str(tmp_path / "*.csv"), prepare="auto", holdout=0.0, **options)
     assert made.unprepared is not None
-    found: tuple[data.LocalData, data.Recipe] = made.unprepared().alone()
+    found: tuple[data.LocalData, data.Preprocessor] = made.unprepared().alone()
     return found
 
 
@@ -137,7 +137,7 @@ def test_what_becomes_of_each_column(tmp_path: Path) -> None:
     assert y.tolist() == [0, 1] * 5
     np.testing.assert_allclose(x[:, 0], (np.arange(10) - 4.5) / np.std(np.arange(10)), rtol=1e-5)
     np.testing.assert_allclose(x[:, 2], x[:, 0], rtol=1e-5)
-    assert data.Recipe.loads(recipe.dumps()) == recipe
+    assert data.Preprocessor.loads(recipe.dumps()) == recipe
 
 
 def test_rare_words_stay_at_their_site(tmp_path: Path) -> None:
@@ -302,7 +302,9 @@ def test_new_tables_are_scored_by_the_command(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="no column 'city'"):
         score(RunDir(folder), tmp_path / "less.csv")
     with pytest.raises(DataError, match="No such file"):
-        write_scores(Scores(("p(a)", "p(b)"), np.ones((1, 2)), ("a", "b")), tmp_path / "missing" / "s.csv")
+        write_scores(
+            Predictions(("p(a)", "p(b)"), np.ones((1, 2)), ("a", "b")), tmp_path / "missing" / "s.csv"
+        )
 
 
 def test_new_rows_are_read_as_those_of_the_training(tmp_path: Path) -> None:
@@ -335,7 +337,7 @@ def test_names_of_columns_are_what_people_type(tmp_path: Path) -> None:
               "parties": 1, "model": "logistic", "rounds": 1, "telemetry": QUIET}  # fmt: skip
     Session(make_config(config), solo(), run_dir=tmp_path / "run").run()
     run = RunDir(tmp_path / "run")
-    assert data.Recipe.loads(run.recipe.read_text()).columns == ("age", "Patient's \\ weight")
+    assert data.Preprocessor.loads(run.recipe.read_text()).columns == ("age", "Patient's \\ weight")
     assert score(run, tmp_path / "train.csv").values.shape == (60, 2)
 
 
@@ -347,7 +349,7 @@ def test_a_run_goes_on_with_the_scale_that_it_began_with(tmp_path: Path) -> None
     Session(make_config(config), solo(), run_dir=tmp_path / "run").run()
     path.write_text(ONE + "yes,900,Rome,01.01.1999,more,1\n" * 9)
     again = Session(make_config(config | {"rounds": 2}), solo(), run_dir=tmp_path / "run", resume=True)
-    assert again.site.parties.recipe == data.Recipe.loads(RunDir(tmp_path / "run").recipe.read_text())
+    assert again.site.parties.recipe == data.Preprocessor.loads(RunDir(tmp_path / "run").recipe.read_text())
     again.run()
 
 

@@ -10,10 +10,10 @@ import torch
 
 import hpc_fl
 from hpc_fl import data
-from hpc_fl.assemble.before import NOTHING, Before, known_before
 from hpc_fl.assemble.data_privacy import split_rule
 from hpc_fl.assemble.parties import make_parties
 from hpc_fl.assemble.parts import read_data
+from hpc_fl.assemble.resume import NOTHING, ResumeInfo, read_resume_info
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.rundir import RunDir
@@ -110,11 +110,11 @@ def test_runs_without_noise_and_stored_runs_keep_the_stratified_split(tmp_path):
     path = write(tmp_path / "s.csv", rows_of(0))
     whole = data.files(path, holdout=0).parties["s"].train
     expected = whole.rows(data.partition.stratified_split(whole.labels, 12)[0])[0]
-    stored = parties_of(site(path), before=Before(legacy_split=True))
+    stored = parties_of(site(path), before=ResumeInfo(legacy_split=True))
     for found in (parties_of(site(path, {})), stored):
         assert np.array_equal(found.store.x, expected)
     assert "split depends on the labels" in stored.unbounded[0]
-    assert parties_of(site(path, PARTY_NOISE), before=Before(legacy_split=True)).unbounded == ()
+    assert parties_of(site(path, PARTY_NOISE), before=ResumeInfo(legacy_split=True)).unbounded == ()
     assert split_rule(site(path, POISSON)) == "content"
 
 
@@ -146,7 +146,7 @@ def test_a_stored_run_is_recognised_by_the_format_that_it_began_with(tmp_path, f
     folder = RunDir(tmp_path)
     folder.config.touch()
     folder.versions.write_text(json.dumps({"given": [], "resumed": [{"format": 4}], **facts}))
-    assert known_before(folder, folder, solo(), site("s.csv")).legacy_split == legacy
+    assert read_resume_info(folder, folder, solo(), site("s.csv")).legacy_split == legacy
 
 
 def test_party_level_noise_needs_only_the_shared_steps_declared(tmp_path):
@@ -212,7 +212,7 @@ def test_declared_columns_are_clipped_scaled_and_encoded_cell_by_cell(tmp_path, 
     x, y = made.parties["s"].train.rows(np.arange(3))
     assert x.tolist() == [[-0.5, 0, 0, 0, 1, 0], [1, 0, 1, 0, 0, 0], [0, 1, 0, 1, 0, 1]]
     assert (y.tolist(), made.classes, made.notes) == ([1, 0, 1], 2, ())
-    assert data.Recipe.loads(made.recipe.dumps()) == made.recipe
+    assert data.Preprocessor.loads(made.recipe.dumps()) == made.recipe
     assert "1 cells of 'age' are clipped" in caplog.text
 
 

@@ -13,9 +13,9 @@ from laws import multidevice_laws as laws
 
 from hpc_fl.multidevice import (
     DeviceLayout,
+    DeviceSpan,
     MultiDeviceError,
     MultiDeviceTensor,
-    Span,
     layout_of,
     parts_of,
     place_like,
@@ -23,7 +23,7 @@ from hpc_fl.multidevice import (
 
 CPU, META = torch.device("cpu"), torch.device("meta")
 CUTS = [[5, 6], [3, 8], [5, 6], [7]]
-LAYOUT = DeviceLayout([Span(0, 4, CPU), Span(4, 12, CPU)])
+LAYOUT = DeviceLayout([DeviceSpan(0, 4, CPU), DeviceSpan(4, 12, CPU)])
 
 
 @pytest.fixture
@@ -142,7 +142,7 @@ def test_layout_allocates_once_per_device(x):
         lambda: MultiDeviceTensor([]),
         lambda: MultiDeviceTensor([torch.ones(2), torch.ones(2).double()]),
         lambda: MultiDeviceTensor([torch.ones(2, 2), torch.ones(3, 2)], 1),
-        lambda: DeviceLayout([Span(0, 2, CPU), Span(3, 4, CPU)]),
+        lambda: DeviceLayout([DeviceSpan(0, 2, CPU), DeviceSpan(3, 4, CPU)]),
         lambda: LAYOUT[::2],
         lambda: LAYOUT.distribute(torch.ones(1)),
     ],

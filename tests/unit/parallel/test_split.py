@@ -16,7 +16,7 @@ from hpc_fl.parallel.cut import layers_of
 from hpc_fl.parallel.plan import Options, Plan
 from hpc_fl.parallel.profile import Cost
 from hpc_fl.parallel.schedule import SCHEDULES
-from hpc_fl.parallel.shards import sharded
+from hpc_fl.parallel.tensor_parallel import sharded
 from hpc_fl.parallel.workers import Workers
 
 CPU = torch.device("cpu")

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from hpc_fl.assemble import make_rounds, make_site
+from hpc_fl.assemble import make_context, make_rounds
 from hpc_fl.bench.predict import run
 from hpc_fl.cli import app
 from hpc_fl.collectives.cost import CANDIDATES, choose_codec
 from hpc_fl.collectives.formulas import WORK, work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import Kernel, World
+from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity, OneBit, TopK
@@ -27,7 +27,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.prediction import probe
 from hpc_fl.prediction.answer import scenario_of
 from hpc_fl.prediction.forecast import rounds
-from hpc_fl.prediction.job import Job, job_of
+from hpc_fl.prediction.job import Workload, job_of
 from hpc_fl.prediction.machine import ASSUMED, Estimate, Machine, joined
 from hpc_fl.telemetry.spans import Spans
 
@@ -37,8 +37,8 @@ KERNELS = dict.fromkeys(SPECS, Kernel(2e-9, 1e-9))
 FAST = Link(1e-6, 1e10)
 
 
-def hosts(ranks: int, per_node: int = 1, near: Link | None = FAST) -> World:
-    return World(ranks, Link(5e-5, 1.25e8), KERNELS, per_node=per_node, near=near)
+def hosts(ranks: int, per_node: int = 1, near: Link | None = FAST) -> ClusterModel:
+    return ClusterModel(ranks, Link(5e-5, 1.25e8), KERNELS, per_node=per_node, near=near)
 
 
 @pytest.mark.parametrize("codec", [Identity(), OneBit(), TopK(ratio=0.01)])
@@ -67,7 +67,7 @@ def test_indices_take_what_is_expected_of_them(share: float) -> None:
 
 
 def test_the_configured_round_comes_first_and_is_the_choice_where_it_is_left_open() -> None:
-    job = Job(N, cohort=64, steps=10, flop=1e9)
+    job = Workload(N, cohort=64, steps=10, flop=1e9)
     machine = ASSUMED.with_link(0.1, None)
     (first, *others) = rounds(machine, job, 64, 64)
     assert first.codec.split()[0] == choose_codec(machine.world(64, 64), N).codec
@@ -91,7 +91,7 @@ def test_gossip_sends_what_is_predicted(topology: str, parties: int, ranks: int)
     )
 
     def sent(transport: Transport) -> int:
-        site = make_site(config, transport, Spans())
+        site = make_context(config, transport, Spans())
         made = make_rounds(site)
         made.step(0, stop=False)
         made.close()
@@ -106,13 +106,13 @@ def test_parties_agree_as_fast_on_any_number_of_ranks() -> None:
 
 
 def test_parties_are_divided_over_the_ranks() -> None:
-    job = Job(N, cohort=1000, steps=10, flop=1e9, codec=Identity())
+    job = Workload(N, cohort=1000, steps=10, flop=1e9, codec=Identity())
     seconds = [next(rounds(ASSUMED, job, ranks, ranks)).compute for ranks in (1, 10, 1000, 100_000)]
     assert seconds == pytest.approx([200.0, 20.0, 0.2, 0.2])
 
 
 def test_the_largest_question_is_answered() -> None:
-    found = list(rounds(ASSUMED, Job(10**9, cohort=1_000_000, steps=1, flop=1), 100_000, 12_500))
+    found = list(rounds(ASSUMED, Workload(10**9, cohort=1_000_000, steps=1, flop=1), 100_000, 12_500))
     assert len(found) == len(CANDIDATES) - 1, "low rank needs the tensors' shapes"
 
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpc_fl.prediction.forecast import Round
+from hpc_fl.prediction.forecast import RoundForecast
 from hpc_fl.prediction.simulate import Scenario, simulate
 
-ROUND = Round("identity", "dense", compute=3.0, encode=0.25, exchange=1.5, nbytes=0.0)
+ROUND = RoundForecast("identity", "dense", compute=3.0, encode=0.25, exchange=1.5, nbytes=0.0)
 GOSSIP = pytest.mark.parametrize("gossip", [False, True])
 
 

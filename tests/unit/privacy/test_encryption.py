@@ -13,8 +13,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.privacy.encrypted_model import EncryptedModel
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
-from hpc_fl.privacy.integers import Integers, exponents_of
-from hpc_fl.privacy.schemes import SCHEMES, Paillier
+from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
+from hpc_fl.privacy.homomorphic import SCHEMES, Paillier
 from hpc_fl.telemetry import Ledger
 
 
@@ -31,7 +31,7 @@ def test_who_has_the_public_half_adds_what_the_others_read(name: str, n: int) ->
     whole = SCHEMES[name].make()
     public = type(whole).of(whole.halves()[0])
     rows = np.random.default_rng(n).standard_normal((3, n)).astype(np.float32)
-    exponents, integers = np.max([exponents_of(row) for row in rows], 0), Integers(32, 3)
+    exponents, integers = np.max([exponents_of(row) for row in rows], 0), FixedPoint(32, 3)
     messages = [whole.encrypt(rows[0], exponents, integers), public.encrypt(rows[1], exponents, integers)]
     messages.append(whole.encrypt(rows[2], exponents, integers))
     total = public.add(public.add(messages[0], messages[1]), messages[2])

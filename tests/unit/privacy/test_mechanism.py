@@ -12,11 +12,11 @@ from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.privacy.account import Guarantee, worst_epsilon
 from hpc_fl.privacy.accounting import Release, calibrate, epsilon_of
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
-from hpc_fl.privacy.integers import sum_as_floats
+from hpc_fl.privacy.fixed_point import sum_as_floats
+from hpc_fl.privacy.homomorphic import Paillier
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.record import Event, PrivacyRecord, SampleUses
 from hpc_fl.privacy.sampling import SecretCohort
-from hpc_fl.privacy.schemes import Paillier
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.telemetry import Ledger
 

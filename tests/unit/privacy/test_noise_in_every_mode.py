@@ -10,11 +10,11 @@ from laws.training_laws import config
 from torch import nn
 
 import hpc_fl
-from hpc_fl import formats
+from hpc_fl import migrations
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.privacy.accounting import Release
-from hpc_fl.privacy.schemes import Paillier
+from hpc_fl.privacy.homomorphic import Paillier
 from hpc_fl.report import sites, write_report
 from hpc_fl.telemetry import read_jsonl
 from hpc_fl.training.loop import LoopExecutor
@@ -115,9 +115,9 @@ def test_homomorphic_aggregation_adds_distributed_noise(by, tmp_path, monkeypatc
 def test_only_affected_runs_of_format_3_lose_their_epsilon():
     affected = [*map(dp_sgd, REAL_TIME), secure("paillier"), secure("ckks", "central", "adaptive_clip")]
     valid = [dp_sgd("synchronous"), secure("masks"), secure("ckks", "local"), config(**FEDBUFF)]
-    assert all(formats.missing_noise(one, 3) for one in affected)
-    assert not any(formats.missing_noise(one, 4) for one in affected)
-    assert not any(formats.missing_noise(one, 3) for one in valid)
+    assert all(migrations.missing_noise(one, 3) for one in affected)
+    assert not any(migrations.missing_noise(one, 4) for one in affected)
+    assert not any(migrations.missing_noise(one, 3) for one in valid)
 
 
 def test_a_stored_run_without_noise_resumes_warns_and_never_reports_an_epsilon(tmp_path, caplog, monkeypatch):

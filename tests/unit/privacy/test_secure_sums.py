@@ -16,8 +16,8 @@ from laws.training_laws import config, params_of, run
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, PrivacyError
-from hpc_fl.privacy.integers import BLOCK, Integers, exponents_of
-from hpc_fl.privacy.masks import Stream
+from hpc_fl.privacy.fixed_point import BLOCK, FixedPoint, exponents_of
+from hpc_fl.privacy.masks import KeyStream
 from hpc_fl.privacy.member import Member, left_over
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.privacy.shamir import join, split, weights_at
@@ -114,11 +114,11 @@ def test_the_ciphers_are_those_of_the_standards() -> None:
     nonce, about = bytes.fromhex("070000004041424344454647"), bytes.fromhex("50515253c0c1c2c3c4c5c6c7")
     sealed = ChaCha20Poly1305(bytes(range(0x80, 0xA0))).encrypt(nonce, text, about)
     assert sealed[-16:].hex() == "1ae10b594f09e26a7e902ecbd0600691"
-    assert Stream(bytes(32)).words(0, 4).tobytes().hex() == "dc95c078a2408989ad48a21492842087"
+    assert KeyStream(bytes(32)).words(0, 4).tobytes().hex() == "dc95c078a2408989ad48a21492842087"
 
 
 def test_a_stream_is_the_same_from_wherever_it_is_read() -> None:
-    stream = Stream(b"k" * 32)
+    stream = KeyStream(b"k" * 32)
     whole = np.concatenate([stream.words(start, 1000).copy() for start in range(0, 5000, 1000)])
     for first in (1, 2, 3, 1003, 4900):
         np.testing.assert_array_equal(stream.words(first, 57), whole[first : first + 57])
@@ -141,7 +141,7 @@ def test_ranks_get_the_sum_of_integers(ranks: int, n: int) -> None:
     results = run_ranks(ranks, rank)
     there = np.delete(rows, list(absent), 0)
     exponents = np.repeat(np.max([exponents_of(row) for row in there], 0), BLOCK)[:n].astype(int)
-    largest = Integers(32, ranks).largest
+    largest = FixedPoint(32, ranks).largest
     unit = np.ldexp(1.0, exponents + 1) / largest
     want = (np.rint(there / unit).sum(0) if ranks > 1 else rows[0] / unit) * unit
     for found in results:

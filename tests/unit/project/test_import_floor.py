@@ -15,9 +15,9 @@ import pytest
 PACKAGE: Final = Path(__file__).resolve().parents[3] / "hpc_fl"
 HOUSE: Final = (
     ("multidevice",),
-    ("counter", "limits", "slots", "state", "telemetry", "versions"),
+    ("limits", "rng", "slots", "state", "telemetry", "versions"),
     ("flat",),
-    ("backends", "data", "formats", "launch", "models", "topology"),
+    ("backends", "data", "launch", "migrations", "models", "topology"),
     ("comm", "compression", "netlab"),
     ("parallel",),
     ("collectives", "training"),

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import CheckpointError
-from hpc_fl.models.small_weights import make_small
+from hpc_fl.models.int8 import quantize_int8
 from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.resilience import CheckpointStore, Snapshot, int8_export, lazy, tensor_file
 from hpc_fl.resilience.model_file import read_model, read_party, write_model
@@ -64,7 +64,7 @@ def test_a_streamed_pt_file_is_a_valid_archive(tmp_path):
 def test_lazy_quantisation_equals_that_of_whole_tensors(tmp_path):
     file = write_model(samples(), tmp_path / "model")
     found = int8_export.quantize_lazily(tensor_file.open_tensors(file))
-    assert_equal(lazy.materialize_all(found), make_small(load_file(file)))
+    assert_equal(lazy.materialize_all(found), quantize_int8(load_file(file)))
 
 
 def test_a_wrong_shape_is_an_error_that_names_both_shapes(tmp_path):

@@ -4,7 +4,7 @@ import pytest
 
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.resilience.survival import survive
+from hpc_fl.resilience.elastic import run_elastic
 
 DEAD = "exit code 9"
 SPARE = "exit code 0"
@@ -48,7 +48,7 @@ def test_the_living_end_together(
             return transport.size
 
         try:
-            return survive(first, attempt, party_ranks)
+            return run_elastic(first, attempt, party_ranks)
         except SystemExit as end:
             return f"exit code {end.code}"
 

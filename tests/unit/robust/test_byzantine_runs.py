@@ -18,7 +18,7 @@ from hpc_fl.robust.quorum import Quorum
 from hpc_fl.robust.statistics import StatisticsMedian
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
-from hpc_fl.training.context import Round, serving
+from hpc_fl.training.context import Round, with_round
 
 _rng = np.random.default_rng(0)
 Y = _rng.integers(3, size=420)
@@ -208,7 +208,7 @@ def test_label_flip_keeps_the_marker_of_missing_labels():
     ],
 )
 def test_the_bound_of_a_stale_update_is_discounted(rule):
-    served = serving(rule, Round(counted=(4,), ages={4: 3}))
+    served = with_round(rule, Round(counted=(4,), ages={4: 3}))
     assert served(torch.full((1, 5), 1e6), torch.ones(1)).norm() == pytest.approx(0.5, rel=1e-3)
 
 

@@ -36,7 +36,7 @@ from hpc_fl.robust.norms import norm
 from hpc_fl.session import Session
 from hpc_fl.telemetry import Ledger
 from hpc_fl.topology import MixingMatrix
-from hpc_fl.training.context import Round, serving
+from hpc_fl.training.context import Round, with_round
 
 
 @given(st.lists(st.floats(-(2.0**100), 2.0**100, width=32), min_size=1, max_size=9))
@@ -127,7 +127,7 @@ def test_buckets_are_drawn_anew_and_lose_nobody() -> None:
     bucketing = Bucketing(TrimmedMean(0.0), 3)
     found = bucketing(rows.clone(), torch.ones(7))
     assert sorted(round(1 / x) for x in (3 * found).tolist()) == [1, 3, 3, 3, 3, 3, 3]
-    later = serving(bucketing, Round(number=1))(rows.clone(), torch.ones(7))
+    later = with_round(bucketing, Round(number=1))(rows.clone(), torch.ones(7))
     assert not torch.equal(found, later)
 
 

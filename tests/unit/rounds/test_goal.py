@@ -10,7 +10,7 @@ from laws.training_laws import config, params_of, run
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config.run import Stop
+from hpc_fl.config.schema import Stop
 from hpc_fl.errors import ConfigError
 from hpc_fl.report.folder import read_run
 from hpc_fl.rounds.callbacks.early_stopping import EarlyStopping

@@ -15,7 +15,7 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.models.small_weights import make_small
+from hpc_fl.models.int8 import quantize_int8
 from hpc_fl.resilience.model_file import write_model
 from hpc_fl.session import Session
 
@@ -68,7 +68,7 @@ def test_small_weights_are_near_to_what_they_were() -> None:
     with torch.no_grad():
         first.weight[2] = 0
         second.weight[1] *= 1e-30
-    state, small = module.state_dict(), make_small(module.state_dict())
+    state, small = module.state_dict(), quantize_int8(module.state_dict())
     found = {name: small[name] * small.get(f"{name}.scale", torch.tensor(1)) for name in state}
     for name, tensor in state.items():
         if tensor.dim() < 2:
@@ -101,7 +101,7 @@ def test_a_parameter_may_be_called_scale(tmp_path: Path) -> None:
         "norm.weight.scale": torch.ones(2),
     }
     for number, one in enumerate(
-        (state, make_small({"norm.scale": torch.ones(3), "lin": torch.randn(4, 2)}))
+        (state, quantize_int8({"norm.scale": torch.ones(3), "lin": torch.randn(4, 2)}))
     ):
         file = write_model(one, tmp_path / f"{number}.safetensors")
         assert {"norm.scale"} <= hpc_fl.load_weights(file).keys()

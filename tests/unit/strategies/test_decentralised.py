@@ -16,7 +16,7 @@ from hpc_fl.strategies import (
     Decentralised,
     DiLoCo,
     GradientTracking,
-    Local,
+    LocalWorkResult,
     NoLoCo,
     Own,
     QuasiGlobal,
@@ -90,7 +90,7 @@ class World:
                 x -= self.rate * gradient
             sound = i not in self.unsound
             update = x - own.model if sound else torch.zeros_like(x)
-            self.strategy.before_mixing(own, Local(update, rate, sound))
+            self.strategy.before_mixing(own, LocalWorkResult(update, rate, sound))
         source = mixed if self.strategy.overlap else self.rows
         present = frozenset(range(PARTIES)) - self.gone
         matrix = torch.from_numpy(self.schedule.matrix(self.round, present).dense())
@@ -137,7 +137,7 @@ def test_exact_diffusion_does_not_drift() -> None:
     distances = []
     for steps in (2_000, 30_000):
         for _ in range(steps):
-            strategy.before_mixing(own, Local(rate * a * (b - models), rate))
+            strategy.before_mixing(own, LocalWorkResult(rate * a * (b - models), rate))
             models.copy_(matrix @ models)
             strategy.after_mixing(own, models, rate)
         distances.append(float((models - optimum).norm(dim=1).max()))

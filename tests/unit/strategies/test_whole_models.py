@@ -19,7 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.data import Dataset, embedded, from_arrays
 from hpc_fl.errors import ConfigError
-from hpc_fl.models import Ensemble, mlp
+from hpc_fl.models import EnsembleModule, mlp
 from hpc_fl.resilience.model_file import export_model
 from hpc_fl.rounds.callbacks.distillation import Distillation
 from hpc_fl.session import Session
@@ -52,7 +52,7 @@ def make() -> nn.Module:
 def test_an_ensemble_is_measured_exported_and_loaded_as_one(combine: str, tmp_path: Path) -> None:
     session = digits(solo(), tmp_path, strategy={"name": "ensemble", "combine": combine})
     last = read_jsonl(tmp_path / "metrics.jsonl")[-1]
-    made = Ensemble.load(export_model(tmp_path), make)
+    made = EnsembleModule.load(export_model(tmp_path), make)
     test = session.parties.test
     assert test is not None
     x, y = (torch.from_numpy(part) for part in test.rows(np.arange(len(test))))

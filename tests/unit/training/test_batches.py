@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from hpc_fl.counter import extend_keys, key
+from hpc_fl.rng import extend_keys, key
 from hpc_fl.training.batches import LocalSteps, plan_batches
 from hpc_fl.training.seeding import permutations
 

@@ -16,7 +16,7 @@ import gmpy2
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.privacy.integers import Floats, Integers
+from hpc_fl.privacy.fixed_point import FixedPoint, Floats
 from hpc_fl.privacy.masks import Words
 
 _WORD: Final = 4
@@ -26,10 +26,10 @@ _CKKS_UNIT: Final = 2.0**-12
 """The value of the integer 1 under CKKS, whose error of about 2^-26 then disappears in rounding."""
 
 
-class Scheme(ABC):
+class HomomorphicScheme(ABC):
     """A key, whole or its public half, and what can be done with it.
 
-    Messages are made of float32 arrays as :class:`Integers` have them: with the largest magnitude of each
+    Messages are made of float32 arrays as :class:`FixedPoint` have them: with the largest magnitude of each
     block (``exponents``), and room for a sum of so many.
     """
 
@@ -48,7 +48,7 @@ class Scheme(ABC):
         """The inverse of :meth:`halves`, for either."""
 
     @abstractmethod
-    def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: Integers) -> bytes:
+    def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: FixedPoint) -> bytes:
         """A message of ``x`` (n,), as long for every array of that length."""
 
     @abstractmethod
@@ -57,7 +57,7 @@ class Scheme(ABC):
 
     @abstractmethod
     def decrypt(
-        self, message: bytes, exponents: NDArray[np.int8], integers: Integers, terms: int, out: Floats
+        self, message: bytes, exponents: NDArray[np.int8], integers: FixedPoint, terms: int, out: Floats
     ) -> None:
         """Writes the sum of so many ``terms`` into ``out`` (n,)."""
 
@@ -70,7 +70,7 @@ class Scheme(ABC):
         """Write the exact sum of the messages of :meth:`encrypt_integers` into ``out``."""
 
 
-class Paillier(Scheme):
+class Paillier(HomomorphicScheme):
     """Exact integers; a message takes about twice the bytes of float32. 2,048 bits: 112 bits of security."""
 
     usual_bits: ClassVar[int] = 2048
@@ -115,7 +115,7 @@ class Paillier(Scheme):
         by_q = gmpy2.powmod(secrets.randbelow(int(q) - 1) + 1, q, qq)
         return _joined(by_p, by_q, pp, qq)
 
-    def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: Integers) -> bytes:
+    def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: FixedPoint) -> bytes:
         return self._encrypt_words(integers.encode(x, exponents, 0, np.random.default_rng(0)))
 
     def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
@@ -143,7 +143,7 @@ class Paillier(Scheme):
         return b"".join(int(a * b % self._square).to_bytes(self._bytes) for a, b in pairs)
 
     def decrypt(
-        self, message: bytes, exponents: NDArray[np.int8], integers: Integers, terms: int, out: Floats
+        self, message: bytes, exponents: NDArray[np.int8], integers: FixedPoint, terms: int, out: Floats
     ) -> None:
         integers.decode(self._decrypt_words(message)[: integers.words(len(out))], exponents, 0, terms, out)
 
@@ -171,7 +171,7 @@ def _joined(by_one: Any, by_other: Any, one: Any, other: Any) -> Any:
     return by_one + one * ((by_other - by_one) * gmpy2.invert(one, other) % other)
 
 
-class Ckks(Scheme):
+class Ckks(HomomorphicScheme):
     """Approximate numbers, many at once; a message takes some 16 times the bytes of float32."""
 
     def __init__(self, context: Any) -> None:
@@ -196,7 +196,7 @@ class Ckks(Scheme):
 
         return cls(tenseal.context_from(key))
 
-    def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: Integers) -> bytes:
+    def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: FixedPoint) -> bytes:
         return self._encrypt(x)
 
     def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
@@ -222,7 +222,7 @@ class Ckks(Scheme):
         return _framed([(a + b).serialize() for a, b in pairs])
 
     def decrypt(
-        self, message: bytes, exponents: NDArray[np.int8], integers: Integers, terms: int, out: Floats
+        self, message: bytes, exponents: NDArray[np.int8], integers: FixedPoint, terms: int, out: Floats
     ) -> None:
         for place, vector in enumerate(self._vectors(message)):
             part = out[place * _SLOTS : (place + 1) * _SLOTS]
@@ -241,5 +241,5 @@ def _parts(message: bytes) -> Iterator[bytes]:
         at = end
 
 
-SCHEMES: Final[dict[str, type[Scheme]]] = {"paillier": Paillier, "ckks": Ckks}
+SCHEMES: Final[dict[str, type[HomomorphicScheme]]] = {"paillier": Paillier, "ckks": Ckks}
 """By name."""

@@ -55,7 +55,7 @@ Ended: TypeAlias = dict[str, int]
 """The collectives that a rank had started when it ended, by group."""
 
 
-class Attendance:
+class StallDetector:
     """The watch over the ranks of `comm`, from now to the end of this process. Making one is collective.
 
     An uncaught exception in this process ends the job, as within `guard`, and so does a rank that has ended
@@ -192,7 +192,7 @@ def _line() -> str:
     return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}, "
 
 
-_watches: Final[list[Attendance]] = []
+_watches: Final[list[StallDetector]] = []
 
 
 def attend(comm: MPI.Comm) -> Calls:
@@ -200,7 +200,7 @@ def attend(comm: MPI.Comm) -> Calls:
     for watch in _watches:
         if MPI.Comm.Compare(comm, watch.transport.comm) in (MPI.IDENT, MPI.CONGRUENT):
             return watch.transport.calls
-    _watches.append(Attendance(comm))
+    _watches.append(StallDetector(comm))
     return _watches[-1].transport.calls
 
 

@@ -18,7 +18,7 @@ _CODES: Final = 20
 
 
 @dataclass(frozen=True)
-class Told:
+class ColumnSummary:
     """``kinds``: those found, none where no cell says anything. ``words``: of text. ``codes``: its numbers,
     if any, are whole and few. ``gaps``: whether there are some; ``others``: whether there are words that are
     not told. ``order``: of its dates. ``missing``: the tables that lack the column. ``target``: whether it is
@@ -74,7 +74,7 @@ class Told:
         """Of JSON."""
         return cls(**tree | {"kinds": tuple(tree["kinds"]), "words": tuple(tree["words"])})
 
-    def joined(self, other: Told) -> Told:
+    def joined(self, other: ColumnSummary) -> ColumnSummary:
         """What two tables tell; the words as the first spells them."""
         return replace(
             self,

@@ -15,7 +15,7 @@ from hpc_fl.multidevice import place_like
 from hpc_fl.state import PartyStates
 
 
-class OwnElements(Plain):
+class PersonalSparsifier(Plain):
     """Each party has a whole model of its own. Of how that differs from the agreed one after its local work,
     the party sends the elements that ``codec`` chooses. There it takes what is agreed then, and goes on with
     its own values elsewhere: what it did not send may grow until it is chosen.
@@ -30,7 +30,7 @@ class OwnElements(Plain):
     def bind(self, params: Tensor, parties: PartyStates) -> bool:
         """Receive the global model and the parties' state. Return whether parties are evaluated on theirs."""
         self.agreed, self.parties = params, parties
-        return type(self) is OwnElements
+        return type(self) is PersonalSparsifier
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
         """Return the model (n,) with which each of these parties starts its local training."""
@@ -63,7 +63,7 @@ class OwnElements(Plain):
             self.parties[party]["model"] = model
 
 
-class Unsent(OwnElements):
+class LocalResidualSparsifier(PersonalSparsifier):
     """As above, but a party takes what is agreed wherever some party has sent it. So all models stay near to
     the agreed one, which is what the rounds are for.
     """

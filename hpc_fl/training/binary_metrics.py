@@ -30,7 +30,7 @@ def counts_of(outputs: Tensor, targets: Tensor) -> Counts:
     return np.bincount(places, minlength=2 * _STEPS).reshape(2, _STEPS).astype(np.float64)
 
 
-def area(counts: Counts) -> float | None:
+def auroc(counts: Counts) -> float | None:
     """The area under the receiver operating characteristic (AUROC): the chance that of a sample of each class
     that of the second has the higher odds; None without samples of both.
     """
@@ -42,19 +42,19 @@ def area(counts: Counts) -> float | None:
 
 def scores(counts: Counts) -> dict[str, Any]:
     """All of them, by the keys of a record; none without samples of both classes."""
-    if (auroc := area(counts)) is None:
+    if (auc := auroc(counts)) is None:
         return {}
     negative, positive = counts
     n, p = float(negative.sum()), float(positive.sum())
-    one, other = auroc / (2 - auroc), 2 * auroc**2 / (1 + auroc)
-    spread = auroc * (1 - auroc) + (p - 1) * (one - auroc**2) + (n - 1) * (other - auroc**2)
+    one, other = auc / (2 - auc), 2 * auc**2 / (1 + auc)
+    spread = auc * (1 - auc) + (p - 1) * (one - auc**2) + (n - 1) * (other - auc**2)
     away = 1.96 * sqrt(max(0.0, spread) / (n * p))
     found = positive[::-1].cumsum()
     precision = found / np.maximum(found + negative[::-1].cumsum(), 1)
     half, chances = _STEPS // 2, torch.linspace(-_WIDEST, _WIDEST, _STEPS).double().sigmoid().numpy()
     return {
-        "auroc": auroc,
-        "auroc_interval": [max(0.0, auroc - away), min(1.0, auroc + away)],
+        "auroc": auc,
+        "auroc_interval": [max(0.0, auc - away), min(1.0, auc + away)],
         "average_precision": float((precision * positive[::-1]).sum() / p),
         "calibration_error": _calibration_error(counts, chances),
         "confusion": {

@@ -24,13 +24,13 @@ _BLOCK: Final = 4 << 20
 _PLAIN: Final = re.compile(r"\s*[+-]?[\d.,]*([eE][+-]?\d+)?\s*")
 
 
-def read_separated(path: Path, target: str, features: Sequence[str], decimal: str | None = None) -> Table:
-    """The same as :func:`open_separated`, as numbers."""
-    columns, remarks = open_separated(path, target, features, decimal)
+def read_delimited(path: Path, target: str, features: Sequence[str], decimal: str | None = None) -> Table:
+    """The same as :func:`open_delimited`, as numbers."""
+    columns, remarks = open_delimited(path, target, features, decimal)
     return columns.table(remarks)
 
 
-def open_separated(
+def open_delimited(
     path: Path,
     target: str,
     features: Sequence[str],

@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from hpc_fl import data
-from hpc_fl.assemble.before import Before
+from hpc_fl.assemble.resume import ResumeInfo
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data.linked import ASKED, HELD_OUT, TRAINED, LinkedRows, alike
@@ -23,7 +23,7 @@ _FEW: Final = 0.5
 
 
 @dataclass(frozen=True)
-class Linked:
+class AlignedTables:
     """``names`` of all parties, of whom a rank has one or none, and by number the ``ranks`` that have them
     and the ``columns`` that are theirs in a whole sample. ``judge``: the rank with the targets. ``own``:
     None on a rank without a table; ``asked``: the ids of its rows that have no target anywhere. ``notes``:
@@ -41,7 +41,7 @@ class Linked:
     notes: tuple[str, ...]
 
 
-def linked(made: object, transport: Transport, before: Before) -> Linked:
+def align_tables(made: object, transport: Transport, before: ResumeInfo) -> AlignedTables:
     """The rows that all sites have, in one order for all. Every rank must call it. Raises DataError where no
     row is at all sites, or the target not at exactly one.
     """
@@ -89,7 +89,7 @@ def linked(made: object, transport: Transport, before: Before) -> Linked:
             0, f"warning: only {common} rows are at all sites, and each has {least} or more: are ids alike?"
         )
     judge = next(rank for rank in ranks if sites[rank]["judges"])
-    return Linked(
+    return AlignedTables(
         [sites[rank]["name"] for rank in ranks],
         ranks,
         np.split(np.arange(ends[-1]), ends[:-1]),
@@ -105,7 +105,7 @@ def linked(made: object, transport: Transport, before: Before) -> Linked:
 def _common(table: data.LinkedTable, transport: Transport) -> tuple[Int64Array, Any]:
     """This site's rows that all have, in one order for all, and on which side each is."""
     require_packages()
-    from hpc_fl.privacy.intersection import common
+    from hpc_fl.privacy.psi import intersect
 
     ids = [alike(one) for one in table.ids]
     facts = {"name": table.name, "rows": len(ids), "target": table.target is not None}
@@ -114,7 +114,7 @@ def _common(table: data.LinkedTable, transport: Transport) -> tuple[Int64Array, 
     if len(having) != 1:
         names = few([sites[rank]["name"] for rank in having]) or "none"
         raise DataError(f"expected the target {table.wanted!r} at one site; those that have it: {names}")
-    shared = np.flatnonzero(common(transport, ids, having[0]))
+    shared = np.flatnonzero(intersect(transport, ids, having[0]))
     rows = shared[np.argsort(np.array([_place(ids[int(row)]) for row in shared]))]
     sides = table.sides(rows)
     transport.broadcast(sides, having[0])  # who has the target decides

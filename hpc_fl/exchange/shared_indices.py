@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from hpc_fl import counter
+from hpc_fl import rng
 from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.compression import RandomK
 from hpc_fl.compression.arrays import all_finite, set_elements
@@ -30,7 +30,7 @@ SumUp = Callable[[Tensor], None]
 
 
 @dataclass(eq=False)
-class CommonElements:
+class SharedIndices:
     """Which elements of a buffer of n travel in a round, and what the parties hosted here keep of the others.
 
     ``codec``: how many, and the random ones. ``shapes``: of the model's tensors; empty: random elements in
@@ -53,7 +53,7 @@ class CommonElements:
     def choose(self, round_: int, parties: Sequence[int], sum_up: SumUp, device: torch.device) -> None:
         """The elements of this round, the same on every rank; ``parties``: those of it hosted here."""
         self._new.clear()
-        key = counter.key(self.codec.seed, round_)
+        key = rng.key(self.codec.seed, round_)
         found = torch.from_numpy(chosen(key, self.n, self.amount).astype("int64"))
         if self.shapes:
             squares = torch.zeros(self.n)

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.data import Recipe
+from hpc_fl.data import Preprocessor
 from hpc_fl.resilience.agreement import on_root
-from hpc_fl.resilience.behind import parties_in
+from hpc_fl.resilience.rejoin import parties_in
 from hpc_fl.rundir import RunDir
 
 
 @dataclass(frozen=True)
-class Before:
+class ResumeInfo:
     """The preprocessing, parties and split with which a resumed run began.
 
     Attributes:
@@ -27,20 +27,20 @@ class Before:
             differential privacy, and keeps that split.
     """
 
-    recipe: Recipe | None = None
-    own: Callable[[str], Recipe | None] = lambda _: None
+    recipe: Preprocessor | None = None
+    own: Callable[[str], Preprocessor | None] = lambda _: None
     parties: tuple[str, ...] = ()
     classes: int = 0
     legacy_split: bool = False
 
 
-NOTHING: Final = Before()
+NOTHING: Final = ResumeInfo()
 """The value for a new run."""
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
 
 
-def known_before(first: RunDir, own: RunDir, transport: Transport, config: Config) -> Before:
+def read_resume_info(first: RunDir, own: RunDir, transport: Transport, config: Config) -> ResumeInfo:
     """Read what the run began with, since tables may have grown. Every rank must call this.
 
     Args:
@@ -55,12 +55,14 @@ def known_before(first: RunDir, own: RunDir, transport: Transport, config: Confi
         legacy = first.config.exists() and first.facts().get("format", 3) < _PRIVATE_SPLITS_SINCE
         return [first.recipe.read_text() if first.recipe.exists() else "", *parties, legacy]
 
-    def own_recipe(party: str) -> Recipe | None:
+    def own_recipe(party: str) -> Preprocessor | None:
         there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
-        return Recipe.loads(there[0].read_text()) if there else None
+        return Preprocessor.loads(there[0].read_text()) if there else None
 
     recipe, names, classes, legacy = on_root(transport, kept)
-    return Before(Recipe.loads(recipe) if recipe else None, own_recipe, tuple(names), classes, legacy)
+    return ResumeInfo(
+        Preprocessor.loads(recipe) if recipe else None, own_recipe, tuple(names), classes, legacy
+    )
 
 
 def may_be_away(config: Config) -> bool:

@@ -34,7 +34,7 @@ Points = NDArray[np.uint8]
 """(n, 32)."""
 
 
-def common(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArray[np.bool_]:
+def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArray[np.bool_]:
     """Of each of this rank's ``ids``, which differ, whether all ranks have it. Every rank must call it."""
     if transport.size == 1:
         return np.ones(len(ids), bool)

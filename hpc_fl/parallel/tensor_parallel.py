@@ -40,7 +40,7 @@ ELEMENTWISE: Final = frozenset(
 )
 
 
-class Apart(list[Tensor]):
+class ShardedValue(list[Tensor]):
     """A value whose last dimension is divided over the devices."""
 
 
@@ -98,21 +98,23 @@ def _is_undivided(context: Context, weight: Tensor) -> bool:
     return context.placed and not isinstance(weight, MultiDeviceTensor)
 
 
-def _columns(context: Context, number: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Apart:
+def _columns(
+    context: Context, number: int, x: Tensor, weight: Tensor, bias: Tensor | None = None
+) -> ShardedValue:
     if _is_undivided(context, weight):
-        return Apart(scatter(_linear(context, number, x, weight, bias), -1, context.devices))
-    return Apart(column_parallel(context.devices, x, weight, bias))
+        return ShardedValue(scatter(_linear(context, number, x, weight, bias), -1, context.devices))
+    return ShardedValue(column_parallel(context.devices, x, weight, bias))
 
 
 def _linear(
-    context: Context, _: int, x: Tensor | Apart, weight: Tensor, bias: Tensor | None = None
+    context: Context, _: int, x: Tensor | ShardedValue, weight: Tensor, bias: Tensor | None = None
 ) -> Tensor:
     """Compute a linear layer whose output is needed whole on the first device."""
     home = context.devices[0]
     if _is_undivided(context, weight):
         bias = join_on(shards_of(bias), 0, home) if isinstance(bias, MultiDeviceTensor) else bias
-        return functional.linear(join_on(x, -1, home) if isinstance(x, Apart) else x, weight, bias)
-    if isinstance(x, Apart) and any(isinstance(one, MultiDeviceTensor) for one in (weight, bias)):
+        return functional.linear(join_on(x, -1, home) if isinstance(x, ShardedValue) else x, weight, bias)
+    if isinstance(x, ShardedValue) and any(isinstance(one, MultiDeviceTensor) for one in (weight, bias)):
         x = join_on(x, -1, home)
     if isinstance(x, Tensor):
         return join_on(column_parallel(context.devices, x, weight, bias), -1, home)
@@ -168,11 +170,11 @@ def _heads(
     return join_on(found, -3, context.devices[0])
 
 
-def _each(target: Callable[..., Tensor]) -> Callable[..., Apart]:
-    def apply(_: Context, __: int, *given: Any, **options: Any) -> Apart:
-        count = next(len(one) for one in given if isinstance(one, Apart))
-        rows = zip(*(one if isinstance(one, Apart) else [one] * count for one in given), strict=True)
-        return Apart(target(*row, **options) for row in rows)
+def _each(target: Callable[..., Tensor]) -> Callable[..., ShardedValue]:
+    def apply(_: Context, __: int, *given: Any, **options: Any) -> ShardedValue:
+        count = next(len(one) for one in given if isinstance(one, ShardedValue))
+        rows = zip(*(one if isinstance(one, ShardedValue) else [one] * count for one in given), strict=True)
+        return ShardedValue(target(*row, **options) for row in rows)
 
     return apply
 

@@ -27,7 +27,7 @@ Tree = dict[str, Any]
 """A configuration as nested mappings."""
 
 
-class Checkpoint(Protocol):
+class MigratableSnapshot(Protocol):
     """What steps may change of a :class:`hpc_fl.resilience.Snapshot`."""
 
     format: int
@@ -36,7 +36,7 @@ class Checkpoint(Protocol):
     meta: dict[str, Any]
 
 
-class Step:
+class Migration:
     """From one format to the next: both functions change what they are given."""
 
     @staticmethod
@@ -44,7 +44,7 @@ class Step:
         """Adds what this format lacks. Parts of ``tree`` may be missing or damaged, and stay so."""
 
     @staticmethod
-    def checkpoint(snapshot: Checkpoint, model: FlatModel) -> None:
+    def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
         """``model``: that of the run."""
 
     @staticmethod
@@ -53,7 +53,7 @@ class Step:
         return None
 
 
-class From1(Step):
+class From1(Migration):
     """Without deadlines, transforms and divided models. A model's averaged buffers, and those that nobody
     changes, travelled in one row with its parameters.
     """
@@ -77,7 +77,7 @@ class From1(Step):
                 gossip["step"] = "codec"
 
     @staticmethod
-    def checkpoint(snapshot: Checkpoint, model: FlatModel) -> None:
+    def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
         import torch  # takes a second, and reading a configuration does without
 
         end = sum(parameter.numel() for parameter in model.module.parameters() if parameter.requires_grad)
@@ -112,7 +112,7 @@ class From1(Step):
 _SELECTS: Final = ("topk", "threshold", "ternary", "chain")
 
 
-class From2(Step):
+class From2(Migration):
     """Tables had a point before decimals, and all their columns were features; runs went to their last round,
     and folders did not say their format.
     """
@@ -160,7 +160,7 @@ class From2(Step):
             data["features"] = data.get("features") or ["*"]
 
     @staticmethod
-    def checkpoint(snapshot: Checkpoint, model: FlatModel) -> None:  # noqa: ARG004
+    def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:  # noqa: ARG004
         """Of features apart, the bias was everybody's; now the first party keeps it beside its weights."""
         if (bias := snapshot.tensors.pop("bias", None)) is None:
             return
@@ -169,7 +169,7 @@ class From2(Step):
             snapshot.parties[party] = {"tower.weight": kept["weight"]} | top
 
 
-class From3(Step):
+class From3(Migration):
     """Some runs of format 3 lacked their privacy noise.
 
     Its checkpoints do not record how a model was split over ranks; ``resilience.split_state`` reads them.
@@ -199,7 +199,7 @@ class From3(Step):
         return None
 
 
-STEPS: Final[tuple[type[Step], ...]] = (From1, From2, From3)
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3)
 FORMAT: Final = len(STEPS) + 1
 """That of the folders which this release writes."""
 
@@ -225,7 +225,7 @@ def config_of_today(tree: Mapping[str, Any], source: object = "format", since: i
     return found
 
 
-def checkpoint_of_today(snapshot: Checkpoint, model: FlatModel) -> None:
+def checkpoint_of_today(snapshot: MigratableSnapshot, model: FlatModel) -> None:
     """Turns a snapshot of an earlier format into one of today's. ``model``: that of the run."""
     for step in STEPS[snapshot.format - 1 :]:
         step.checkpoint(snapshot, model)

@@ -34,7 +34,9 @@ def parties_in(checkpoints: Path) -> tuple[list[str], int]:
     return [], 0
 
 
-def read_behind(store: CheckpointStore, transport: Transport, party_ids: Sequence[int]) -> Snapshot | None:
+def read_for_rejoin(
+    store: CheckpointStore, transport: Transport, party_ids: Sequence[int]
+) -> Snapshot | None:
     """Rank 0's newest intact checkpoint, or None where it has none. Every rank must call it; each finds the
     state of ``party_ids`` in its own ``store``, as they kept it last, and those that it does not know begin
     anew.

@@ -98,7 +98,7 @@ class Feature:
 
 
 @dataclass(frozen=True)
-class Recipe:
+class Preprocessor:
     """``target``: its words are the classes, in their order; of a regression it is scaled. ``more`` targets:
     a sample has or has not each of them, or a number. ``remarks``: what was left out, and why.
     ``declared``: it comes from public ranges and categories, and holds nothing computed from the data.

@@ -27,7 +27,7 @@ _NOTHING: Final = -90
 Floats = NDArray[np.float32]
 
 
-class Integers:
+class FixedPoint:
     """``bits`` of each number, or 32 less what the sum of so many ``ranks`` needs."""
 
     def __init__(self, bits: int, ranks: int) -> None:

@@ -12,7 +12,7 @@ _SCALE: Final = ".scale"
 _MOST: Final = 127
 
 
-def make_small(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def quantize_int8(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Every float tensor of two or more dimensions as int8, with a ``NAME.scale`` (rows, 1, ...) that makes
     it what it was, to half a step of its row's largest value / 127. Others stay as they are.
     """

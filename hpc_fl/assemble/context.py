@@ -13,7 +13,6 @@ from torch import nn
 
 from hpc_fl import data
 from hpc_fl.assemble.aggregation import make_local_buffers
-from hpc_fl.assemble.before import NOTHING, Before
 from hpc_fl.assemble.devices import main_device, make_workers, why_unsharded
 from hpc_fl.assemble.dp_sgd import with_calibrated_noise
 from hpc_fl.assemble.exchange_context import ExchangeContext
@@ -25,6 +24,7 @@ from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.parties import Parties, make_parties
 from hpc_fl.assemble.parts import make_cohort, make_schedule, read_data, takes
 from hpc_fl.assemble.privacy import make_secret_cohort
+from hpc_fl.assemble.resume import NOTHING, ResumeInfo
 from hpc_fl.assemble.scheduler import in_virtual_time
 from hpc_fl.assemble.stages import (
     data_on,
@@ -62,7 +62,7 @@ from hpc_fl.training.optimizer_state import moved_by, numbers_kept
 
 
 @dataclass(frozen=True)
-class Site:
+class RunContext:
     """The objects that all rounds of a run share on this rank.
 
     ``party``: the ranks that share a party's model with this one, None where there is no other.
@@ -223,7 +223,7 @@ class Site:
             )
 
 
-def make_site(
+def make_context(
     asked: Config,
     world: Transport,
     spans: Spans,
@@ -231,8 +231,8 @@ def make_site(
     model: Callable[[], nn.Module] | None = None,
     dataset: data.Dataset | Callable[..., object] | None = None,
     placement: tuple[Sequence[int], ...] | None = None,
-    before: Before = NOTHING,
-) -> Site:
+    before: ResumeInfo = NOTHING,
+) -> RunContext:
     """Makes the objects in the order in which they need each other. Every rank must call it.
 
     ``asked``: the configuration as its user wrote it, the same on every rank but for ``data`` under
@@ -314,7 +314,7 @@ def make_site(
         executors.forecast(work)
         return secret or make_cohort(config, sizes)
 
-    return Site(
+    return RunContext(
         config=config,
         world=world,
         transport=transport,

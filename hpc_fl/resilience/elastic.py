@@ -17,7 +17,7 @@ _ENDED: Final = 1
 _SPARE: Final = 2
 
 
-def survive(transport: Transport, attempt: Callable[[Transport, str], T], party_ranks: int = 1) -> T:
+def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], party_ranks: int = 1) -> T:
     """What ``attempt(transport, dead)`` returns, once all ranks that are alive have come to its end.
 
     Every rank must call it. Where a rank dies, the others make a new attempt on a transport of their own,
