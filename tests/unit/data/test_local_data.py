@@ -151,7 +151,7 @@ def test_the_same_sites_find_their_state_on_other_ranks(tmp_path: Path) -> None:
     resumed = train(tmp_path / "cut", moved, resume=True, **changes)
     assert torch.equal(params_of(resumed[0]), params_of(whole[0]))
     with pytest.raises(
-        CheckpointError, match=r"begun by charite, hug, mayo.*now there are charite, hug: go on"
+        CheckpointError, match=r"begun by charite, hug, mayo.*now there are charite, hug. Resume"
     ):
         train(tmp_path / "cut", [sites("hug"), sites("charite")], resume=True, rounds=9, **changes)
 
