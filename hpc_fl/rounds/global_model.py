@@ -6,7 +6,8 @@ executor does the local training, and the strategy defines what is sent and how 
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from contextlib import nullcontext
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Protocol
 
@@ -141,8 +142,7 @@ class GlobalModelRounds(Rounds):
         cohort = self.selection.before(cohort, self.params)
         self.causes, weights = {}, self._weights(round_, cohort, self.samples[list(cohort)])
         total, mine = float(weights.sum()), [party for party in cohort if party in self._hosted]
-        context = replace(
-            round_of(self.work, round_, cohort, self.samples, weights, self._total_weight),
+        context = round_of(self.work, round_, cohort, self.samples, weights, self._total_weight).updated(
             agreed=self.params,
             expected=self.cohort.expected(),
             ages=self.scheduler.staleness(round_),
@@ -181,8 +181,9 @@ class GlobalModelRounds(Rounds):
         means = {name: mean for name, mean in mixed.buffers.items() if name != STATISTICS}
         self.selection.complete(means, mixed.weight / total if total else 0.0)
         applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
-        ended = replace(context, counted=mixed.counted, applied=applied)
-        with self.spans("decode"), unmoved(self._without_gradient(mixed.buffers)):
+        ended = context.updated(counted=mixed.counted, applied=applied)
+        frozen = unmoved(self._without_gradient(mixed.buffers)) if strategy.gradient_only else nullcontext()
+        with self.spans("decode"), frozen:
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)
             with_round(strategy, ended).apply(
@@ -203,9 +204,7 @@ class GlobalModelRounds(Rounds):
         return self.cohort.weights(round_, parties, self.strategy.weights(samples * self.tokens))
 
     def _without_gradient(self, mixed: Mapping[str, Tensor]) -> list[Tensor]:
-        """Return the values and server state of parameters that had no gradient, where gradients are sent."""
-        if not self.strategy.gradient_only:
-            return []
+        """Return the values and server state of parameters that had no gradient in any party."""
         shared, grads = self.model.shared, mixed["update"]
         unused = [segment for segment in self.model.shared_segments if not segment.of(grads).any()]
         flat = [self.params, *(tensor for tensor in self._server_state.values() if tensor.numel() == shared)]
@@ -224,7 +223,8 @@ class GlobalModelRounds(Rounds):
         hook = chain_hooks([hook, self.callbacks.step_hook()])
         turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
         training = (self._train(strategy, turn, round_, hook) for turn in turns)
-        for trained in self.deadline(self.spans.each("train", chain.from_iterable(training))):
+        finished = self.spans.each("train", chain.from_iterable(training))
+        for trained in self.deadline(finished) if self.deadline.early else finished:
             weights = self._weights(round_, trained.party_ids, trained.samples)
             self.callbacks.on_trained(trained, self.params, weights)
             with self.spans("encode"):
@@ -277,12 +277,13 @@ class GlobalModelRounds(Rounds):
                 drift[:, : None if self.additive else model.trainable] = 0
             trained.update -= drift
         self._rollback.writes(trained.party_ids)
-        statistics = trained.update[:, model.trainable :]
-        trained.update = trained.update[:, : model.shared]
+        whole = trained.update
+        if model.shared != model.n:
+            trained.update = whole[:, : model.shared]
         buffers = strategy.report(trained, self._server_state, self._party_state)
         if not model.buffer_segments:
             return buffers
-        return {**buffers, STATISTICS: statistics + self.params[model.trainable :]}
+        return {**buffers, STATISTICS: whole[:, model.trainable :] + self.params[model.trainable :]}
 
     def _cause(self, buffers: Mapping[str, Tensor], row: int) -> str:
         """Explain why the party in ``row`` was excluded."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from copy import copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, TypeVar
 
@@ -96,7 +96,13 @@ class Round:
     def ended(self, came: Set[int], left_out: Set[int]) -> Round:
         """Return the finished round, given the parties that were in time and those that were excluded."""
         found = (p for p in self.cohort if p in came and p not in left_out and self.weights[p])
-        return replace(self, counted=tuple(found))
+        return self.updated(counted=tuple(found))
+
+    def updated(self, **changes: object) -> Round:
+        """Return a copy with some attributes changed. This is several times faster than ``replace``."""
+        result = object.__new__(Round)
+        vars(result).update(vars(self), **changes)
+        return result
 
 
 def round_of(

@@ -235,5 +235,6 @@ def samples_of(
 
 def step_count(work: LocalWork, round_: int = 0) -> LocalSteps:
     """The local steps that really are taken in a round: one batch where only the gradient travels."""
-    one = replace(work.steps, epochs=1, steps=1, each=None)
-    return one if work.gradient_only else work.steps.in_round(work.seed, round_)
+    if work.gradient_only:
+        return replace(work.steps, epochs=1, steps=1, each=None)
+    return work.steps.in_round(work.seed, round_)
