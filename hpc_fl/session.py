@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
@@ -48,6 +47,7 @@ from hpc_fl.rundir import DATA, GIVEN, RunDir, agree_on_folder
 from hpc_fl.telemetry.audit import Audit
 from hpc_fl.telemetry.events import Notice, Recorder, RunFinished, RunStarted, Sink, StagesRan
 from hpc_fl.telemetry.jsonl import JsonlSink, read_jsonl
+from hpc_fl.telemetry.log import LoggingSink
 from hpc_fl.telemetry.progress import ProgressSink
 from hpc_fl.telemetry.spans import Spans, Trace
 from hpc_fl.telemetry.tensorboard import TensorBoardSink
@@ -221,6 +221,7 @@ class Session:
         own = Path(run_dir or config.runs / first.path.name)
         self._trace = Trace(transport.rank) if agreed.trace else None
         self._originals = OriginalParameters()
+        self._running = False
         split = agreed.parallel.total > 1 or agreed.parallel.shards > 1
         self.site = make_context(
             agreed,
@@ -300,10 +301,11 @@ class Session:
         return self.site.parties
 
     def _warn(self, text: str) -> None:
-        """Record a warning, and show it even when the progress display is off."""
-        self.note(f"warning: {text}")
-        if self.site.world.rank == 0 and not self.site.config.telemetry.progress:
-            logging.getLogger(__name__).warning(text)
+        """Record a warning: at once during the rounds, otherwise when the run begins."""
+        if self._running:
+            self._recorder.emit(Notice(f"warning: {text}"))
+        else:
+            self.note(f"warning: {text}")
 
     def note(self, line: str) -> None:
         """Has the line shown and recorded when the run begins."""
@@ -322,6 +324,7 @@ class Session:
             import_plots()
         with self._recorder, deterministic_cudnn(self.site.model.devices):
             self._emit_beginning()
+            self._running = True
             try:
                 outcome = self.federation.run(signals)
             finally:
@@ -442,6 +445,7 @@ def make_sinks(folder: RunDir, config: Config, after_round: int | None) -> list[
     sinks += [sink(folder.path) for key, sink in TRACKERS.items() if getattr(config.telemetry, key)]
     if config.telemetry.progress:
         sinks.append(ProgressSink())
+    sinks.append(LoggingSink(displayed=config.telemetry.progress))
     return sinks
 
 

@@ -5,6 +5,7 @@ function again. Needs ULFM: start the job with ``hpc-fl run --elastic``. Ranks d
 """
 
 import copy
+import logging
 import random
 from collections.abc import Callable, Iterator, Sized
 from functools import wraps
@@ -17,7 +18,7 @@ from hpc_fl.horovod.objects import broadcast_object, broadcast_optimizer_state, 
 from hpc_fl.horovod.places import rank, size
 from hpc_fl.horovod.request import HorovodInternalError, HostsUpdatedInterrupt
 from hpc_fl.horovod.world import restart
-from hpc_fl.telemetry.track import say
+from hpc_fl.telemetry.log import print_and_log
 
 T = TypeVar("T")
 
@@ -243,7 +244,11 @@ def run(func: Callable[..., T]) -> Callable[..., T]:
                 synchronous = False
                 restart()
                 if rank() == 0:
-                    say(f"{error}; going on from the last commit with {size()} ranks")
+                    print_and_log(
+                        __name__,
+                        logging.WARNING,
+                        f"{error}; going on from the last commit with {size()} ranks",
+                    )
                 state.restore()
                 state.on_reset()
 

@@ -4,6 +4,7 @@ Imports the standard library only, as launch does.
 """
 
 import ctypes
+import logging
 import os
 import signal
 import subprocess
@@ -19,6 +20,7 @@ from typing import Final
 from hpc_fl.errors import EXIT_FAILURE
 from hpc_fl.launch.liveness import REPORT_FILE, ROLL_FOLDER, RollCall
 from hpc_fl.launch.watchdog import Watchdog, children
+from hpc_fl.telemetry.log import log_displayed
 
 _ASK_TO_STOP: Final = signal.SIGUSR1
 _PATIENCE: Final = 5.0
@@ -137,5 +139,6 @@ def _kill(process: "subprocess.Popen[bytes]") -> None:
 
 
 def _say(text: str) -> None:
+    log_displayed(__name__, logging.ERROR, text)
     sys.stderr.write(text)
     sys.stderr.flush()

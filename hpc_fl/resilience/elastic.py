@@ -1,5 +1,6 @@
 """Going on without the ranks that die."""
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
@@ -8,7 +9,7 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import DeadRanksError
 from hpc_fl.launch.liveness import named
-from hpc_fl.telemetry.track import say
+from hpc_fl.telemetry.log import print_and_log
 
 T = TypeVar("T")
 
@@ -53,7 +54,9 @@ def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], pa
             return results[0]
         if transport.rank == 0:
             now = named(sorted(set(members) - set(living)))
-            say(f"{now} died; going on with {len(living)} of {len(members)} ranks")
+            print_and_log(
+                __name__, logging.WARNING, f"{now} died; going on with {len(living)} of {len(members)} ranks"
+            )
         dead, members = named(sorted(everyone - set(living))), living
 
 

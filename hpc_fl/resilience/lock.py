@@ -4,6 +4,7 @@ The file is made exclusively, also on NFS. Nobody's clock counts: others watch w
 """
 
 import json
+import logging
 import os
 import secrets
 import threading
@@ -15,7 +16,7 @@ from typing import Any, Final
 
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 from hpc_fl.launch.watchdog import runs
-from hpc_fl.telemetry.track import say
+from hpc_fl.telemetry.log import print_and_log
 
 LOCK: Final = "lock.json"
 BEAT: Final = 3.0
@@ -126,6 +127,10 @@ def _renew(path: Path, me: dict[str, Any], over: threading.Event) -> None:
         with suppress(OSError):  # a file system may be away for a moment; if it stays away, writing raises
             holder, _ = _read(path)
             if holder.get("token") != me["token"]:
-                say(f"{path.parent} was taken by another job: {holder}; this one ends")
+                print_and_log(
+                    __name__,
+                    logging.ERROR,
+                    f"{path.parent} was taken by another job: {holder}; this one ends",
+                )
                 os._exit(EXIT_FAILURE)
             os.utime(path)

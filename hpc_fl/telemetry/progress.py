@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from hpc_fl.errors import listed
 from hpc_fl.telemetry import events
+from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion
 from hpc_fl.telemetry.totals import Totals, outcome_table
 from hpc_fl.telemetry.units import format_bytes, format_clock, format_seconds, terminal
 
@@ -136,11 +136,9 @@ class ProgressSink:
                     self._show(self._latest, self._clock())
                 self._view.table(outcome_table(event, self._started, self._totals))
             case events.PartyLeftOut():
-                self._view.line(_left_out(event))
-            case events.CheckpointWritten(number, path, best, seconds):
-                remark = " (the best checkpoint so far)" if best else ""
-                took = format_seconds(seconds)
-                self._view.line(f"round {number}: checkpoint {path}{remark}, written in {took}")
+                self._view.line(describe_exclusion(event))
+            case events.CheckpointWritten():
+                self._view.line(describe_checkpoint(event))
             case events.Notice(text):
                 self._view.line(text)
 
@@ -201,8 +199,3 @@ def _beginning(event: events.RunStarted) -> str:
     ahead = ahead if event.first_round <= event.rounds else "no round left"
     facts = "".join(f", {key} {value}" for key, value in event.facts.items())
     return f"run {event.name}: {parties} on {ranks}, {event.parameters:,} parameters, {ahead}{facts}"
-
-
-def _left_out(event: events.PartyLeftOut) -> str:
-    noun = "party" if len(event.party_ids) == 1 else "parties"
-    return f"round {event.round}: left out {noun} {listed(event.party_ids, 10)}: {event.reason}"

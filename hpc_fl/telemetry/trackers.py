@@ -4,6 +4,7 @@ Where their server is, and who logs in, they take from their own environment var
 run goes on with the tracker's run that it has begun. When a tracker fails, training goes on without it.
 """
 
+import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec
@@ -13,8 +14,8 @@ from typing import Any, ClassVar, Final
 from hpc_fl.errors import HpcFlError
 from hpc_fl.telemetry.background import BackgroundSink, Timed
 from hpc_fl.telemetry.events import RunStarted
+from hpc_fl.telemetry.log import print_and_log
 from hpc_fl.telemetry.tensorboard import scalars
-from hpc_fl.telemetry.track import say
 
 
 class _Tracker(BackgroundSink):
@@ -32,7 +33,11 @@ class _Tracker(BackgroundSink):
         self._kept = folder / f"{self.package}.txt"
 
     def failed(self, why: Exception) -> None:
-        say(f"warning: {self.package} has failed, and gets nothing more of this run: {why}")
+        print_and_log(
+            __name__,
+            logging.WARNING,
+            f"warning: {self.package} has failed, and gets nothing more of this run: {why}",
+        )
 
     def write(self, events: Iterator[Timed]) -> None:
         close: Callable[[], object] | None = None

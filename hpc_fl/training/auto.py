@@ -1,5 +1,6 @@
 """Choosing between the executors, and whether a rank needs more than one thread, by measuring, once."""
 
+import logging
 import math
 import platform
 import time
@@ -15,7 +16,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
-from hpc_fl.telemetry.track import say
+from hpc_fl.telemetry.log import print_and_log
 from hpc_fl.training.batched import MAX_BYTES, VmapExecutor
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
 from hpc_fl.training.loop import LoopExecutor
@@ -75,7 +76,11 @@ def choose(
     if known is not None and (known["name"] == LoopExecutor.name or _batches(model, store, work, transport)):
         return Choice(**known | {"reason": f"{known['reason']} (measured earlier, kept in {kept.path})"})
     if progress and transport.rank == 0:
-        say("measuring which executor is faster here: some seconds, minutes for a large model; once")
+        print_and_log(
+            __name__,
+            logging.INFO,
+            "measuring which executor is faster here: some seconds, minutes for a large model; once",
+        )
     threads, received = _Threads(transport, torch.get_num_threads(), sparing), model.values.clone()
     choice = _measure(model, received, store, work, threads, cohort, rounds)
     model.load(received)

@@ -10,6 +10,7 @@ from hpc_fl.comm.threads.transport import solo
 from hpc_fl.rundir import RunDir, newest_run
 from hpc_fl.session import make_sinks, write_beginning
 from hpc_fl.telemetry.jsonl import JsonlSink
+from hpc_fl.telemetry.log import LoggingSink
 from hpc_fl.telemetry.spans import Spans
 
 
@@ -36,6 +37,7 @@ def test_what_may_surprise_is_said() -> None:
 
 
 def test_the_sinks_are_those_that_were_asked_for(tmp_path: Path) -> None:
-    (only,) = make_sinks(RunDir(tmp_path), config(), None)
-    assert isinstance(only, JsonlSink)
-    only.close()
+    record, log = make_sinks(RunDir(tmp_path), config(), None)
+    assert isinstance(record, JsonlSink)
+    assert isinstance(log, LoggingSink)
+    record.close()

@@ -1,0 +1,31 @@
+"""The wording of events, shared by the progress display and the log."""
+
+from hpc_fl.errors import listed
+from hpc_fl.telemetry.events import CheckpointWritten, PartyLeftOut, RunStarted
+from hpc_fl.telemetry.units import format_seconds
+
+
+def start_rows(event: RunStarted) -> dict[str, str]:
+    """Return the settings with which a run starts, as texts by label."""
+    parties = f"{event.parties:,} {'party' if event.parties == 1 else 'parties'}"
+    ranks = f"{event.world_size:,} rank{'' if event.world_size == 1 else 's'}"
+    return {
+        "federation": f"{parties} on {ranks}",
+        "rounds": f"{event.first_round} to {event.rounds}"
+        if event.first_round <= event.rounds
+        else "none left",
+        "parameters": f"{event.parameters:,}",
+        **event.facts,
+    }
+
+
+def describe_exclusion(event: PartyLeftOut) -> str:
+    """Return a line that names the parties that were excluded from a round, and the reason."""
+    noun = "party" if len(event.party_ids) == 1 else "parties"
+    return f"round {event.round}: left out {noun} {listed(event.party_ids, 10)}: {event.reason}"
+
+
+def describe_checkpoint(event: CheckpointWritten) -> str:
+    """Return a line with a checkpoint's round, folder and writing time."""
+    remark = " (the best checkpoint so far)" if event.best else ""
+    return f"round {event.round}: checkpoint {event.path}{remark}, written in {format_seconds(event.seconds)}"
