@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from hpc_fl.telemetry import events
-from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion
+from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion, start_rows
 from hpc_fl.telemetry.totals import Totals, outcome_table
 from hpc_fl.telemetry.units import format_bytes, format_clock, format_seconds, terminal
 
@@ -130,7 +130,7 @@ class ProgressSink:
                 self._round_finished(event)
             case events.RunStarted():
                 self._started = event
-                self._view.line(_beginning(event))
+                self._view.line(_start_table(event))
             case events.RunFinished():
                 if self._latest is not None and self._latest.round != self._shown:
                     self._show(self._latest, self._clock())
@@ -192,10 +192,8 @@ class ProgressSink:
         return float(event.metrics.get("round_seconds", 0.0))
 
 
-def _beginning(event: events.RunStarted) -> str:
-    parties = f"{event.parties:,} {'party' if event.parties == 1 else 'parties'}"
-    ranks = f"{event.world_size:,} rank{'' if event.world_size == 1 else 's'}"
-    ahead = f"rounds {event.first_round} to {event.rounds}"
-    ahead = ahead if event.first_round <= event.rounds else "no round left"
-    facts = "".join(f", {key} {value}" for key, value in event.facts.items())
-    return f"run {event.name}: {parties} on {ranks}, {event.parameters:,} parameters, {ahead}{facts}"
+def _start_table(event: events.RunStarted) -> str:
+    """Return the run's name above its settings, in two aligned columns that are never wrapped."""
+    rows = start_rows(event)
+    width = max(map(len, rows))
+    return "\n".join([f"run {event.name}", *(f"  {key:<{width}}  {value}" for key, value in rows.items())])

@@ -47,7 +47,7 @@ def test_laws_hold(mpich: Path) -> None:
 def test_a_round_is_closed_by_the_first_parties(mpich: Path, tmp_path: Path) -> None:
     """They are counted in a window."""
     output = under(mpich, "-m", "hpc_fl", "train", *SMALL, "cohort.first=3", "rounds=2", f"runs={tmp_path}")
-    assert "transport MPICH" in output
+    assert "transport   MPICH" in output
     assert "completed, 2 rounds" in output
 
 

@@ -166,7 +166,7 @@ def test_a_node_that_dies_costs_the_rounds_since_the_checkpoint(
     cluster.call("scontrol", "update", "nodename=n4", "state=down", "reason=power")
     cluster.start("n4")
     runs["crashed"].goes_on(runs["whole"])
-    assert "rounds 3 to" in runs["crashed"].output
+    assert "rounds      3 to" in runs["crashed"].output
 
 
 def test_a_run_goes_on_with_the_nodes_that_are_left(cluster: SlurmCluster, desk: Desk) -> None:

@@ -122,7 +122,7 @@ def test_a_failed_run_says_how_to_go_on(tmp_path: Path) -> None:
     )
     code, output = finish(start(tmp_path, *command.split(), f"rounds={int(done) + 1}"), 120)
     assert code == 0, output
-    assert f"rounds {int(done) + 1} to {int(done) + 1}" in output
+    assert f"rounds      {int(done) + 1} to {int(done) + 1}" in output
 
 
 def test_an_elastic_run_goes_on_without_a_rank_that_dies(tmp_path: Path) -> None:

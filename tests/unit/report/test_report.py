@@ -123,6 +123,7 @@ def test_what_the_folder_says_is_shown_and_escaped(tmp_path: Path) -> None:
     text = write_report(run).read_text()
     for wanted in (
         "&lt;digits&gt;",
+        "<tr><th>parameters</th><td>650</td></tr>",
         "2, 7",
         "NaN in &lt;update&gt;",
         "c/round-3",

@@ -55,6 +55,16 @@ def run(live: bool, rounds: int = 1000, step: float = 0.01) -> str:
     return out.getvalue()
 
 
+def test_a_run_starts_with_a_table_of_its_settings() -> None:
+    assert run(live=False, rounds=1).splitlines()[:5] == [
+        "run digits",
+        "  federation  10 parties on 4 ranks",
+        "  rounds      1 to 1000",
+        "  parameters  4,810",
+        "  strategy    fedavg",
+    ]
+
+
 def test_plain_lines_come_at_most_once_a_second_with_the_first_and_the_last() -> None:
     lines = [line for line in run(live=False).splitlines() if line.startswith("round ")]
     numbers = [int(line.split("/")[0].removeprefix("round")) for line in lines]
