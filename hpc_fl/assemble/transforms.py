@@ -10,6 +10,7 @@ import torch
 
 from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.parts import component
+from hpc_fl.config.modes import Mode
 from hpc_fl.config.privacy import AdaptiveClipSection
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
@@ -91,6 +92,9 @@ def _amplifying(context: ExchangeContext) -> SecretCohort | None:
     cohort, config, noise = context.cohort, context.config, context.config.exchange.noise
     # Local noise shows the size of the cohort, and a codec's random choices can show its members.
     if not isinstance(cohort, SecretCohort) or noise is None or noise.where == "local":
+        return None
+    # The parties of a rank train in turn, so under a deadline one drawn party can make several others late.
+    if config.mode is Mode.DEADLINE:
         return None
     if cohort.rate is not None:
         return cohort

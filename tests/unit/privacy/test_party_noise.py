@@ -131,6 +131,7 @@ KEPT = {"steps": 1, "executor": "loop", "keep_optimizer": True, "optimizer": {"n
     ("where", "changes", "release"),
     [
         ("central", {"cohort": POISSON}, Release(MULTIPLIER, rate=0.5)),
+        ("central", {"cohort": POISSON | {"within": 600}}, Release(MULTIPLIER)),
         ("local", {"cohort": POISSON}, Release(MULTIPLIER)),
         ("local", {"cohort": UNIFORM}, Release(MULTIPLIER)),
         ("central", {"cohort": UNIFORM, "training": KEPT}, Release(MULTIPLIER)),
