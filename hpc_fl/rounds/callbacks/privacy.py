@@ -95,9 +95,11 @@ class PrivacyCallback(Callback):
             earlier: The account so far, or None for a new run.
 
         Raises:
-            ConfigError: If a new run has a budget that is too small for one round, or has no bound.
+            ConfigError: If a new run has a budget that is too small for one round, or has no bound. Also if
+                this session would take the bound from a run that has kept a budget so far.
         """
         if earlier is not None:
+            self._require_same_bound(earlier)
             earlier.calls += self.account.calls
             earlier.no_bound(self.account.unbounded)
             self.account = earlier
@@ -112,6 +114,15 @@ class PrivacyCallback(Callback):
             self.budget = None
         self._store(Counter())
         self.record.guard = self
+
+    def _require_same_bound(self, earlier: Account) -> None:
+        # Version 0 was never stored: it stands for a release without an account, whose runs always resume.
+        had_bound = earlier.version > 0 and not earlier.unbounded
+        if had_bound and self.budget is not None and self.account.unbounded:
+            raise ConfigError(
+                f"privacy.epsilon: this run has kept a budget of {self.budget:g}, but no epsilon would hold "
+                f"from now on, because {self._why}. Undo that change to resume, or start a new run."
+            )
 
     def _require_one_round(self) -> None:
         if self.budget is None:

@@ -207,3 +207,23 @@ def test_moving_parties_between_ranks_charges_nothing(tmp_path, monkeypatch):
     run_ranks(2, lambda transport: hpc_fl.train(asked, transport=transport, run_dir=tmp_path))
     assert "parties move" in (tmp_path / "events.jsonl").read_text()
     assert (last(tmp_path)["releases"], last(tmp_path)["epsilon"]) == (3, cost(3))
+
+
+def test_a_setting_that_voids_the_bound_does_not_lift_the_budget_on_resume(tmp_path):
+    table = tmp_path / "site.csv"
+    table.write_text("a,y\n" + "".join(f"{row / 40},{row % 2}\n" for row in range(40)))
+    data = {"name": "files", "local": True, "train": str(table), "target": "y"}
+    quiet = {"progress": False, "tensorboard": False, "report": False}
+    tree = {"data": data, "model": "logistic", "training": DP_SGD, "telemetry": quiet, "rounds": 9}
+
+    def train(**changes):
+        asked = hpc_fl.make_config(tree | {"privacy": {"epsilon": 1.0}} | changes)
+        hpc_fl.train(asked, transport=solo(), run_dir=tmp_path / "run", resume=(tmp_path / "run").exists())
+        return last(tmp_path / "run")
+
+    spent = train()
+    assert spent["round"] < 9
+    with pytest.raises(ConfigError, match="has kept a budget of 1, but no epsilon would hold"):
+        train(stop={"patience": 100})
+    assert train() == spent
+    assert summary(tmp_path / "run").startswith("epsilon")
