@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from math import inf, sqrt
+from math import inf, log, sqrt
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -27,6 +27,10 @@ RELATIONS: Final[Mapping[Relation, str]] = {"add_or_remove": "added or removed",
 """How each neighbouring relation changes one unit, to complete "one sample is ..."."""
 _SMALLEST_MULTIPLIER: Final = 1e-14
 _LARGEST_MULTIPLIER: Final = 1e4
+_TOLERANCE: Final = 1.0005
+"""Calibration ends when the ratio of a sufficient and an insufficient multiplier is at most this."""
+_SECANTS: Final = 8
+"""The number of secant steps after which calibration falls back to bisection."""
 
 
 def dp_accounting() -> Any:
@@ -38,6 +42,8 @@ def dp_accounting() -> Any:
             f"epsilon is counted by dp-accounting: pip install 'hpc_fl[privacy]' ({error})"
         ) from error
     logging.getLogger("absl").addFilter(_is_not_about_convergence)
+    # absl's own functions call logging.basicConfig(), after which hpc_fl's warnings would be printed twice.
+    package.rdp.rdp_privacy_accountant.logging = logging.getLogger("absl")
     return package
 
 
@@ -175,7 +181,22 @@ def _smallest_noise(cost: Callable[[float], float], epsilon: float, delta: float
     high = _LARGEST_MULTIPLIER
     while (low := high / 10) > _SMALLEST_MULTIPLIER and cost(low) <= epsilon:
         high = low
-    while high > 1.0005 * low:
-        middle = sqrt(low * high)
-        low, high = (low, middle) if cost(middle) <= epsilon else (middle, high)
+    # A subsampled cost is slow to compute. It is nearly a power of the noise, so a few secants find the root.
+    points, step = (high, low), 0
+    while high > _TOLERANCE * low:
+        guess = _secant(*((noise, cost(noise)) for noise in points), epsilon) if step < _SECANTS else None
+        if guess is None or not low <= guess <= high:
+            guess = sqrt(low * high)
+        guess = min(max(guess, low * sqrt(_TOLERANCE)), high / sqrt(_TOLERANCE))
+        low, high = (low, guess) if cost(guess) <= epsilon else (guess, high)
+        points, step = (points[1], guess), step + 1
     return high
+
+
+def _secant(first: tuple[float, float], second: tuple[float, float], epsilon: float) -> float | None:
+    """Return the noise at which the power law through two (noise, cost) points costs ``epsilon``, if any."""
+    (noise_a, cost_a), (noise_b, cost_b) = first, second
+    try:
+        return float(noise_b * (epsilon / cost_b) ** (log(noise_b / noise_a) / log(cost_b / cost_a)))
+    except (ArithmeticError, ValueError):
+        return None

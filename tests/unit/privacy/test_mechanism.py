@@ -118,6 +118,14 @@ def test_calibration_finds_the_smallest_multiplier():
     assert Release(found).epsilon(10, 1e-5) <= 2.0 < Release(found * 0.999).epsilon(10, 1e-5)
 
 
+@pytest.mark.parametrize("epsilon", [0.1, 1.0, 8.0, 1000.0])
+def test_calibration_tries_few_multipliers(epsilon):
+    tried = set()
+    found = calibrate(lambda noise: tried.add(noise) or {Event("sample", noise): 10}, epsilon, 1e-5)
+    assert Release(found).epsilon(10, 1e-5) <= epsilon < Release(found * 0.999).epsilon(10, 1e-5)
+    assert len(tried) <= 12
+
+
 def test_secret_cohorts_follow_their_distribution_and_their_key():
     poisson, uniform = SecretCohort(b"a", 1000, rate=0.1), SecretCohort(b"a", 10, size=3)
     sizes = [len(poisson(round_)) for round_ in range(300)]
