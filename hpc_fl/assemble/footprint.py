@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import torch
 
 from hpc_fl.assemble.model import BuiltModule
+from hpc_fl.assemble.paired import tracked_buffers
 from hpc_fl.assemble.parts import make_decentralised, make_strategy
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.config import Config
@@ -229,7 +230,9 @@ class RunBuffers:
             exchanging = self._payload * updates + max(exchanging, self._payload * self._active)
         if exchange.noise is not None and exchange.noise.where != "local":
             exchanging += 3  # The int64 sum, and its noisy float32 result.
-        return max(local, pruning, exchanging)
+        # The reported and the applied row of each party are held until its state has been reconciled.
+        tracked = 2 * self._active * self._shared * len(tracked_buffers(config, make_strategy(config)))
+        return max(local, pruning, exchanging) + tracked
 
     def _checkpoint(self) -> float:
         """Count what a checkpoint computes on the host: the consensus model, and CHOCO's stored state."""

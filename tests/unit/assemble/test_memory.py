@@ -70,3 +70,11 @@ def test_the_plan_says_it() -> None:
     done = CliRunner().invoke(app, ["plan", "parties=4", "strategy=diloco"])
     assert done.exit_code == 0
     assert "in all" in done.stdout
+
+
+def test_the_plan_counts_the_rows_that_a_paired_strategy_tracks() -> None:
+    def between_steps(**exchange: Any) -> float:
+        chosen = config(parties=PARTIES, strategy="scaffold", exchange=exchange)
+        return assemble.MemoryPlan(chosen).buffers.footprint().between
+
+    assert between_steps(transforms=[{"name": "clip", "norm": 1.0}]) == between_steps() + 2 * PARTIES
