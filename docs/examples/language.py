@@ -1,4 +1,4 @@
-"""A pretrained language model, tuned at four sites that keep their texts: whole, or by LoRA.
+"""Fine-tune a pretrained language model at four sites that keep their texts, whole or with LoRA.
 
 `mpirun -n 4 python docs/examples/language.py [--lora] [MODEL]`, after `pip install 'hpc_fl[text]' peft`.
 MODEL: its name on the Hugging Face Hub, or its folder.
@@ -17,7 +17,7 @@ NAME = next((word for word in sys.argv[1:] if word != "--lora"), "distilbert/dis
 
 
 class Writer(torch.nn.Module):
-    """By LoRA only small matrices beside the model's own are trained, and travel."""
+    """A causal language model. With LoRA, only the adapter matrices are trained and sent."""
 
     def __init__(self) -> None:
         super().__init__()

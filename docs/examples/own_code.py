@@ -1,4 +1,4 @@
-"""The functions that own_code.yaml names: data, model and loss of a user's own."""
+"""The data set, model and loss that own_code.yaml refers to."""
 
 import numpy as np
 import numpy.typing as npt
@@ -37,5 +37,5 @@ def network(length: int, width: int) -> nn.Module:
 
 
 def huber(outputs: Tensor, targets: Tensor) -> Tensor:
-    """One loss a sample, (b,): the mean over the batch is taken by the trainer, which weighs samples."""
+    """Return one loss per sample, (b,). The trainer takes the weighted mean over the batch."""
     return smooth_l1_loss(outputs, targets, reduction="none", beta=0.1).flatten(1).mean(1)

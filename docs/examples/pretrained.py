@@ -1,4 +1,4 @@
-"""A pretrained text classifier, tuned by parties that keep their texts.
+"""Fine-tune a pretrained text classifier across parties that keep their texts.
 
 `mpirun -n 4 python docs/examples/pretrained.py [MODEL]`, after `pip install transformers`. MODEL: its name on
 the Hugging Face Hub, or its folder.
@@ -18,7 +18,7 @@ WORDS = [["awful", "boring", "poor", "dreadful"], ["great", "lovely", "happy", "
 
 
 def reviews(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """Token ids (count, 16), padded with 0, and labels: sentences in place of yours."""
+    """Return example sentences as token ids (count, 16), padded with 0, and their labels."""
     rng = np.random.default_rng(seed)
     labels = rng.integers(0, 2, count)
     texts = [f"the {rng.choice(['film', 'meal', 'trip'])} was {rng.choice(WORDS[label])}" for label in labels]
@@ -29,7 +29,7 @@ def reviews(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 class Classifier(torch.nn.Module):
-    """Only the upper layers are trained, and travel."""
+    """A sequence classifier of which only the upper layers are trained and sent."""
 
     def __init__(self, frozen: int) -> None:
         super().__init__()
