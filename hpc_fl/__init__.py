@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 __version__: Final = "0.1.0"
 
-# A thread of torch that waits spins for 3 ms before it sleeps, and two jobs on the same cores take many times
-# as long as one. This is about 10 us. OpenMP reads it when torch is loaded.
+# By default an idle OpenMP thread spins for 3 ms before it sleeps, which slows down other jobs on the same
+# cores many times over. This value is about 10 us. OpenMP reads it when torch is imported.
 if not {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"} & os.environ.keys():
     os.environ["GOMP_SPINCOUNT"] = "1000"
 
@@ -34,7 +34,7 @@ _NAMES: Final = {
     "models.int8": ("load_weights",),
     "session": ("Result", "train"),
 }
-"""By the module that they come from."""
+"""The public names, by the module that defines them."""
 
 __all__ = [
     "ArraySource",
@@ -67,4 +67,4 @@ def __dir__() -> list[str]:
     return sorted(__all__)
 
 
-import_module("hpc_fl.released")  # from now on, packages have their old names too
+import_module("hpc_fl.released")  # makes the names of earlier releases importable

@@ -1,4 +1,4 @@
-"""One record a round: what the ranks measured, gathered on rank 0."""
+"""The per-round records of metrics.jsonl, which rank 0 gathers from all ranks' measurements."""
 
 import resource
 import time
@@ -18,26 +18,35 @@ KINDS: Final = (
     "allreduce", "shared_memory", "allgather", "gossip", "activations", "broadcast", "headers", "measuring",
     "control",
 )  # fmt: skip
-"""Kinds of bytes: sums, encoded or not, and what of them stays on a machine; payloads to all; payloads to
-neighbours; what parties make of their own features; what a group's leader hands back; what is around
-payloads; the search for the fastest way, and the mean of the parties' own models; the scores and these
-records.
+"""The categories of bytes sent.
+
+``allreduce`` and ``shared_memory`` are sums between and within machines. ``allgather`` and ``gossip`` are
+payloads to all ranks and to neighbours. ``activations`` belong to vertical runs, ``broadcast`` to results
+that one rank distributes, and ``headers`` to the framing of payloads. ``measuring`` covers algorithm tuning
+and the averaging of models for evaluation, and ``control`` the scores and these records.
 """
 COUNTS: Final = ("clipped",)
-"""What transforms count, over all parties of a round; in the record from the first time on."""
+"""The events that transforms count. Each appears in the records from its first occurrence on."""
 _SIZES: Final = 3
-"""Of what was exchanged: encoded, as float32, and what a dense exchange sends."""
+"""The number of size entries: the encoded, float32 and dense-exchange bytes of a round's updates."""
 _EXCHANGED: Final = 7
-"""The first so many are what the exchange sends."""
+"""The number of leading entries of ``KINDS`` that belong to the exchange."""
 
 
 class RoundRecords:
-    """Makes the records of metrics.jsonl. Every rank must call :meth:`make` after every round. ``counts``: of
-    ``COUNTS``, what happened on this rank. ``peers``: how many ranks of ``transport`` take part in each
-    exchange; None: all. Where a party has several ranks, it is one of each. ``sent``: on rank 0, the bytes
-    of all ranks so far; whoever resumes a run begins with those of its earlier sessions. ``servers``: so many
-    ranks, the last ones, add up for the others. ``tokens_per_byte``: of held-out text, by which its loss is
-    told in bits per byte, too.
+    """Builds the records of metrics.jsonl. Every rank must call :meth:`make` after every round.
+
+    Args:
+        transport: All ranks of the run.
+        ledger: This rank's bytes by kind.
+        spans: This rank's seconds by phase.
+        counts: This rank's events of ``COUNTS``.
+        peers: The number of ranks in each exchange, which has one rank of each party. None means all ranks.
+        servers: The number of last ranks that only sum updates.
+        tokens_per_byte: The tokens per byte of the test text, to report the loss in bits per byte.
+
+    Attributes:
+        sent: On rank 0, the bytes that all ranks have sent. A resumed run sets it to the earlier total.
     """
 
     def __init__(
@@ -68,7 +77,7 @@ class RoundRecords:
         self._updates, self._plain, self._exchanged, self._dense = 0, 0, 0, 0
 
     def begin(self, elapsed: float) -> None:
-        """Starts the clocks; ``elapsed``: seconds that earlier sessions of this run took."""
+        """Start the timers. ``elapsed`` is the number of seconds that the run took before it was resumed."""
         self._before = elapsed
         self._cost[:] = elapsed, self.sent
         self._began = self._round_began = time.perf_counter()
@@ -77,20 +86,18 @@ class RoundRecords:
 
     @property
     def elapsed(self) -> float:
-        """Wall seconds of this run so far, earlier sessions included."""
+        """The run's wall time so far in seconds, including the time before a resume."""
         return self._before + time.perf_counter() - self._began
 
     def cost(self) -> tuple[float, int]:
-        """Wall seconds, and bytes sent by all ranks, from the beginning of the run to the last record. Every
-        rank must call it.
-        """
+        """Return the run's wall seconds and total bytes up to the last record. Every rank must call this."""
         self._transport.broadcast(self._cost)
         return float(self._cost[0]), int(self._cost[1])
 
     def make(
         self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None
     ) -> dict[str, Any] | None:
-        """The record after ``round_`` rounds, on rank 0; None elsewhere."""
+        """Gather a round's measurements. Return its record on rank 0, and None elsewhere."""
         seconds, sent = self._spans.take(), self._ledger.take()
         if unknown := sent.keys() - set(KINDS):
             raise ValueError(
@@ -157,7 +164,7 @@ class RoundRecords:
             "payload_bytes": payload,
             "payload_ratio": payload / plain if plain else None,
             "seconds": dict(zip(PHASES, slowest.tolist(), strict=True)),
-            # Who comes last does not wait: what the others take longer is their wait.
+            # The last rank to arrive does not wait, so the others' extra time is waiting.
             "exchange_seconds": float(communicate.min()),
             "wait_seconds": float(communicate.mean() - communicate.min()),
             "round_seconds": wall,
@@ -167,9 +174,7 @@ class RoundRecords:
         }
 
     def savings(self) -> dict[str, str]:
-        """What compression and gossip saved in the rounds of this session, for the table at the end; on rank
-        0. Nothing where parties exchange by a dense allreduce.
-        """
+        """Return the rows of the final table on what compression and gossip saved. Only rank 0 has them."""
         found = {}
         if self._updates != self._plain:
             found["encoded updates"] = f"{100 * self._updates / self._plain:.3g} % of float32"

@@ -1,4 +1,4 @@
-"""A run from beginning to end: folder, objects, round loop, report."""
+"""A run from start to finish: it opens the run folder, builds the objects, trains and writes the report."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ class Result:
 
     @property
     def accuracy(self) -> float | None:
-        """On held-out samples, at the end; None for regression."""
+        """The final test accuracy, or None for regression."""
         return None if self.outcome.scores is None else self.outcome.scores.accuracy
 
     @property
     def loss(self) -> float:
-        """On held-out samples, at the end."""
+        """The final test loss."""
         return float("nan") if self.outcome.scores is None else self.outcome.scores.loss
 
 
@@ -99,43 +99,57 @@ def train(
     transport: Transport | None = None,
     signals: StopSignals | None = None,
 ) -> Result:
-    """Runs a federation; under mpirun or srun every rank must call it with equal arguments.
+    """Run federated training. Under mpirun or srun, every rank must call this with equal arguments.
 
-    ``model`` and ``dataset`` take the place of the configuration's own: a function that makes a module, a
-    data set (or a function that makes one; under ``data.local`` this rank's own). ``comm``: the communicator
-    to duplicate, COMM_WORLD under a launcher if not given. ``run_dir``: where to leave the run's files, by
-    default a new folder under ``config.runs``. ``resume``: go on from the newest checkpoint in ``run_dir``,
-    if it has one. ``elastic``: when a rank dies, the others go on from the newest checkpoint with the parties
-    of all; this takes MPI with ULFM (``hpc-fl train -n 4 --elastic``). Ranks beyond a multiple of
-    ``parallel.party_ranks`` wait to take the place of the dead, or leave at the end with SystemExit(0).
-    ``transport``: in place of ``comm``, one that has been started; it is closed at the end. ``signals``: by
-    which another thread can ask for an orderly end.
+    Args:
+        config: The configuration. None runs the digits example.
+        model: A function that builds the module, in place of ``config.model``.
+        dataset: A data set, or a function that returns one, in place of ``config.data``. Under ``data.local``
+            it holds this rank's own data.
+        comm: The MPI communicator to duplicate. The default under a launcher is ``COMM_WORLD``.
+        run_dir: The folder for the run's files. The default is a new folder under ``config.runs``.
+        resume: Whether to continue from the newest checkpoint in ``run_dir``, if it has one.
+        elastic: Whether the surviving ranks continue from the newest checkpoint when a rank dies. This needs
+            MPI with ULFM (``hpc-fl train -n 4 --elastic``). Ranks beyond a multiple of
+            ``parallel.party_ranks`` wait as spares, and exit with ``SystemExit(0)`` if they were not needed.
+        transport: A started transport to use instead of ``comm``. It is closed at the end.
+        signals: An object through which another thread can ask the run to stop.
 
-    Raises :class:`HpcFlError` on every rank, or ends the whole job with the failing rank's traceback: no rank
-    is left waiting.
+    Returns:
+        The trained model, its scores and the run folder, on every rank.
+
+    Raises:
+        HpcFlError: If the configuration, the data or the model cannot be used. An error on only some ranks
+            ends the whole job with a traceback instead, so that no rank is left waiting.
+
+    Example:
+        ```python
+        config = hpc_fl.make_config({"rounds": 5, "parties": 8})
+        result = hpc_fl.train(config, model=lambda: nn.Linear(20, 2), dataset=data)
+        ```
     """
-    asked = config or load_config()
-    started = transport or runtime.start(comm, asked.comm.timeout, asked.comm.transport)
+    requested = config or load_config()
+    started = transport or runtime.start(comm, requested.comm.timeout, requested.comm.transport)
     folder = run_dir
-    if elastic and asked.parallel.party_ranks > 1:
+    if elastic and requested.parallel.party_ranks > 1:
         model = repeatable(model)
 
     def attempt(transport: Transport, dead: str) -> Result:
         nonlocal folder
-        if dead:  # who is rank 0 now says where the run is, if it had begun
+        if dead:  # the new rank 0 knows the folder, if the run had begun
             folder = on_root(transport, lambda: None if folder is None else str(folder))
         resumes = resume or (bool(dead) and folder is not None)
-        # Alone, an error goes to the caller; among ranks it must end the job before the others wait for this.
+        # With several ranks, an error must end the job, or the others would wait for this rank.
         with runtime.guard(transport, survives=elastic) if transport.size > 1 else nullcontext():
             if elastic:
-                _require_replaceable(asked, transport)
-            prove(transport, asked.comm.key)
-            runtime.set_threads(transport, asked.comm.threads)
+                _require_replaceable(requested, transport)
+            prove(transport, requested.comm.key)
+            runtime.set_threads(transport, requested.comm.threads)
 
             def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
                 nonlocal folder
                 session = Session(
-                    asked,
+                    requested,
                     transport,
                     model=model,
                     dataset=dataset,
@@ -154,7 +168,7 @@ def train(
     signals = signals or StopSignals()
     with signals:
         if elastic:
-            return run_elastic(started, attempt, asked.parallel.party_ranks)
+            return run_elastic(started, attempt, requested.parallel.party_ranks)
         result = attempt(started, "")
     started.close()
     return result
@@ -163,8 +177,11 @@ def train(
 def run_sessions(
     make: Callable[[PartyPlacement | None, ExitStack], Session], signals: StopSignals | None = None
 ) -> Result:
-    """The end of a run, whose sessions ``make`` makes: another one whenever parties are to move to other
-    ranks. It is given where they are to be, and what holds the run folder until the session is over.
+    """Run a session, and another one whenever load balancing moves parties, and return the last result.
+
+    Args:
+        make: Builds a session, given the parties' placement and a stack that holds the run folder's lock.
+        signals: The stop signals to watch.
     """
     placement: PartyPlacement | None = None
     while True:
@@ -178,7 +195,7 @@ def run_sessions(
 
 
 def _require_replaceable(config: Config, transport: Transport) -> None:
-    """Raises :class:`ConfigError` where a rank that dies could not be replaced by the others."""
+    """Raise :class:`ConfigError` if the surviving ranks could not take over from a dead one."""
     if transport.size > 1 and not runtime.ulfm():
         raise ConfigError("elastic: mpirun is to end all ranks when one dies; start it with --with-ft ulfm")
     if config.comm.transport not in runtime.HEARS_OF_DEATHS:
@@ -196,10 +213,11 @@ def _require_replaceable(config: Config, transport: Transport) -> None:
 
 
 class Session:
-    """The objects of one run on this rank.
+    """One run on this rank, from opening its folder to writing its report.
 
-    Every rank must make it, with equal arguments, and call :meth:`run`. See :func:`train` for the arguments.
-    ``held`` keeps the run folder from other jobs until it is closed; None leaves the folder open to them.
+    Every rank must build one with equal arguments and call :meth:`run`. The arguments are those of
+    :func:`train`. In addition, ``held`` keeps the run folder locked until it is closed, and ``placement``
+    assigns the parties to ranks.
     """
 
     def __init__(
@@ -218,7 +236,7 @@ class Session:
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, one in objects.items() if one is not None)
         first, agreed = agree_on_folder(config, transport, run_dir, resume, given, held)
-        own = Path(run_dir or config.runs / first.path.name)
+        local_path = Path(run_dir or config.runs / first.path.name)
         self._trace = Trace(transport.rank) if agreed.trace else None
         self._originals = OriginalParameters()
         self._running = False
@@ -230,18 +248,18 @@ class Session:
             model=self._originals.watch(model) if split else model,
             dataset=dataset,
             placement=placement,
-            before=read_resume_info(first, RunDir(own), transport, agreed) if resume else NOTHING,
+            before=read_resume_info(first, RunDir(local_path), transport, agreed) if resume else NOTHING,
         )
-        smaller = self.site.config.student
-        self._student = None if smaller is None else Student.of(self.site, smaller)
+        student = self.site.config.student
+        self._student = None if student is None else Student.of(self.site, student)
         self._notes = list(self.site.remarks())
-        path, near = common_folder(first.path, own, transport, self._notes.append)
+        path, same_folder = common_folder(first.path, local_path, transport, self._notes.append)
         self._folder = RunDir(path)
-        # Of the values and of the module that its users take; parties may keep more.
-        least = 2 * int(self.site.model.share.together(torch.tensor([4 * self.site.model.n])))
-        require_space(path, least, agreed.checkpoint.keep, transport, self._notes.append)
+        # A checkpoint holds at least the flat parameters and the model file.
+        checkpoint_bytes = 2 * int(self.site.model.share.together(torch.tensor([4 * self.site.model.n])))
+        require_space(path, checkpoint_bytes, agreed.checkpoint.keep, transport, self._notes.append)
         store = CheckpointStore(self._folder.checkpoints, agreed.checkpoint.keep, warn=self._notes.append)
-        checkpoints = store if near is transport else SeparateStores(store, near)
+        checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
         read = (
             partial(read_for_rejoin, store) if may_be_away(agreed) else partial(checkpoints.read, lazy=True)
         )
@@ -254,13 +272,13 @@ class Session:
             self.site.record,
             transport,
             folder=self._folder,
-            keeps_files=near.rank == 0,
+            keeps_files=same_folder.rank == 0,
             resume=resume,
             snapshot=snapshot,
             scores_are_private=self.parties.test is None,
             warn=self._warn,
         )
-        if near.rank == 0:
+        if same_folder.rank == 0:
             write_beginning(self._folder, self.site, given)
         if (linked := self.parties.linked) is not None and linked.own is not None:
             (party,) = self.parties.store.party_ids
@@ -285,19 +303,19 @@ class Session:
         checkpoint_of_today(snapshot, self.site.model)
         self.federation.restore(snapshot, self._warn)
         if not self.site.config.data.online:
-            self._notes += _changed(self.parties, snapshot.meta.get("samples", []))
+            self._notes += _size_change_warnings(self.parties, snapshot.meta.get("samples", []))
         if self.site.world.rank == 0:
             before = read_jsonl(self._folder.metrics)
             self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
 
     @property
     def folder(self) -> Path:
-        """Where this rank leaves the run's files."""
+        """The run folder of this rank."""
         return self._folder.path
 
     @property
     def parties(self) -> Parties:
-        """Who has which data, and the rows of this rank's parties."""
+        """The parties' sizes and placement, and the samples of those that this rank hosts."""
         return self.site.parties
 
     def _warn(self, text: str) -> None:
@@ -308,16 +326,23 @@ class Session:
             self.note(f"warning: {text}")
 
     def note(self, line: str) -> None:
-        """Has the line shown and recorded when the run begins."""
+        """Add a notice that is shown and recorded when the run begins."""
         self._notes.append(line)
 
     def run(self, signals: StopSignals | None = None) -> Result:
-        """Every rank must call it. ``signals``: those noted since an earlier moment; None: from now on."""
+        """Train, write the model and the report, and return the result. Every rank must call this.
+
+        Args:
+            signals: Stop signals that are already being watched. None starts watching now.
+
+        Raises:
+            HpcFlError: If too many consecutive rounds failed.
+        """
         if signals is None:
             with StopSignals() as own:
                 return self.run(own)
         transport, config = self.site.world, self.site.config
-        with_report = transport.rank == 0 and _wanted(config.telemetry.report, "matplotlib")
+        with_report = transport.rank == 0 and _enabled(config.telemetry.report, "matplotlib")
         if with_report:
             from hpc_fl.report import import_plots, write_report
 
@@ -350,7 +375,7 @@ class Session:
         return Result(self.federation.module, outcome, self._folder.path, student)
 
     def _summary(self, outcome: Outcome) -> dict[str, str]:
-        """Lines for the table at the end; lets the student learn. Every rank must call it."""
+        """Train the student, if any, and return the rows of the final table. Every rank must call this."""
         peak = f"{peak_megabytes(self.site.world):.0f} MB"
         summary = self.federation.records.savings() | {"peak memory of a rank": peak}
         summary |= self.federation.rounds.finish(self._folder.path)
@@ -369,9 +394,7 @@ class Session:
         return summary
 
     def close(self) -> None:
-        """Frees what is held for further rounds; the module is its user's from now on. Every rank must call
-        it.
-        """
+        """Free the run's resources and hand the module over to the caller. Every rank must call this."""
         self.federation.rounds.close()
         self.federation.checkpointer.release()
         self._originals.restore(self.site.model.module)
@@ -379,7 +402,7 @@ class Session:
             self._student.model.release()
 
     def _emit_beginning(self) -> None:
-        """Says what is about to run, and every note that was made so far."""
+        """Emit the start event and the notices collected so far."""
         config, done, size = self.site.config, self.federation.round, self.site.world.size
         if done >= config.rounds:
             self._notes.append(
@@ -397,8 +420,9 @@ class Session:
 
 
 def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) -> None:
-    """Writes the configuration, the versions and the topology of a run; one rank of those that see the folder
-    calls it. ``given``: see :meth:`RunDir.facts`.
+    """Write a run's configuration, versions, preprocessing and topology. One rank per folder calls this.
+
+    ``given`` names the objects that came from Python rather than from the configuration.
     """
     changing = site.config.data.local or site.config.data.online
     facts = {
@@ -424,8 +448,8 @@ def _identity(site: RunContext) -> dict[str, Any]:
     return {"host": gethostname(), "parties": parties}
 
 
-def _changed(parties: Parties, had: Sequence[int]) -> list[str]:
-    """A warning where tables have other rows than when the run went on last, which are divided anew."""
+def _size_change_warnings(parties: Parties, had: Sequence[int]) -> list[str]:
+    """Return a warning if the parties' tables have changed size since the checkpoint."""
     both = [one for one in zip(parties.sizes.tolist(), had, strict=False) if all(one)]
     if parties.linked is not None or all(now == before for now, before in both):
         return []
@@ -440,7 +464,7 @@ def make_sinks(folder: RunDir, config: Config, after_round: int | None) -> list[
     kept up to this round; None for a new run.
     """
     sinks: list[Sink] = [JsonlSink(folder.metrics, after_round)]
-    if _wanted(config.telemetry.tensorboard, "tensorboard"):
+    if _enabled(config.telemetry.tensorboard, "tensorboard"):
         sinks.append(TensorBoardSink(folder.tensorboard))
     sinks += [sink(folder.path) for key, sink in TRACKERS.items() if getattr(config.telemetry, key)]
     if config.telemetry.progress:
@@ -450,15 +474,15 @@ def make_sinks(folder: RunDir, config: Config, after_round: int | None) -> list[
 
 
 def write_trace(trace: Trace, folder: RunDir, transport: Transport) -> None:
-    """Writes this rank's time line, and on rank 0 that of all ranks. Every rank must call it."""
+    """Write this rank's timeline, and on rank 0 the merged timeline. Every rank must call this."""
     trace.write(folder.trace(transport.rank))
     transport.barrier()
     if transport.rank == 0:
         ranks = [folder.trace(rank) for rank in range(transport.size)]
-        # Ranks without a common file system have left theirs elsewhere.
+        # Ranks without a shared file system have written their files elsewhere.
         Trace.merge([path for path in ranks if path.exists()], folder.trace())
 
 
-def _wanted(asked: bool | None, package: str) -> bool:
-    """What was asked for; if nothing was, whether the optional package is installed."""
+def _enabled(asked: bool | None, package: str) -> bool:
+    """Return an explicit setting, or else whether the optional package is installed."""
     return find_spec(package) is not None if asked is None else asked

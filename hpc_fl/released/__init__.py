@@ -1,7 +1,6 @@
-"""What earlier releases offered under other names: programs written for them find it here.
+"""Compatibility with earlier releases: old names and module paths resolve to their current objects.
 
-A package that is loaded gets its old names back, and so do the files that were in it. Nothing else is
-imported before a program asks for one of them.
+An import hook adds the old names when a package is loaded. Their targets are imported on first use.
 """
 
 import sys
@@ -89,7 +88,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     },
     "hpc_fl.training.executor": {"strategies.legacy": "Correction"},
 }
-"""By package: where its old names are today, OLD=NEW where they are called otherwise."""
+"""For each package: the modules that now hold its old names, written OLD=NEW if the name has changed."""
 
 _FILES: Final[dict[str, str]] = {
     "hpc_fl.bench": "netlab",
@@ -108,7 +107,7 @@ _FILES: Final[dict[str, str]] = {
     "hpc_fl.telemetry": "recorder trace",
     "hpc_fl.topology": "dynamic static",
 }
-"""By package: files that are gone. What was in them is what the package has, under its old names too."""
+"""For each package: its removed modules, whose names are now looked up in the package itself."""
 
 _OBSOLETE_ARGUMENTS: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.comm.horovod.transport": {"HorovodTransport": "direct_device"},
@@ -121,7 +120,7 @@ device buffers, which the transports now find by themselves.
 
 
 def restore(package: ModuleType) -> None:
-    """Gives ``package``, which has been loaded, what it had under other names."""
+    """Add the old names, removed modules and obsolete keywords to a package that has just been loaded."""
     name, own = package.__name__, getattr(package, "__getattr__", None)
     gone = [f"{name}.{file}" for file in _FILES.get(name, "").split()]
     path = name.removeprefix("hpc_fl.")
@@ -144,7 +143,7 @@ def restore(package: ModuleType) -> None:
 
     vars(package)["__getattr__"] = find
     for file in gone:
-        # Not by the finder: it would put the file in the place of what is called like it (data.digits).
+        # A real import would replace the package's attribute of the same name, such as data.digits.
         sys.modules[file] = _file(file, package)
     for class_name, keywords in _OBSOLETE_ARGUMENTS.get(name, {}).items():
         _accept_keywords(getattr(package, class_name), keywords.split())
@@ -162,21 +161,21 @@ def _accept_keywords(cls: Any, keywords: Sequence[str]) -> None:
 
 
 def _file(name: str, package: ModuleType) -> ModuleType:
-    """A module that has what ``package`` has."""
+    """Return a placeholder module that forwards attribute lookups to ``package``."""
 
     def find(wanted: str) -> Any:
         if wanted.startswith("__"):
             raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
         return getattr(package, wanted)
 
-    module = ModuleType(name, f"What it had is in {package.__name__}.")
+    module = ModuleType(name, f"Moved into {package.__name__}.")
     module.__spec__ = ModuleSpec(name, None)
     vars(module)["__getattr__"] = find
     return module
 
 
 class _Loader(SourceFileLoader):
-    """Loads a package of today."""
+    """Loads a module and then adds its old names."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
@@ -184,7 +183,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder:
-    """Finds the packages above, and lets them have their old names."""
+    """Gives the modules in the tables above the loader that adds their old names."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

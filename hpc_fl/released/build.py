@@ -1,4 +1,4 @@
-"""What made the parts of a run from its configuration, one after the other; today :mod:`hpc_fl.assemble`."""
+"""The former ``hpc_fl.build`` package, implemented with :mod:`hpc_fl.assemble`."""
 
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
@@ -47,7 +47,7 @@ GOSSIP: Final[dict[str, Callable[..., strategies.Decentralised]]] = {
 
 
 def make_cohort(config: Config, partition: data.Partition) -> Cohort:
-    """The configured rule for the parties of a round."""
+    """Build the rule that draws each round's parties."""
     return parts.make_cohort(config, partition.sizes)
 
 
@@ -58,20 +58,20 @@ def make_model(
     device: torch.device,
     user: Callable[[], nn.Module] | None,
 ) -> FlatModel:
-    """The flat model with rank 0's initial values; every rank must call it."""
+    """Build the flat model with rank 0's initial values. Every rank must call this."""
     return assemble.make_model(config, dataset, transport, device, user)[0]
 
 
 def make_schedule(
     config: Config, strategy: strategies.Decentralised, transport: Transport, placement: Placement
 ) -> Schedule | None:
-    """The mixing matrices of all rounds, over the parties. Every rank must call it."""
+    """Build the gossip mixing matrices of all rounds. Every rank must call this."""
     del strategy  # the configuration has it
     return parts.make_schedule(config, transport, placement)
 
 
 def settle_codec(config: Config, model: FlatModel, transport: Transport) -> tuple[Config, str | None]:
-    """The configuration with a codec in place of ``auto``, and why that one. Every rank must call it."""
+    """Resolve ``codec: auto``, and return the configuration and the reason. Every rank must call this."""
     if config.exchange.codec.name != "auto":
         return config, None
     shapes = tuple(segment.shape for segment in model.segments)

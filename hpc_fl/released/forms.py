@@ -1,4 +1,4 @@
-"""Functions and classes that take other arguments today, or are made of others, as they were released."""
+"""Adapters that give functions and classes the signatures that they had in earlier releases."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -23,7 +23,7 @@ from hpc_fl.topology import Graph, Topology, varying
 
 
 class ChocoMixer(gossip.ChocoMixer):
-    """With ``gamma`` for ``step``."""
+    """The CHOCO mixer, with the step size under its old name ``gamma``."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class ChocoMixer(gossip.ChocoMixer):
 
 
 class SqueezeMixer(gossip.DeepSqueezeMixer):
-    """With ``eta`` for ``step``."""
+    """The DeepSqueeze mixer, with the step size under its old name ``eta``."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class SqueezeMixer(gossip.DeepSqueezeMixer):
 
 
 class Totals(totals.Totals):
-    """With ``accuracy``, ``best_accuracy`` and the like for ``last`` and ``best``, all of them finite."""
+    """Run totals with the old attributes, such as ``best_accuracy``. Non-finite scores are ignored."""
 
     accuracy: totals.Score | None
     best_accuracy: totals.Score | None
@@ -75,12 +75,12 @@ class Totals(totals.Totals):
 
 
 def endless(name: str, size: int, graph: Callable[[int], Graph], window: int | None = None) -> Topology:
-    """A graph for each round, without a period; see :func:`hpc_fl.topology.varying`."""
+    """Return a topology with a new graph in every round. See :func:`hpc_fl.topology.varying`."""
     return varying(size, graph, name=name, window=window)
 
 
 def part(parties: PartyStates, prefix: str) -> PartyStates:
-    """The party state whose names start with ``prefix``, without it; parties that have none are absent."""
+    """Return the party state whose names start with ``prefix``, with the prefix removed."""
     return party_substates(parties, prefix.removesuffix("."))
 
 
@@ -90,8 +90,9 @@ def read_tensors(path: Path, record: FileRecord, wanted: Callable[[str], bool]) 
 
 
 def twolevel_bytes(n: int, nodes: Sequence[int], rank: int, *, shared: bool) -> int:
-    """Bytes that ``rank`` sends to allreduce ``n`` float32 by way of its machine; ``nodes``: the number of
-    each rank's machine. Without ``shared`` memory the ranks of a machine exchange messages.
+    """Return the bytes that ``rank`` sends in a two-level allreduce of ``n`` float32 values.
+
+    ``nodes`` gives each rank's machine. Without ``shared`` memory, the ranks of a machine exchange messages.
     """
     slices = cut(n, min(Counter(nodes).values()))
     places = [sum(other == node for other in nodes[:r]) for r, node in enumerate(nodes)]

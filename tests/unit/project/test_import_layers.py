@@ -1,4 +1,4 @@
-"""The floors of docs/architecture.md: an import points to a lower floor, or stays in its own package.
+"""The layers of docs/architecture.md: an import points to a lower layer, or stays in its own package.
 
 A unit is a folder or a file directly under hpc_fl/. Imports inside functions, under TYPE_CHECKING and by
 `import_module("...")` count as well. errors.py imports nothing, and everybody may import it, on L0 too.
@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 PACKAGE: Final = Path(__file__).resolve().parents[3] / "hpc_fl"
-HOUSE: Final = (
+LAYERS: Final = (
     ("multidevice",),
     ("limits", "rng", "slots", "state", "telemetry", "versions"),
     ("flat",),
@@ -35,16 +35,18 @@ HOUSE: Final = (
     ("__init__", "cli"),
     ("__main__",),
 )
-"""The units of each floor, the lowest first."""
-FLOORS: Final = {unit: number for number, floor in enumerate(HOUSE) for unit in floor} | {"errors": 0}
+"""The units of each layer, the lowest first."""
+LAYER_OF: Final = {unit: number for number, layer in enumerate(LAYERS) for unit in layer} | {"errors": 0}
 NEVER: Final = {("compression", "comm"): "codecs know nothing of ranks"}
-BASEMENT: Final = "errors"
+IMPORTABLE_BY_ALL: Final = "errors"
 
 
 def breaches(package: Path) -> list[str]:
-    """Return a line for each import under `package` that the floors forbid and each unit without a floor."""
+    """Return a line for each import under `package` that the layers forbid and each unit without a layer."""
     units = {path.stem if path.suffix == ".py" else path.name for path in package.iterdir() if _is_unit(path)}
-    found = [f"{unit}: not in FLOORS of {__file__}: place it there" for unit in sorted(units - FLOORS.keys())]
+    found = [
+        f"{unit}: not in LAYERS of {__file__}: place it there" for unit in sorted(units - LAYER_OF.keys())
+    ]
     for path in sorted(package.rglob("*.py")):
         source = _unit(path.relative_to(package))
         for line, target in _targets(path, package, units):
@@ -57,16 +59,16 @@ def breaches(package: Path) -> list[str]:
 
 def _why_not(source: str, target: str) -> str:
     """Return why unit `source` may not import unit `target`, or nothing."""
-    if target in (source, BASEMENT):
+    if target in (source, IMPORTABLE_BY_ALL):
         return ""
-    if target not in FLOORS:
-        return "it has no floor"
-    if source not in FLOORS:
-        return ""  # reported once, as a unit without a floor
+    if target not in LAYER_OF:
+        return "it has no layer"
+    if source not in LAYER_OF:
+        return ""  # reported once, as a unit without a layer
     if (source, target) in NEVER:
         return NEVER[source, target]
-    above, below = FLOORS[source], FLOORS[target]
-    return "" if below < above else f"L{above} may import lower floors only, {target} is L{below}"
+    above, below = LAYER_OF[source], LAYER_OF[target]
+    return "" if below < above else f"L{above} may import lower layers only, {target} is L{below}"
 
 
 def _targets(path: Path, package: Path, units: set[str]) -> Iterator[tuple[int, str]]:
@@ -78,7 +80,7 @@ def _targets(path: Path, package: Path, units: set[str]) -> Iterator[tuple[int, 
             if top == package.name:
                 unit = rest.partition(".")[0]
                 # `from hpc_fl import x`: x is a unit, or else a name that hpc_fl/__init__.py defines.
-                yield getattr(node, "lineno", 0), unit if unit in units | FLOORS.keys() else "__init__"
+                yield getattr(node, "lineno", 0), unit if unit in units | LAYER_OF.keys() else "__init__"
 
 
 def _imported(node: ast.AST, folder: list[str]) -> Iterator[str]:
@@ -114,13 +116,13 @@ def _tree(root: Path, files: dict[str, str]) -> Path:
     return package
 
 
-def test_the_house_stands() -> None:
+def test_imports_follow_the_layers() -> None:
     assert PACKAGE.is_dir()
     found = breaches(PACKAGE)
-    assert not found, "\n".join(["imports against the floors:", *found])
+    assert not found, "\n".join(["imports against the layers:", *found])
 
 
-def test_files_do_not_import_each_other_in_a_circle() -> None:
+def test_modules_have_no_import_cycle() -> None:
     """Also not inside functions or under TYPE_CHECKING: a file can be read after those that it imports."""
     files = {path.relative_to(PACKAGE.parent).with_suffix(""): path for path in PACKAGE.rglob("*.py")}
     modules = {".".join(name.parts): path for name, path in files.items() if name.stem != "__init__"}
@@ -155,8 +157,8 @@ UNITS = {
 @pytest.mark.parametrize(
     ("file", "text"),
     [
-        pytest.param("comm/mpi.py", "from hpc_fl.training.local import x", id="higher floor"),
-        pytest.param("comm/mpi.py", "import hpc_fl.compression.source", id="same floor"),
+        pytest.param("comm/mpi.py", "from hpc_fl.training.local import x", id="higher layer"),
+        pytest.param("comm/mpi.py", "import hpc_fl.compression.source", id="same layer"),
         pytest.param("comm/mpi.py", "import os, hpc_fl.compression.source as d", id="second of a line"),
         pytest.param("comm/mpi.py", "from hpc_fl import compression", id="from the root"),
         pytest.param("comm/mpi.py", "from ..compression import source", id="relative"),
@@ -170,10 +172,10 @@ UNITS = {
         pytest.param("comm/mpi.py", "importlib.import_module('hpc_fl.compression')", id="import_module"),
         pytest.param("comm/mpi.py", "import hpc_fl", id="the root itself"),
         pytest.param("comm/mpi.py", "from hpc_fl import __version__", id="a name of the root"),
-        pytest.param("state.py", "from hpc_fl.telemetry import ledger", id="file to folder, same floor"),
-        pytest.param("telemetry/ledger.py", "import hpc_fl.flat", id="folder to file, same floor"),
-        pytest.param("config.py", "import hpc_fl.federation", id="file to file, higher floor"),
-        pytest.param("config.py", "import hpc_fl.assemble", id="file to file, same floor"),
+        pytest.param("state.py", "from hpc_fl.telemetry import ledger", id="file to folder, same layer"),
+        pytest.param("telemetry/ledger.py", "import hpc_fl.flat", id="folder to file, same layer"),
+        pytest.param("config.py", "import hpc_fl.federation", id="file to file, higher layer"),
+        pytest.param("config.py", "import hpc_fl.assemble", id="file to file, same layer"),
         pytest.param("errors.py", "import hpc_fl.flat", id="errors imports"),
         pytest.param("compression/topk.py", "from hpc_fl.comm import mpi", id="compression imports comm"),
     ],
@@ -204,11 +206,11 @@ def test_an_allowed_import_is_not_reported(tmp_path: Path, file: str, text: str)
 
 
 @pytest.mark.parametrize("file", ["novelty.py", "novelty/core.py"])
-def test_a_unit_without_a_floor_is_asked_to_be_placed(tmp_path: Path, file: str) -> None:
+def test_a_unit_without_a_layer_is_reported(tmp_path: Path, file: str) -> None:
     found = breaches(
         _tree(tmp_path, UNITS | {file: "import hpc_fl.cli\n", "cli.py": "import hpc_fl.novelty"})
     )
     assert len(found) == 2
-    assert found[0].startswith("novelty: not in FLOORS")
+    assert found[0].startswith("novelty: not in LAYERS")
     assert "place it there" in found[0]
     assert "cli imports novelty" in found[1]
