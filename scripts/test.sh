@@ -2,7 +2,7 @@
 # Runs ruff, the format check, mypy and the tests. Creates .venv if necessary.
 #
 #   bash scripts/test.sh                 the quick tests, which need no root and install nothing outside .venv
-#   bash scripts/test.sh --all           every test; builds Horovod and, as root, installs system packages
+#   bash scripts/test.sh --all           every test and the docs; builds Horovod and, as root, installs system packages
 #   bash scripts/test.sh [--all] ARGS    the tests that these pytest arguments select, e.g. tests/unit/comm -x
 #
 # Paths are relative to the checkout. Every step runs even if an earlier one failed. The exit code is pytest's, or 1
@@ -59,7 +59,10 @@ check ruff format --check .
 types="$(mktemp)"
 .venv/bin/python -m mypy >"$types" 2>&1 &
 mypy=$!
-if $all; then # the tests report whatever could not be installed
+if $all; then
+    printf '== docs\n'
+    bash scripts/docs.sh || failed+=(docs)
+    # The tests report whatever could not be installed.
     bash scripts/install_test_tools.sh &
     tools=$!
     bash scripts/install_horovod.sh || true
@@ -76,7 +79,8 @@ else
         '   slow      more ranks, sanitizers, convergence, most examples, most of the GPU matrix' \
         '   root      the virtual cluster and Slurm' \
         '   horovod   comparisons with Horovod, and Horovod as the transport' \
-        '   mpich     runs under MPICH'
+        '   mpich     runs under MPICH' \
+        '   docs      the strict build of the manual'
 fi
 printf '== mypy\n'
 wait "$mypy" || failed+=(mypy)

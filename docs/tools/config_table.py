@@ -1,4 +1,4 @@
-"""Keeps the tables of keys equal to the configuration's models, those of codecs to the specifications.
+"""Generate the documentation's tables of configuration keys and of codecs.
 
 A table stands between ``<!-- keys: SECTION -->`` and ``<!-- end -->``. Key, type and default are written from
 the pydantic models; the last column, the meaning, is written by people and kept. So is the last column of the
@@ -252,7 +252,7 @@ def _meanings(block: str) -> Meanings:
 
 
 def problems(page: str) -> list[str]:
-    """What is wrong with the page, a line each; nothing when it says what the models say."""
+    """Return one line for each difference between the page and the configuration's models."""
     present = {match[1]: match[2] for match in _BLOCK.finditer(page)}
     wrong = [f"section {title} has no table" for title in tables() if title not in present]
     wrong += [

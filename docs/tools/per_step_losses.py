@@ -1,6 +1,6 @@
 """Prints the table of docs/algorithms/per-step.md: `python docs/tools/per_step_losses.py`.
 
-What the per-step optimisers reach on digits; the four ranks are threads of this process.
+It compares the per-step optimisers on the digits. The four ranks are threads of this process.
 """
 
 from __future__ import annotations

@@ -1,0 +1,91 @@
+"""MkDocs hooks that generate the API and CLI references, and publish the files that pages link to.
+
+Pages link to each other by their paths in the repository, so that the links also work without MkDocs. The
+hooks add the Markdown files of the repository's root to the site, and translate those links.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import typer
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
+
+from hpc_fl.cli import app
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT_PAGES: Final = {
+    "README.md": "index.md",
+    "CHANGELOG.md": "changelog.md",
+    "CONTRIBUTING.md": "contributing.md",
+}
+_LINK: Final = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)#\s]+)")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Add the root's pages, the generated references, and the linked source files."""
+    pages = {uri: (ROOT / name).read_text() for name, uri in ROOT_PAGES.items()}
+    pages["reference/cli.md"] = cli_reference()
+    pages |= {uri: f"# `{package}`\n\n::: {package}\n" for package, uri in _api_pages(config["nav"])}
+    for uri, text in pages.items():
+        files.append(File.generated(config, uri, content=text))
+    targets = {
+        _target(file.src_uri, link)
+        for file in files.documentation_pages()
+        for link in _LINK.findall(file.content_string)
+    }
+    for target in sorted(targets):
+        if (uri := _uri(target)).startswith("source/") and (ROOT / target).is_file():
+            files.append(File.generated(config, uri, abs_src_path=str(ROOT / target)))
+    return files
+
+
+def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
+    """Translate links between paths in the repository into links between files of the site."""
+    here = page.file.src_uri
+
+    def translated(match: re.Match[str]) -> str:
+        return posixpath.relpath(_uri(_target(here, match[0])), posixpath.dirname(here) or ".")
+
+    return _LINK.sub(translated, markdown)
+
+
+def _target(page_uri: str, link: str) -> str:
+    """Return the path in the repository that a page's link points to."""
+    folder = "" if page_uri in ROOT_PAGES.values() else posixpath.dirname(f"docs/{page_uri}")
+    return posixpath.normpath(posixpath.join(folder, link))
+
+
+def _uri(target: str) -> str:
+    """Return the place in the site of a path in the repository."""
+    if target.startswith("docs/"):
+        return target.removeprefix("docs/")
+    return ROOT_PAGES.get(target, f"source/{target}.txt")
+
+
+def _api_pages(nav: Any) -> Iterator[tuple[str, str]]:
+    """Yield (package, page) for each entry of the navigation under ``reference/api``."""
+    if isinstance(nav, str):
+        if nav.startswith("reference/api/"):
+            yield posixpath.basename(nav).removesuffix(".md"), nav
+        return
+    for entry in nav.values() if isinstance(nav, dict) else nav:
+        yield from _api_pages(entry)
+
+
+def cli_reference() -> str:
+    """Return a page with the help text of every command."""
+    group: Any = typer.main.get_command(app)
+    root = group.make_context("hpc-fl", [], resilient_parsing=True, terminal_width=110, max_content_width=110)
+    sections = [f"# Command line\n\n```text\n{group.get_help(root)}\n```\n"]
+    for name in group.list_commands(root):
+        if not (command := group.commands[name]).hidden:
+            context = command.make_context(name, [], parent=root, resilient_parsing=True)
+            sections.append(f"## {name}\n\n```text\n{command.get_help(context)}\n```\n")
+    return "\n".join(sections)

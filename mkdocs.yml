@@ -1,0 +1,131 @@
+site_name: hpc_fl
+site_description: Federated and decentralised training over MPI
+use_directory_urls: false # the built site also works when it is opened from disk
+exclude_docs: |
+  /tools/
+  __pycache__/
+watch: [hpc_fl, README.md, CHANGELOG.md, CONTRIBUTING.md]
+hooks: [docs/tools/site_hooks.py]
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false # no requests to other hosts
+  features: [navigation.tabs, navigation.top, content.code.copy]
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 2
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the anchors that code hosts use
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: google
+            extensions: [docs/tools/docstring_roles.py]
+            filters: ["!^_"]
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Home: index.md
+  - Tutorials:
+      - guide/getting-started.md
+      - tutorials/compression.md
+      - tutorials/privacy.md
+      - guide/own-code.md
+  - Guides:
+      - guide/data.md
+      - guide/compression.md
+      - guide/pace.md
+      - guide/executors.md
+      - guide/gpu.md
+      - guide/parallel.md
+      - guide/language.md
+      - guide/privacy.md
+      - guide/dp-sgd.md
+      - guide/private-data.md
+      - guide/sites.md
+      - guide/horovod.md
+      - guide/slurm.md
+      - guide/checkpoints.md
+      - guide/telemetry.md
+      - guide/netlab.md
+      - guide/troubleshooting.md
+  - Algorithms:
+      - algorithms/README.md
+      - algorithms/fedavg.md
+      - algorithms/fedprox.md
+      - algorithms/fedsgd.md
+      - algorithms/fedopt.md
+      - algorithms/drift.md
+      - algorithms/personal.md
+      - algorithms/whole-models.md
+      - algorithms/convex.md
+      - algorithms/robust.md
+      - algorithms/gossip.md
+      - algorithms/topologies.md
+      - algorithms/per-step.md
+      - algorithms/collectives.md
+      - algorithms/codecs.md
+      - algorithms/codec-sparse.md
+      - algorithms/codec-signs.md
+      - algorithms/codec-quantised.md
+      - algorithms/codec-lowrank.md
+      - algorithms/codec-combined.md
+      - algorithms/error-feedback.md
+  - Reference:
+      - guide/configuration.md
+      - guide/compatibility.md
+      - reference/cli.md
+      - API:
+          - hpc_fl: reference/api/hpc_fl.md
+          - hpc_fl.config: reference/api/hpc_fl.config.md
+          - hpc_fl.data: reference/api/hpc_fl.data.md
+          - hpc_fl.models: reference/api/hpc_fl.models.md
+          - hpc_fl.strategies: reference/api/hpc_fl.strategies.md
+          - hpc_fl.compression: reference/api/hpc_fl.compression.md
+          - hpc_fl.collectives: reference/api/hpc_fl.collectives.md
+          - hpc_fl.gossip: reference/api/hpc_fl.gossip.md
+          - hpc_fl.topology: reference/api/hpc_fl.topology.md
+          - hpc_fl.optimizers: reference/api/hpc_fl.optimizers.md
+          - hpc_fl.parallel: reference/api/hpc_fl.parallel.md
+          - hpc_fl.horovod: reference/api/hpc_fl.horovod.md
+          - hpc_fl.exchange: reference/api/hpc_fl.exchange.md
+          - hpc_fl.privacy: reference/api/hpc_fl.privacy.md
+          - hpc_fl.robust: reference/api/hpc_fl.robust.md
+          - hpc_fl.rounds: reference/api/hpc_fl.rounds.md
+          - hpc_fl.resilience: reference/api/hpc_fl.resilience.md
+          - hpc_fl.telemetry: reference/api/hpc_fl.telemetry.md
+          - hpc_fl.comm: reference/api/hpc_fl.comm.md
+          - hpc_fl.backends: reference/api/hpc_fl.backends.md
+  - Benchmarks:
+      - benchmarks/README.md
+      - benchmarks/collectives.md
+      - benchmarks/gossip.md
+      - benchmarks/step.md
+      - benchmarks/scaling.md
+      - benchmarks/privacy.md
+      - kernels.md
+      - scaling.md
+  - Development:
+      - architecture.md
+      - decisions.md
+      - multidevice.md
+      - contributing.md
+      - changelog.md
