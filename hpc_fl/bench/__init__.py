@@ -3,52 +3,32 @@
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import Final
 
+from hpc_fl.bench.catalog import BENCHMARKS, Options
 from hpc_fl.errors import ConfigError
-from hpc_fl.telemetry.track import say
 
-BENCHMARKS: Final[Mapping[str, tuple[float, str]]] = {
-    "kernels": (1, "n=2e6 times=3"),
-    "collectives": (6, "where=local n=1e6 p=2 times=3 warmup=3"),
-    "gossip": (17, "where=digits,small case=ring seeds=0 rounds=20"),
-    "round": (4, "shape=lr,mlp rounds=50"),
-    "accuracy": (3, "case=digits seeds=0 ranks=2"),
-    "convergence": (6, "codec=onebit seeds=0 rounds=20"),
-    "strategies": (40, "strategy=scaffold skew=0.1 seeds=0 rounds=20"),
-    "pace": (5, "seeds=0"),
-    "language": (40, "case=quality rounds=3 seeds=0"),
-    "prox": (12, "rounds=10 seeds=0"),
-    "robust": (10, "alpha=100 rounds=10 lie=inner_product"),
-    "secure": (2, "times=3"),
-    "dp_sgd": (8, "epochs=10 batches=6 lr=2,4 tuning=2 seeds=10 times=5"),
-    "privacy_audit": (2, "case=dp_sgd/poisson/synchronous,party/central"),
-    "step": (9, "case=mlp,latency times=3"),
-    "parallel": (8, "case=piece,chain times=3"),
-    "startup": (2, "ranks=2 times=1"),
-    "predict": (4, "points=4:20mbit times=1"),
-    "memory": (8, "executor=loop ranks=1 times=1 features=512"),
-    "preempt": (4, "times=6"),
-    "scaling": (12, "case=parties rounds=5"),
-}
-"""Modules of this folder: the minutes that each takes on 2 cores, and the options of a quick look, which
-takes two at most.
-
-Each has a function ``run(options)`` that yields lists of records, each as soon as it is measured, and raises
-:class:`ConfigError` for options that cannot be; docs/benchmarks says what they mean. Where there is
-``show(records)``, it prints them in place of the usual lines.
-"""
+__all__ = ["BENCHMARKS", "BenchmarkOptions", "run_benchmark"]
 
 
 class BenchmarkOptions(dict[str, str]):
     """The options of a benchmark: those given as ``key=value``, and defaults for the others."""
 
-    def __init__(self, benchmark: str, given: Mapping[str, str], usual: str, **more: str) -> None:
-        """The defaults are those of ``usual``, as on a command line, and ``more``.
+    def __init__(
+        self, benchmark: str, given: Mapping[str, str], declared: Options | None = None, **computed: str
+    ) -> None:
+        """Fill in the defaults.
 
-        Raises :class:`ConfigError` for an option that has none.
+        Args:
+            benchmark: The benchmark's name.
+            given: The options from the command line.
+            declared: The accepted options. By default, those of ``BENCHMARKS[benchmark]``.
+            **computed: The defaults of the options that are declared with None.
+
+        Raises:
+            ConfigError: If ``given`` has an option that is not declared.
         """
-        default = dict(word.split("=", 1) for word in usual.split()) | more
+        declared = BENCHMARKS[benchmark].options if declared is None else declared
+        default = {key: computed[key] if value is None else value for key, (value, _) in declared.items()}
         if unknown := sorted(given.keys() - default):
             raise ConfigError(f"bench {benchmark}: got {unknown[0]!r}, expected {', '.join(default)}")
         super().__init__({**default, **given})
@@ -84,10 +64,11 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
     ``quick``: a look of two minutes at most, where ``options`` do not ask for more.
     """
     from hpc_fl.bench.record import TITLES, Record, caption, header, print_records, write_records
+    from hpc_fl.telemetry.track import say
 
     if name not in BENCHMARKS:
         raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")
-    minutes, few = BENCHMARKS[name]
+    minutes, few = BENCHMARKS[name].minutes, BENCHMARKS[name].quick
     pairs = [option.partition("=") for option in [*(few.split() if quick else ()), *options]]
     if bad := [key for key, sign, _ in pairs if not sign]:
         raise ConfigError(f"bench {name}: {bad[0]!r}: options are written key=value")

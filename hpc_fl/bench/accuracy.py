@@ -27,8 +27,7 @@ Found: TypeAlias = Sequence[Mapping[str, Any]]
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """The accuracy is that after the last round, not the best on the way, as a mean over the seeds."""
-    usual = "seeds=0,1,2 rounds= ranks=4"
-    got = BenchmarkOptions("accuracy", options, usual, case=",".join(BARS), configs=str(CONFIGS))
+    got = BenchmarkOptions("accuracy", options, configs=str(CONFIGS))
     for name in track({name: name for name in got.names("case", BARS)}):
         rounds, percent = BARS[name]
         rounds = got.number("rounds") if got["rounds"] else rounds

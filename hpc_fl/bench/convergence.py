@@ -39,8 +39,7 @@ CASES: Final = {
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Accuracies are those after the last round, as means over the seeds."""
-    usual = "rounds=100 ranks=2 seeds=0,1,2"
-    got = BenchmarkOptions("convergence", options, usual, codec=",".join(BARRED), config=str(DIGITS))
+    got = BenchmarkOptions("convergence", options, config=str(DIGITS))
     runs = Runs(Path(got["config"]), got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
     dense: list[dict[str, Any]] = []
     for name in track({name: name for name in ("uncompressed", *got.names("codec", CASES))}):

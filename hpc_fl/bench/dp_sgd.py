@@ -70,10 +70,7 @@ Trainer = Callable[[data.Dataset, float, Hyperparameters, int], float]
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the accuracy at each epsilon, then those of each model's step."""
-    usual = (
-        "case=accuracy,step epsilon=1,3 epochs=10,30 batches=3,6 lr=0.5,1,2,4,8 tuning=8 seeds=100 times=15"
-    )
-    got = BenchmarkOptions("dp_sgd", options, usual, model=",".join(MODELS))
+    got = BenchmarkOptions("dp_sgd", options)
     cases = got.names("case", dict.fromkeys(("accuracy", "step")))
     names, epsilons = got.names("model", MODELS), _positive(got, "epsilon")
     grid = [

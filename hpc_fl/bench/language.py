@@ -71,8 +71,7 @@ _PARTS: Final = 8
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    usual = "rounds=150 seeds=0,1,2 figure= rate=20mbit delay=25 n=25000000"
-    got = BenchmarkOptions("language", options, usual, case=",".join(_CASES))
+    got = BenchmarkOptions("language", options)
     cases = got.names("case", _CASES)
     if "link" in cases and (reason := netns.why_not(got["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave out link")

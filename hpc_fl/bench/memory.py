@@ -12,7 +12,7 @@ from typing import Any, Final
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
-from hpc_fl.bench.split_memory import FEATURES, over_gpus, over_ranks
+from hpc_fl.bench.split_memory import over_gpus, over_ranks
 from hpc_fl.telemetry.track import track
 
 BAR: Final = 4.0
@@ -23,8 +23,7 @@ _ROUNDS: Final = 2
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected cases."""
-    defaults = "case=parties,ranks,gpus executor=loop,auto ranks=1,2 width=4096 times=3"
-    got = BenchmarkOptions("memory", options, defaults, features=str(FEATURES))
+    got = BenchmarkOptions("memory", options)
     features = got.number("features", least=10)
     cases = {"parties": _many_parties(got), "ranks": over_ranks(features), "gpus": over_gpus(features)}
     for name in got.names("case", cases):

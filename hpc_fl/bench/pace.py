@@ -57,8 +57,7 @@ def sleeping(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    defaults = "accuracy=95 seeds=0,1,2 rounds=100 ranks=2 rate=1gbit"
-    got = BenchmarkOptions("pace", options, f"case={','.join(CASES)} {defaults}")
+    got = BenchmarkOptions("pace", options)
     for case in got.names("case", CASES):
         yield from CASES[case](got)
 

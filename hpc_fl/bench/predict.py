@@ -32,7 +32,6 @@ NETWORK: Final[Mapping[str, Any]] = {"mtu": 1500, "queue": 0.2}
 """As at the edge of the Internet. With the short queues of a switch and long packets, those who send to one
 host at once lose packets, and wait for them: no part of the model.
 """
-_HELD_OUT: Final = "4:20mbit,6:15mbit,8:10mbit"
 _POINTS: Final[Mapping[str, tuple[Codec, tuple[int, int]]]] = {
     "ring": (Identity(), (60_000, 150_000)),
     "bf16": (BF16(), (120_000, 300_000)),
@@ -47,7 +46,7 @@ _TIME_LIMIT: Final = 300.0
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("predict", options, f"points={_HELD_OUT} times=4")
+    got = BenchmarkOptions("predict", options)
     places = _places(got["points"])
     if reason := netns.why_not(_FITTED_RATE):
         raise ConfigError(reason)
@@ -68,7 +67,7 @@ def _places(text: str) -> list[tuple[int, str]]:
     """Hosts and rates. Raises :class:`ConfigError`."""
     found = [word.partition(":") for word in text.split(",") if word]
     if not found or any(not hosts.isdecimal() or int(hosts) < 2 for hosts, _, _ in found):
-        raise ConfigError(f"points: got {text!r}, expected hosts and rates as in {_HELD_OUT}")
+        raise ConfigError(f"points: got {text!r}, expected hosts and rates as in 4:20mbit,6:15mbit")
     for _, _, rate in found:
         if netns.bits_per_second(rate) is None:
             raise ConfigError(f"points: got rate {rate!r}, expected one that limits the links")

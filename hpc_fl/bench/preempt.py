@@ -43,7 +43,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """The moments lie within twice the time that the first round takes to come: half of them meet a run that
     starts.
     """
-    got = BenchmarkOptions("preempt", options, "times=30 ranks=2 seed=0")
+    got = BenchmarkOptions("preempt", options)
     times, ranks = got.number("times"), got.number("ranks")
     chance = random.Random(got.number("seed", 0))
     with tempfile.TemporaryDirectory() as temporary:

@@ -138,7 +138,7 @@ CASES: Final[dict[str, AuditCase]] = {
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield two records for each case: the bound with the noise, and the bound without it."""
-    got = BenchmarkOptions("privacy_audit", options, "seed=0", case=",".join(CASES))
+    got = BenchmarkOptions("privacy_audit", options, case=",".join(CASES))
     for name in track({name: name for name in got.names("case", CASES)}):
         case, records = CASES[name], []
         for noise in (True, False):

@@ -51,7 +51,7 @@ def data(alpha: float = 1.0, beta: float = 1.0, devices: int = 30, seed: int = 0
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("prox", options, "rounds=200 seeds=0,1,2 ranks=2 mu=1")
+    got = BenchmarkOptions("prox", options)
     runs = Runs(DIGITS, got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
     prox, ten = f"strategy={{name: fedprox, mu: {got['mu']}}}", "cohort={name: uniform, size: 10}"
     # Of 10 parties 9 are late: they are dropped, or what they have done counts.

@@ -28,7 +28,7 @@ RULES: Final[Mapping[str, str]] = {
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("robust", options, "alpha=100,0.5 rounds=30 seeds=0", rule="", lie="")
+    got = BenchmarkOptions("robust", options)
     runs = Runs(DIGITS, got.number("rounds"), 1, got.numbers("seeds", 0))
     rules, lies = got.names("rule", RULES) or tuple(RULES), got.names("lie", dict.fromkeys(LIES))
     alphas = [float(alpha) for alpha in got["alpha"].split(",")]

@@ -70,7 +70,7 @@ parameters.
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("round", options, "ranks= rounds= executor=auto", shape=",".join(SHAPES))
+    got = BenchmarkOptions("round", options)
     cases = {
         f"{name} (ranks: {count})": (name, count)
         for name in got.names("shape", SHAPES)

@@ -98,8 +98,7 @@ LEARNING: Final[Mapping[str, tuple[str, ...]]] = {
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    usual = "n=25e6 hosts=4 rate=1gbit times=5 rounds=100 seeds=0,1,2 ids=1e6"
-    got = BenchmarkOptions("secure", options, usual, case="time,encryption,learning,ids")
+    got = BenchmarkOptions("secure", options)
     parts = {"time": _times, "encryption": _encryption, "learning": _learned, "ids": _ids}
     for name in got.names("case", parts):
         yield from parts[name](got)

@@ -24,7 +24,7 @@ _OURS: Final = (sys.executable, "-m", "hpc_fl")
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("startup", options, "ranks=4 times=5")
+    got = BenchmarkOptions("startup", options)
     ranks, times = got.number("ranks"), got.number("times")
     cases: dict[str, Callable[[], Record]] = {
         "until first round": partial(_first_round, ranks, times),

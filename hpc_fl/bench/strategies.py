@@ -38,8 +38,7 @@ TRAINING: Final = ("training.epochs=10", "training.optimizer.momentum=0", "train
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    usual = "skew=0.1,0.5,100 accuracy=95 rounds=60 seeds=0,1,2 ranks=2 figure="
-    got = BenchmarkOptions("strategies", options, usual, strategy=",".join(STRATEGIES))
+    got = BenchmarkOptions("strategies", options)
     names = dict.fromkeys(("fedavg", *got.names("strategy", STRATEGIES)))
     runs = Runs(DIGITS, got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
     goal, skews = f"stop.accuracy={float(got['accuracy']) / 100}", got["skew"].split(",")

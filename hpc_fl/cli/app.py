@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hpc_fl.cli.help import GroupedCommands
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     name="hpc-fl",
+    cls=GroupedCommands,
+    epilog="Run hpc-fl COMMAND --help for a command's options and examples.",
     help="Federated and decentralised training over MPI.",
     no_args_is_help=True,
     add_completion=False,
@@ -45,10 +48,11 @@ def _common(
 Settings = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[CONFIG.yaml] [key.sub=value ...]", help="A YAML file, and settings that override it."
+        metavar="[CONFIG.yaml] [key.sub=value ...]",
+        help="A YAML configuration file, and settings that override it.",
     ),
 ]
-Folder = Annotated[Path, typer.Argument(help="The folder of a run.")]
+Folder = Annotated[Path, typer.Argument(help="The run's folder.")]
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hpc_fl.cli.app import Settings, app, load, newest_run
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -16,39 +17,49 @@ if TYPE_CHECKING:
     from hpc_fl.batch.sweep import Sweep
     from hpc_fl.config import Config
 
-TIME = "30 (minutes), 8:00:00, 2-12:00:00; the run goes on by itself when it needs more."
-ARRAY = "A run for each combination, side by side: 'seed=0..4 exchange.codec=topk,onebit %8' (8 at once)."
-RANKS = "Ranks on each node; default: 1."
-CORES = "Cores of a rank; default: 1."
-RESUME = "Go on with the run in --run-dir, or with the newest run of that name."
-OPTION = "Any other option of sbatch: mem=64G, exclusive. Repeatable."
-DRY_RUN = "Print the script; leave nothing behind, submit nothing."
+TIME = "Time limit: 30 (minutes), 8:00:00 or 2-12:00:00. A run that needs longer resumes by itself."
+ARRAY = "Sweep with one run per combination: 'seed=0..4 exchange.codec=topk,onebit %8' (8 at a time)."
+RANKS = "Ranks per node (default: 1)."
+CORES = "Cores per rank (default: 1)."
+RESUME = "Resume the run in --run-dir, or the newest run with the configured name."
+OPTION = "Any other sbatch option, such as mem=64G or exclusive. Repeatable."
+DRY_RUN = "Print the batch script without writing or submitting it."
 RUNS = Path("runs")
 
 Target = Annotated[
     str | None,
-    typer.Argument(metavar="[JOB or RUN]", help="A job's number, or a run's folder; default: the newest."),
+    typer.Argument(metavar="[JOB or RUN]", help="A job id or a run's folder (default: the newest)."),
 ]
 
 
-@app.command()
+@app.command(
+    epilog=examples(
+        "submit configs/digits.yaml -N 2 --ntasks-per-node 4 -t 2:00:00",
+        "submit configs/digits.yaml --array 'seed=0..4'",
+    )
+)
 def submit(
     settings: Settings = None,
-    nodes: Annotated[int | None, typer.Option("-N", "--nodes", min=1, help="Default: 1.")] = None,
+    nodes: Annotated[
+        int | None, typer.Option("-N", "--nodes", min=1, help="Number of nodes (default: 1).")
+    ] = None,
     ntasks_per_node: Annotated[int | None, typer.Option(min=1, help=RANKS)] = None,
     cpus_per_task: Annotated[int | None, typer.Option("-c", "--cpus-per-task", min=1, help=CORES)] = None,
-    gpus_per_node: Annotated[int | None, typer.Option(min=0, help="A rank takes one of them.")] = None,
+    gpus_per_node: Annotated[int | None, typer.Option(min=0, help="GPUs per node.")] = None,
     time: Annotated[str | None, typer.Option("-t", "--time", help=TIME)] = None,
-    partition: Annotated[str | None, typer.Option("-p", "--partition")] = None,
+    partition: Annotated[str | None, typer.Option("-p", "--partition", help="The Slurm partition.")] = None,
     option: Annotated[list[str] | None, typer.Option("--sbatch", help=OPTION)] = None,
     array: Annotated[str | None, typer.Option("--array", help=ARRAY)] = None,
-    run_dir: Annotated[Path | None, typer.Option(help="Default: runs/NAME-DATE-TIME.")] = None,
+    run_dir: Annotated[
+        Path | None, typer.Option(help="The run's folder (default: runs/NAME-DATE-TIME).")
+    ] = None,
     resume: Annotated[bool, typer.Option("--resume", help=RESUME)] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
 ) -> None:
-    """Train in a batch job of Slurm: write its script into the run's folder, check it, submit it.
+    """Submit a training run or a sweep as a Slurm job.
 
-    ~/.config/hpc_fl/slurm.yaml holds what all your jobs need: partition, account, modules, launcher.
+    Writes the batch script into the run's folder, checks it and submits it. Put the defaults for all your
+    jobs (partition, account, modules, launcher) in ~/.config/hpc_fl/slurm.yaml.
     """
     from hpc_fl.batch import submit as batch
     from hpc_fl.batch.allocation import settle
@@ -125,21 +136,24 @@ def _find(target: str | None) -> Submission:
     return find(target, RUNS)
 
 
-@app.command()
+@app.command(epilog=examples("status 12345"))
 def status(target: Target = None) -> None:
-    """Show where a job is: Slurm's state, the round, the last scores; of a sweep, each run."""
+    """Show a job's Slurm state, round and latest metrics.
+
+    For a sweep, shows each of its runs.
+    """
     from hpc_fl.batch.status import print_progress
 
     print_progress(_find(target))
 
 
-@app.command()
+@app.command(epilog=examples("logs 12345 --follow"))
 def logs(
     target: Target = None,
-    follow: Annotated[bool, typer.Option("-f", "--follow", help="Go on as more is printed.")] = False,
-    lines: Annotated[int, typer.Option("-n", "--lines", min=1, help="Of each task.")] = 40,
+    follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing new output.")] = False,
+    lines: Annotated[int, typer.Option("-n", "--lines", min=1, help="Lines to show of each task.")] = 40,
 ) -> None:
-    """Show the end of what a job printed."""
+    """Show the last lines of a job's output."""
     import os
 
     submission = _find(target)
@@ -151,12 +165,17 @@ def logs(
     os.execvp("tail", ["tail", "-n", str(lines), *(["-F"] if follow else []), *map(str, outputs)])
 
 
-@app.command()
+@app.command(epilog=examples("cancel 12345"))
 def cancel(
-    target: Annotated[str, typer.Argument(metavar="JOB or RUN", help="A job's number, or a run's folder.")],
-    now: Annotated[bool, typer.Option("--now", help="At once: the round under way is lost.")] = False,
+    target: Annotated[str, typer.Argument(metavar="JOB or RUN", help="A job id or a run's folder.")],
+    now: Annotated[
+        bool, typer.Option("--now", help="Cancel immediately and lose the current round.")
+    ] = False,
 ) -> None:
-    """End a job for good: one that waits at once, one that runs after its round, with a checkpoint."""
+    """Cancel a job, with a checkpoint after the current round.
+
+    A pending job is cancelled immediately. A cancelled job is not requeued.
+    """
     from hpc_fl.batch.slurm import end
 
     submission = _find(target)

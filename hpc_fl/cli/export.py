@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from hpc_fl.cli.app import Folder, app
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -15,25 +16,29 @@ if TYPE_CHECKING:
 
     from hpc_fl.rundir import RunDir
 
-ROUND = "A number, or best (default: newest)."
-FORMAT = "safetensors, or pt for torch.load; default: as the ending of --output says."
-OUTPUT = "Default: RUN_DIR/round-N.FORMAT; where RUN_DIR is read-only, RUN-round-N.FORMAT here."
+ROUND = "The checkpoint's round number, or best (default: the newest)."
+FORMAT = "safetensors, or pt for torch.load (default: from the suffix of --output)."
+OUTPUT = "Output file (default: RUN_DIR/round-N.FORMAT, or ./RUN-round-N.FORMAT if that is read-only)."
 
 
-@app.command()
+@app.command(epilog=examples("export runs/my-run --round best -o model.pt"))
 def export(
     run_dir: Folder,
     round_: Annotated[str | None, typer.Option("--round", help=ROUND)] = None,
     kind: Annotated[str | None, typer.Option("--format", help=FORMAT)] = None,
     output: Annotated[Path | None, typer.Option("-o", "--output", help=OUTPUT)] = None,
     small: Annotated[
-        bool, typer.Option("--small", help="Weights of 8 bits; hpc_fl.load_weights reads them.")
+        bool,
+        typer.Option("--small", help="Quantise the weights to 8 bits. Load them with hpc_fl.load_weights."),
     ] = False,
     party: Annotated[
-        str | None, typer.Option("--party", help="The model of this party, by its name or number.")
+        str | None, typer.Option("--party", help="Export this party's model, by name or number.")
     ] = None,
 ) -> None:
-    """Write the model of a checkpoint as a file for module.load_state_dict, which needs no hpc_fl."""
+    """Export a checkpoint's model as a PyTorch state dict.
+
+    The file is for module.load_state_dict. Unless --small is given, loading it does not need hpc_fl.
+    """
     from hpc_fl.resilience.int8_export import quantize_lazily
     from hpc_fl.resilience.model_file import find_checkpoint, read_model, read_party, write_model
     from hpc_fl.rundir import RunDir
@@ -66,15 +71,15 @@ def export(
             )
 
 
-@app.command(name="apply")
+@app.command(name="apply", epilog=examples("apply runs/my-run new.csv -o scores.csv --id patient"))
 def apply_model(
     run_dir: Folder,
-    table: Annotated[Path, typer.Argument(help="CSV, Excel or Parquet, with the columns of the training.")],
-    output: Annotated[Path, typer.Option("-o", "--output", help="A CSV file: a line for each row.")],
+    table: Annotated[Path, typer.Argument(help="A CSV, Excel or Parquet file with the training columns.")],
+    output: Annotated[Path, typer.Option("-o", "--output", help="The CSV file for the predictions.")],
     round_: Annotated[str | None, typer.Option("--round", help=ROUND)] = None,
-    id_: Annotated[str | None, typer.Option("--id", help="The column that tells the rows apart.")] = None,
+    id_: Annotated[str | None, typer.Option("--id", help="The column that identifies each row.")] = None,
 ) -> None:
-    """Score the rows of a new table by the model of a run that learned from tables."""
+    """Score a new table's rows with a model trained on tables."""
     from hpc_fl.assemble.apply import score, write_scores
     from hpc_fl.rundir import RunDir
 

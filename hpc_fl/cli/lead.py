@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from hpc_fl.cli.app import Settings, app, lasting_imports, load
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import EXIT_RESUME, ConfigError, TransportError
 
 if TYPE_CHECKING:
@@ -21,18 +22,18 @@ if TYPE_CHECKING:
 
 _FEWEST: Final = 3
 """Sites whose sums hide what each has brought."""
-SITES = "Their names, with commas: mayo,charite,hug."
-LISTEN = "Where sites connect to: [ADDRESS]:PORT."
-KEYS = "The folder with a key file for the lead and each site; missing ones are made."
-TABLES = "This site's tables: /data/*.csv."
+SITES = "The sites' names, separated by commas."
+LISTEN = "The address to listen on: [ADDRESS]:PORT."
+KEYS = "The folder with the key files of the lead and each site. Missing keys are generated."
+TABLES = "This site's data files, as a glob: '/data/*.csv'."
 LEAD = "HOST:PORT of the lead."
-KEY = "The file that the lead has given this site."
-OWN = "Settings of this site alone, as data.decimal=, or device=cpu."
-FOLDER = "Default: runs/NAME-DATE-TIME."
-AGAIN = "Go on with the run in --run-dir, from the newest checkpoint that all have."
+KEY = "The key file that this site received from the lead."
+OWN = "Settings for this site only, such as data.decimal=, or device=cpu."
+FOLDER = "The run's folder (default: runs/NAME-DATE-TIME)."
+AGAIN = "Resume the run in --run-dir from the newest checkpoint that all sites have."
 
 
-@app.command()
+@app.command(epilog=examples("lead study.yaml --sites north,south,west"))
 def lead(
     settings: Settings = None,
     sites: Annotated[str, typer.Option(help=SITES)] = "",
@@ -41,7 +42,10 @@ def lead(
     run_dir: Annotated[Path | None, typer.Option(help=FOLDER)] = None,
     resume: Annotated[bool, typer.Option("--resume", help=AGAIN)] = False,
 ) -> None:
-    """Lead a run of sites that connect to this machine by TLS (hpc-fl site), and hand on what they send."""
+    """Coordinate a run of sites that connect to this machine over TLS.
+
+    Each site runs hpc-fl site and needs no open port. The lead relays their messages.
+    """
     from hpc_fl.comm.guard import StopSignals
     from hpc_fl.comm.tls.keys import make_keys
     from hpc_fl.comm.tls.lead import LeadHub
@@ -87,18 +91,16 @@ def lead(
     _train(hub, config, folder, resume, [*again, "--listen", f"{address[0]}:{hub.port}"], signals)
 
 
-@app.command()
+@app.command(epilog=examples("site --lead fl.example.org:7443 --key north.key --data '*.csv'"))
 def site(
     lead: Annotated[str, typer.Option(help=LEAD)],
     key: Annotated[Path, typer.Option(help=KEY)],
     data: Annotated[str, typer.Option(help=TABLES)],
-    name: Annotated[
-        str | None, typer.Option(help="What the parties are called; default: the key's name.")
-    ] = None,
+    name: Annotated[str | None, typer.Option(help="This site's name (default: the key file's name).")] = None,
     run_dir: Annotated[Path | None, typer.Option(help=FOLDER)] = None,
     own: Annotated[list[str] | None, typer.Argument(metavar="[key.sub=value ...]", help=OWN)] = None,
 ) -> None:
-    """Take part in a run: connect to its lead, with this site's tables, which stay here."""
+    """Join a lead's run with this site's data, which stay local."""
     import yaml
 
     from hpc_fl.comm.guard import StopSignals

@@ -1,36 +1,94 @@
 """The command that measures this installation."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from hpc_fl.bench import BENCHMARKS
+from hpc_fl.bench.catalog import TUNE_OPTIONS, Options
 from hpc_fl.cli.app import app
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
-BENCH_SETTINGS = "The benchmark's own options; with --tune: [CONFIG.yaml] [key.sub=value ...]."
-TUNE = "collectives: measure the present network and kernels, and say which codec to use and why."
+BENCH_SETTINGS = "The benchmark's options. With --tune: [CONFIG.yaml] [key.sub=value ...]."
+TUNE = "With collectives: measure this network and the kernels, and recommend a codec."
 
 
-@app.command()
+class BenchCommand(TyperCommand):
+    """Adds the list of benchmarks to the help, or the options of the benchmark that is named."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        # --help is handled before the arguments are parsed, so look for the name here.
+        ctx.meta["benchmark"] = next((word for word in args if word in BENCHMARKS), None)
+        return super().parse_args(ctx, args)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        name = ctx.meta.get("benchmark")
+        if name is None:
+            super().format_help(ctx, formatter)
+            return
+        benchmark = BENCHMARKS[name]
+        formatter.write_usage(f"{ctx.command_path} {name}", "[OPTIONS] [option=value ...]")
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text(
+                f"{benchmark.summary} Takes about {benchmark.minutes:g} min on 2 cores. Separate several "
+                f"values of an option with commas. --quick sets: {benchmark.quick}"
+            )
+        _write_options(formatter, "Benchmark options", benchmark.options)
+        for case, options in benchmark.case_options.items():
+            _write_options(formatter, f"Options of case={case}", options)
+        if name == "collectives":
+            _write_options(formatter, "Options with --tune", TUNE_OPTIONS)
+        formatter.write_paragraph()
+        formatter.write_text("For --json, --strict and the other flags, see hpc-fl bench --help.")
+        formatter.write_paragraph()
+        formatter.write_text(examples(f"bench {name} {benchmark.quick}"))
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        with formatter.section("Benchmarks"):
+            formatter.write_dl([(name, benchmark.summary) for name, benchmark in BENCHMARKS.items()])
+        super().format_epilog(ctx, formatter)
+
+
+def _write_options(formatter: Any, heading: str, options: Options) -> None:
+    rows = [
+        (key, f"{meaning}  [default: {default.replace(',', ', ')}]" if default else meaning)
+        for key, (default, meaning) in options.items()
+    ]
+    with formatter.section(heading):
+        formatter.write_dl(rows)
+
+
+@app.command(
+    cls=BenchCommand,
+    epilog=examples("bench round --help", "bench round --quick", "bench collectives --tune -n 4"),
+)
 def bench(
-    name: Annotated[
-        str,
-        typer.Argument(help=", ".join(BENCHMARKS)),
-    ],
+    name: Annotated[str, typer.Argument(help="One of the benchmarks listed below.")],
     settings: Annotated[
         list[str] | None, typer.Argument(metavar="[option=value ...]", help=BENCH_SETTINGS)
     ] = None,
-    device: Annotated[str | None, typer.Option(help="cpu or cuda, where the benchmark has a choice.")] = None,
-    json_file: Annotated[Path | None, typer.Option("--json", help="Write the records here.")] = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 when a bar does not hold.")] = False,
-    quick: Annotated[bool, typer.Option("--quick", help="A look of two minutes at most.")] = False,
+    device: Annotated[str | None, typer.Option(help="For kernels: cpu or cuda.")] = None,
+    json_file: Annotated[
+        Path | None, typer.Option("--json", help="Write the records to this JSON file.")
+    ] = None,
+    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 if a target is missed.")] = False,
+    quick: Annotated[
+        bool, typer.Option("--quick", help="Run a reduced version, in at most two minutes.")
+    ] = False,
     tune: Annotated[bool, typer.Option("--tune", help=TUNE)] = False,
-    ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help="With --tune.")] = None,
+    ranks: Annotated[
+        int | None, typer.Option("-n", "--ranks", min=1, help="With --tune: start this many ranks.")
+    ] = None,
 ) -> None:
-    """Measure this installation against a yardstick in the same run; print each case and whether its bar
-    holds as soon as it is measured. Ctrl-C ends it with 130, and keeps what was measured.
+    """Benchmark this installation against baselines.
+
+    Prints each case as soon as it is measured, with its baseline from the same run and whether it meets its
+    target. Ctrl-C exits with 130 and keeps the finished cases. hpc-fl bench NAME --help shows a benchmark's
+    options.
     """
     from hpc_fl.bench import run_benchmark
 

@@ -7,31 +7,33 @@ from typing import Annotated
 import typer
 
 from hpc_fl.cli.app import Settings, app, load
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import ConfigError
 from hpc_fl.telemetry.units import wide_terminal
 
 MACHINE = Path("machine.yaml")
-OUTPUT = "The machine file, which predict reads."
-RANKS = "Start this many ranks with mpirun; without it, measure the world that launched this."
-NODES = "Default: as many as give every rank a core (where none is known: a node for each)."
-GBIT = "Payload that a node's link moves each way, in place of the machine file's."
-LATENCY = "Of a message between nodes, in place of the machine file's."
-FROM = "What hpc-fl probe has measured; without it, all numbers are assumed."
-PARAMETERS = "Of a model that is not built: 10e9."
-STEP = "Seconds of a party's local step."
-PLOT = "A picture of a round against the ranks: PNG, SVG."
-SIMULATE = "Round by round: stragglers=0.05,slowdown=3,jitter=0.1,lifetime=1e6,gossip=true,rounds=10 or none."
+OUTPUT = "The machine file to write, for hpc-fl predict."
+RANKS = "Start this many ranks with mpirun. Omit it under mpirun or srun."
+NODES = "The number of nodes (default: enough to give every rank a core, or one per rank if unknown)."
+GBIT = "Payload bandwidth between nodes in Gbit/s, each way. Overrides the machine file."
+LATENCY = "Latency between nodes in microseconds. Overrides the machine file."
+FROM = "The machine file from hpc-fl probe. Without it, all speeds are assumed."
+PARAMETERS = "Predict for a model with this many parameters, without building it: 10e9."
+STEP = "The duration of a party's local step, in seconds."
+PLOT = "Plot the round time against the number of ranks to this file (PNG or SVG)."
+SIMULATE = "Simulate round by round: stragglers=0.05,slowdown=3,jitter=0.1,lifetime=1e6,gossip=true or none."
 
 
-@app.command()
+@app.command(epilog=examples("probe configs/digits.yaml -n 2"))
 def probe(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
     output: Annotated[Path, typer.Option("-o", "--output", help=OUTPUT)] = MACHINE,
 ) -> None:
-    """Measure links, kernels and, of a configuration that is given, a local step: two minutes at most.
+    """Measure this machine's links and kernels for hpc-fl predict.
 
-    Start it with mpirun or srun on two nodes or more, with several ranks each, to measure both kinds of link.
+    With a configuration, also measures a local step. Takes at most two minutes. To measure both intra-node
+    and inter-node links, start it with mpirun or srun on at least two nodes with several ranks each.
     """
     from hpc_fl.comm import runtime
     from hpc_fl.launch.mpirun import launch
@@ -69,10 +71,10 @@ def _require_writable(output: Path) -> None:
         ) from error
 
 
-@app.command()
+@app.command(epilog=examples("predict configs/digits.yaml -m machine.yaml -n 512 --nodes 64"))
 def predict(
     settings: Settings = None,
-    ranks: Annotated[int, typer.Option("-n", "--ranks", help="Up to 100,000.")] = 16,
+    ranks: Annotated[int, typer.Option("-n", "--ranks", help="The number of ranks, up to 100,000.")] = 16,
     nodes: Annotated[int | None, typer.Option(help=NODES)] = None,
     gbit: Annotated[float | None, typer.Option(help=GBIT)] = None,
     latency_us: Annotated[float | None, typer.Option(help=LATENCY)] = None,
@@ -82,9 +84,10 @@ def predict(
     plot: Annotated[Path | None, typer.Option("-o", "--plot", help=PLOT)] = None,
     simulate: Annotated[str | None, typer.Option(help=SIMULATE)] = None,
 ) -> None:
-    """Tell how long a round takes on so many ranks, by phase, and which codec and collective are best there.
+    """Predict the time of a round on many ranks, and the best codec.
 
-    Starts no ranks. See docs/scaling.md for the model and its error.
+    Shows the time by phase, for each codec and collective. Starts no ranks. See docs/scaling.md for the cost
+    model and its error.
     """
     from hpc_fl.prediction.answer import answer
     from hpc_fl.prediction.machine import ASSUMED, Machine

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from hpc_fl.cli.app import app
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
 
 if TYPE_CHECKING:
@@ -25,7 +26,12 @@ SAMPLES = "Account for DP-SGD (training.dp) at a party with this many samples."
 _DP_SGD_SAMPLINGS: Final = ("shuffle", "poisson")
 
 
-@app.command()
+@app.command(
+    epilog=examples(
+        "epsilon --rounds 100 --noise 1.1 --sampling 0.01",
+        "epsilon --rounds 20 --epsilon 3 --samples 5000 --batch-size 64",
+    )
+)
 def epsilon(
     rounds: Annotated[int, typer.Option(min=1, help="The number of rounds.")],
     noise: Annotated[float | None, typer.Option(min=0, help=NOISE)] = None,
@@ -40,7 +46,7 @@ def epsilon(
     epochs: Annotated[int | None, typer.Option(min=1, help="DP-SGD: epochs per round (default 1).")] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="DP-SGD: steps per round, not epochs.")] = None,
 ) -> None:
-    """Compute the epsilon of a noise multiplier, or the noise multiplier for an epsilon.
+    """Compute a differential privacy epsilon, or the noise for one.
 
     The protected unit is a party, or with --samples a sample under DP-SGD. A party's epsilon holds against
     those who get the model. Against parties who know the cohorts, use --sampling 1.
@@ -117,11 +123,14 @@ def _dp_sgd_round(
     )
 
 
-@app.command()
+@app.command(epilog=examples("sites runs/north runs/south runs/west"))
 def sites(
-    runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="The folders of a run's sites.")],
+    runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Each site's run folder.")],
 ) -> None:
-    """Show what each site has sent, by its own account; exit code 1 where rank 0's record says otherwise."""
+    """Show what each site sent, according to its own log.
+
+    Exits with 1 if a site's log disagrees with the record of rank 0.
+    """
     from hpc_fl.report.sites import lines
 
     texts, agrees = lines(runs)

@@ -6,45 +6,56 @@ from typing import Annotated
 import typer
 
 from hpc_fl.cli.app import Folder, Settings, app, load
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import EXIT_FAILURE, ModelError, listed
 from hpc_fl.telemetry.units import terminal
 
-REQUIRE = 'What each row must be: "accuracy>=0.9"; also loss, rounds_done, bytes, seconds. May be repeated.'
-BASELINE = "A run or sweep, whose accuracy no row may be further below than --tolerance."
+REQUIRE = "A condition for every row: 'accuracy>=0.9'; also loss, rounds_done, bytes, seconds. Repeatable."
+BASELINE = "A run or sweep. No row's accuracy may be more than --tolerance below its accuracy."
 RANKS = "The number of ranks of the run, among which the parties are divided; default: the fewest possible."
-BY = "comm.threads or training.executor: a row for each, though hpc-fl may have chosen them. May be repeated."
+BY = "Also split rows by comm.threads or training.executor, which may be auto-selected. Repeatable."
 
 
-@app.command()
+@app.command(epilog=examples("doctor"))
 def doctor() -> None:
-    """Show what was found on this machine, and what to do about what is missing."""
+    """Check the installation, and say how to fix what is missing."""
     from hpc_fl.doctor import print_doctor
 
     print_doctor()
 
 
-@app.command()
+@app.command(epilog=examples("report runs/my-run"))
 def report(run_dir: Folder) -> None:
-    """Write RUN_DIR/report.html: one file with all plots."""
+    """Write a run's plots and metrics to RUN_DIR/report.html."""
     from hpc_fl.report import write_report
 
     typer.echo(write_report(run_dir))
 
 
-@app.command()
+@app.command(epilog=examples("compare runs/dense runs/topk --to 0.9 -o accuracy.png"))
 def compare(
-    runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Folders of runs, or of sweeps.")],
-    to: Annotated[float | None, typer.Option("--to", help="Also the time to this accuracy: 0.9.")] = None,
-    csv: Annotated[Path | None, typer.Option("--csv", help="Write a line for each run here.")] = None,
-    output: Annotated[Path | None, typer.Option("-o", "--output", help="A picture: PNG, SVG, PDF.")] = None,
+    runs: Annotated[list[Path], typer.Argument(metavar="RUN...", help="Folders of runs or sweeps.")],
+    to: Annotated[
+        float | None, typer.Option("--to", help="Also show the time to this accuracy: 0.9.")
+    ] = None,
+    csv: Annotated[
+        Path | None, typer.Option("--csv", help="Write one line per run to this CSV file.")
+    ] = None,
+    output: Annotated[
+        Path | None, typer.Option("-o", "--output", help="Write a plot to this file (PNG, SVG or PDF).")
+    ] = None,
     require: Annotated[list[str] | None, typer.Option("--require", help=REQUIRE)] = None,
     baseline: Annotated[Path | None, typer.Option("--baseline", help=BASELINE)] = None,
-    tolerance: Annotated[float, typer.Option("--tolerance", min=0, help="Of --baseline.")] = 0.005,
+    tolerance: Annotated[
+        float, typer.Option("--tolerance", min=0, help="The accuracy that --baseline allows a row to lose.")
+    ] = 0.005,
     by: Annotated[list[str] | None, typer.Option("--by", help=BY)] = None,
 ) -> None:
-    """Show runs side by side; those that differ by nothing but their seed are one row, with mean and spread.
+    """Compare runs in a table or a plot.
 
-    Exit codes: 0, 1 when a row does not meet --require or --baseline, 2 bad input.
+    Runs that differ only in their seed form one row, with mean and spread.
+
+    Exit codes: 0 done, 1 a row does not meet --require or --baseline, 2 invalid input.
     """
     from hpc_fl.report import comparison
     from hpc_fl.report.groups import read_groups, unfinished, without_rounds
@@ -70,12 +81,17 @@ def compare(
         raise typer.Exit(EXIT_FAILURE)
 
 
-@app.command()
+@app.command(epilog=examples("data partition.alpha=0.1 -o labels.png"))
 def data(
     settings: Settings = None,
-    output: Annotated[Path | None, typer.Option("-o", "--output", help="A picture: PNG, SVG, PDF.")] = None,
+    output: Annotated[
+        Path | None, typer.Option("-o", "--output", help="Write a plot to this file (PNG, SVG or PDF).")
+    ] = None,
 ) -> None:
-    """Show which party has how many samples of each label; with data.local, those of this machine."""
+    """Show each party's number of samples of each label.
+
+    With data.local, shows the parties on this machine.
+    """
     from numpy.random import default_rng
 
     from hpc_fl import assemble
@@ -107,12 +123,12 @@ def data(
         typer.echo(output)
 
 
-@app.command()
+@app.command(epilog=examples("plan model=mlp parallel.stages=2"))
 def plan(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
 ) -> None:
-    """Predict the run's peak memory on each device and, for a split model, show its stages."""
+    """Predict each device's peak memory, and show the pipeline stages."""
     from hpc_fl.assemble import MemoryPlan
     from hpc_fl.assemble.stages import unsharded_warning
     from hpc_fl.parallel import picture
@@ -141,9 +157,9 @@ def plan(
             typer.echo(line)
 
 
-@app.command()
+@app.command(epilog=examples("config configs/digits.yaml strategy=fedadam"))
 def config(settings: Settings = None) -> None:
-    """Print the resolved configuration."""
+    """Print the resolved configuration, with all defaults."""
     from hpc_fl.config import dump_config
 
     typer.echo(dump_config(load(settings)), nl=False)

@@ -11,34 +11,45 @@ import typer
 from typer.core import TyperCommand
 
 from hpc_fl.cli.app import Settings, app, lasting_imports, load, newest_run
+from hpc_fl.cli.help import examples
 from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
 
 if TYPE_CHECKING:
     from hpc_fl.config import Config
     from hpc_fl.launch.horovodrun import Given
 
-RANKS = "Start this many ranks with mpirun; without it, join the world that launched this."
-RANKS_OF_RUN = "How many; default: as many as the hosts, or the Slurm job, have places for."
-RESUME = "Go on from the newest checkpoint in --run-dir, or in the newest run of that name."
-DRY_RUN = "Print the resolved configuration and the command; start nothing."
-GOES_ON = "When a rank dies, go on from the newest checkpoint with the others (ULFM, one machine)."
-NO_ULFM = "With -n: let mpirun kill all ranks when one dies, instead of telling the others (ULFM)."
+RANKS = "Start this many ranks with mpirun. Omit it under mpirun or srun, or to train in one process."
+RANKS_OF_RUN = "The number of ranks (default: all slots of the hosts or of the Slurm job)."
+RESUME = "Resume from the newest checkpoint in --run-dir, or of the newest run with the configured name."
+DRY_RUN = "Print the resolved configuration and the launch command, and exit."
+GOES_ON = "If a rank dies, resume from the newest checkpoint with the others (ULFM, one machine)."
+NO_ULFM = "With -n: disable ULFM fault tolerance, so that mpirun kills all ranks when one dies."
 
 
-@app.command()
+@app.command(
+    epilog=examples(
+        "train",
+        "train configs/digits.yaml -n 4 rounds=50 exchange.codec=topk",
+        "train --resume --run-dir runs/my-run",
+    )
+)
 def train(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
-    run_dir: Annotated[Path | None, typer.Option(help="Default: runs/NAME-DATE-TIME.")] = None,
+    run_dir: Annotated[
+        Path | None, typer.Option(help="The run's folder (default: runs/NAME-DATE-TIME).")
+    ] = None,
     resume: Annotated[bool, typer.Option("--resume", help=RESUME)] = False,
     elastic: Annotated[bool, typer.Option("--elastic", help=GOES_ON)] = False,
     no_ulfm: Annotated[bool, typer.Option("--no-ulfm", help=NO_ULFM)] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
 ) -> None:
-    """Train. Without a configuration: 10 parties on scikit-learn's digits.
+    """Train a model, on one or several MPI ranks.
 
-    Exit codes: 0 done, 1 failed, 2 bad input (nothing was started), 75 stopped by a signal after a checkpoint
-    (run again with --resume).
+    Without a configuration, trains the built-in example: 10 parties on scikit-learn's digits.
+
+    Exit codes: 0 done, 1 failed, 2 invalid input (nothing was started), 75 stopped by a signal after a
+    checkpoint (run again with --resume).
     """
     from hpc_fl.comm import runtime
 
@@ -66,10 +77,10 @@ def train(
         raise typer.Exit(_start_ranks(config, run_dir, ranks, program, ulfm, elastic))
 
 
-HOSTS = "Machines and their ranks: h1:2,h2:2; each needs this installation, and ssh to it."
-HOSTFILE = "The same as a file of mpirun: a line h1 slots=2 for each machine."
-AS_HOROVOD = "Let `import horovod.torch` find hpc_fl.horovod: a script of Horovod runs unchanged."
-ELASTIC = "Go on when a rank dies: for hvd.elastic.run, on one machine (ULFM)."
+HOSTS = "Hosts and their slots: h1:2,h2:2. Each needs this installation and ssh access."
+HOSTFILE = "An mpirun hostfile, with a line such as 'h1 slots=2' for each host."
+AS_HOROVOD = "Make `import horovod.torch` load hpc_fl.horovod, so that Horovod scripts run unchanged."
+ELASTIC = "Continue when a rank dies, for hvd.elastic.run (ULFM, one machine)."
 
 
 class AsHorovodrun(TyperCommand):
@@ -86,12 +97,14 @@ class AsHorovodrun(TyperCommand):
 
 
 @app.command(
-    cls=AsHorovodrun, context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True}
+    cls=AsHorovodrun,
+    context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True},
+    epilog=examples("run -n 4 python script.py", "run -H h1:2,h2:2 --as-horovod python script.py"),
 )
 def run(
     context: typer.Context,
     program: Annotated[
-        list[str], typer.Argument(metavar="PROGRAM [ARGUMENT ...]", help="python script.py ...")
+        list[str], typer.Argument(metavar="PROGRAM [ARGUMENT ...]", help="The command to run on each rank.")
     ],
     ranks: Annotated[
         int | None, typer.Option("-n", "-np", "--ranks", "--num-proc", min=1, help=RANKS_OF_RUN)
@@ -101,10 +114,10 @@ def run(
     as_horovod: Annotated[bool, typer.Option("--as-horovod", help=AS_HOROVOD)] = False,
     elastic: Annotated[bool, typer.Option("--elastic", help=ELASTIC)] = False,
 ) -> None:
-    """Run a program on several ranks, as horovodrun does: for scripts that import hpc_fl.horovod, or MPI.
+    """Run your own MPI or Horovod script, as horovodrun does.
 
-    horovodrun's options are understood: -p, --start-timeout, --network-interfaces, --timeline-filename, ...
-    Each line of output begins with its rank. A failure of one rank ends all, with its exit code.
+    Accepts horovodrun's options, such as -p, --start-timeout, --network-interfaces and --timeline-filename.
+    Each output line is prefixed with its rank. If one rank fails, all end with its exit code.
     """
     from hpc_fl.launch import mpirun as launch
 

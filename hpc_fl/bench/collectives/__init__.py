@@ -27,13 +27,12 @@ _SWEEP_N: Final = 1_000_000
 _SMALL_REPEATS: Final = 100
 _HANGS_AFTER: Final = 600.0
 _ENDURING: Final = "lowrank 4"
-_USUAL: Final = "where=both n= hosts=4 rate=1gbit ranks=2 p=2,4,8 times=5 warmup=8 peers=1 runs=50 plot="
 
 show = print_table
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("collectives", options, _USUAL, schemes=",".join(CASES))
+    got = BenchmarkOptions("collectives", options)
     # All options are read before anything is measured.
     hosts, in_lab, locally = got.number("hosts", 2), _in_lab(got), _locally(got)
     records: list[Record] = []

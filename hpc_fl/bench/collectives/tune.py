@@ -9,6 +9,7 @@ import torch
 
 from hpc_fl import assemble
 from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.catalog import TUNE_OPTIONS
 from hpc_fl.bench.collectives.cases import transformer_shapes
 from hpc_fl.bench.processes import worker
 from hpc_fl.collectives.cost import CodecChoice, Shapes, choose_codec
@@ -58,7 +59,7 @@ def _model(settings: Sequence[str], transport: Transport) -> tuple[str, int, Sha
     files = [word for word in settings if "=" not in word]
     if not files:
         given = dict(word.split("=", 1) for word in settings)
-        n = BenchmarkOptions("collectives --tune", given, "n=25e6").number("n")
+        n = BenchmarkOptions("collectives --tune", given, TUNE_OPTIONS).number("n")
         return "transformer", n, transformer_shapes(n)
     if len(files) > 1:
         raise ConfigError(f"--tune: {files[1]!r}: one configuration file is enough")

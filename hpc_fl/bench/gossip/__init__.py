@@ -24,17 +24,12 @@ from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.telemetry.track import track
 
-_USUAL: Final = (
-    "seeds=0,1,2 rounds=100 ranks=1 n=25e6 hosts=4 rate=1gbit times=5 warmup=8 peers=1 exchanges=1000"
-)
 _ROW: Final = 100
 """Small exchanges in a row; then it is the others' turn."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    jobs, lists = len(os.sched_getaffinity(0)), {"where": _PLACES, "case": digits.CASES, "schemes": LAB}
-    more = {"jobs": str(jobs), "config": str(DIGITS), **{key: ",".join(all_) for key, all_ in lists.items()}}
-    got = BenchmarkOptions("gossip", options, _USUAL, **more)
+    got = BenchmarkOptions("gossip", options, jobs=str(len(os.sched_getaffinity(0))), config=str(DIGITS))
     places = got.names("where", _PLACES)
     if "lab" in places and (reason := netns.why_not(got["rate"])):
         raise ConfigError(f"where: no virtual cluster: {reason}; expected where=digits,small")

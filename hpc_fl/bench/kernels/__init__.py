@@ -29,7 +29,7 @@ _SCALING_BAR: Final = 1 / 1.7
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("kernels", options, "device=cpu n= threads=1 times=9 peers=1 only=")
+    got = BenchmarkOptions("kernels", options)
     times, peers, only = got.number("times"), got["peers"] != "0", got["only"]
     machine = cases.machine_of(got["device"], got.number("threads"))
     gpu = machine.name == "cuda"

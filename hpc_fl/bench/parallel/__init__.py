@@ -45,8 +45,7 @@ _EXCHANGES: Final = {
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    usual = "stages=2 microbatches=8 depth=8 batch=16 times=9 n=5e6 rate=1gbit rounds=30 seeds=0,1,2"
-    got = BenchmarkOptions("parallel", options, usual, case=",".join(_CASES))
+    got = BenchmarkOptions("parallel", options)
     cases = got.names("case", _CASES)
     if "exchange" in cases and (reason := netns.why_not(got["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave exchange out")

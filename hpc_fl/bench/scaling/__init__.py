@@ -7,30 +7,30 @@ and is measured only when it is asked for: docs/benchmarks/scaling.md.
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench import BENCHMARKS, BenchmarkOptions
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.scaling import buffers, growth, parties, sweep, weak
 
 Case = Callable[[BenchmarkOptions], Iterator[list[Record]]]
-CASES: Final[dict[str, tuple[Case, str]]] = {
-    "weak": (weak.run, weak.USUAL),
-    "growth": (growth.run, growth.USUAL),
-    "parties": (parties.run, parties.USUAL),
-    "memory": (buffers.memory, "n=500e6 table=50e6 schemes="),
-    "size": (buffers.size, "n=105e6 times=3"),
-    "sweep": (sweep.run, sweep.USUAL),
+CASES: Final[dict[str, Case]] = {
+    "weak": weak.run,
+    "growth": growth.run,
+    "parties": parties.run,
+    "memory": buffers.memory,
+    "size": buffers.size,
+    "sweep": sweep.run,
 }
-"""By name, with the defaults of its own options."""
-_WITH_BARS: Final = "weak,growth,parties,memory,size"
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    """Each case takes the options that it has."""
-    asked = {"case": options.get("case", _WITH_BARS)}
-    chosen = BenchmarkOptions("scaling", asked, "case=").names("case", CASES)
-    usual = {name: dict(word.split("=", 1) for word in CASES[name][1].split()) for name in chosen}
-    # One that no case has is refused before anything is measured.
-    BenchmarkOptions("scaling", options, "case=", **{key: "" for of in usual.values() for key in of})
+    """Yield the records of the selected cases, passing each case only the options that it declares."""
+    benchmark = BENCHMARKS["scaling"]
+    selection = {key: value for key, value in options.items() if key in benchmark.options}
+    chosen = BenchmarkOptions("scaling", selection).names("case", CASES)
+    declared = {name: benchmark.case_options[name] for name in chosen}
+    # Reject an option that no selected case has, before anything is measured.
+    accepted = {key: option for own in (benchmark.options, *declared.values()) for key, option in own.items()}
+    BenchmarkOptions("scaling", options, accepted)
     for name in chosen:
-        own = {key: value for key, value in options.items() if key in usual[name]}
-        yield from CASES[name][0](BenchmarkOptions(f"scaling case={name}", own, CASES[name][1]))
+        given = {key: value for key, value in options.items() if key in declared[name]}
+        yield from CASES[name](BenchmarkOptions(f"scaling case={name}", given, declared[name]))

@@ -13,7 +13,6 @@ from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.telemetry.track import track
 
-USUAL: Final = "hosts=2,4,8 n=2.5e6 rate=50mbit times=3 schemes=ring,bf16"
 _OFF: Final = 15.0
 _WARMUP: Final = 2
 

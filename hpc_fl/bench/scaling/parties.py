@@ -18,7 +18,6 @@ from hpc_fl.config import make_config
 from hpc_fl.session import Session
 from hpc_fl.telemetry.track import track
 
-USUAL: Final = "parties=1e6 cohort=1000 rounds=20"
 _RANKS: Final = 4
 _SECONDS: Final = 0.1
 _GIGABYTES: Final = 1.0

@@ -30,10 +30,6 @@ from hpc_fl.telemetry.spans import PHASES
 from hpc_fl.telemetry.track import say, track
 from hpc_fl.versions import versions
 
-USUAL: Final = (
-    "scaling=weak ranks=1,2 parties=2 params=1e6 codec=identity,onebit collective=auto topology=none "
-    "link=none rounds=6 accuracy=0 csv=scaling.csv plot="
-)
 _NONE: Final = "none"
 _FEATURES, _CLASSES = 64, 10
 _MOST_ROUNDS: Final = 200

@@ -29,7 +29,6 @@ CODECS: Final[dict[str, dict[str, Any]]] = {
     "ternary": {"ratio": 0.01},
     "lowrank": {"rank": 4},
 }
-USUAL: Final = f"codecs={','.join(CODECS)} samples=400 turns=7"
 _WANTED: Final = 0.95
 _NAP: Final = 1e-3
 

@@ -30,8 +30,7 @@ _Where: TypeAlias = int | NetLab
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    usual = "times=8 ranks=2 hosts=4 rate=1gbit steps=400 seeds=0,1,2"
-    got = BenchmarkOptions("step", options, usual, case=",".join(_CASES))
+    got = BenchmarkOptions("step", options)
     cases = got.names("case", _CASES)
     if (in_lab := {"lab", "hidden"} & {*cases}) and (reason := netns.why_not(got["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave out {', '.join(sorted(in_lab))}")

@@ -1,0 +1,301 @@
+"""The benchmarks and their options, which both ``hpc-fl bench --help`` and the benchmarks read.
+
+This module imports no benchmark, so that the help does not wait for torch.
+"""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+Options: TypeAlias = Mapping[str, tuple[str | None, str]]
+"""The default and the meaning of each option. A default of None is computed by the benchmark."""
+
+
+class Benchmark(NamedTuple):
+    """The description of one benchmark.
+
+    Attributes:
+        summary: What the benchmark measures, and its baseline.
+        minutes: The approximate duration on 2 cores.
+        quick: The options that ``--quick`` sets.
+        options: The benchmark's options.
+        case_options: Further options by case, if the cases have different ones.
+    """
+
+    summary: str
+    minutes: float
+    quick: str
+    options: Options
+    case_options: Mapping[str, Options] = {}
+
+
+_SEEDS: Final = ("0,1,2", "Seeds, one run for each.")
+_RANKS: Final = ("2", "MPI ranks of each run.")
+_HOSTS: Final = ("4", "Hosts of the virtual cluster, with one rank each.")
+_RATE: Final = ("1gbit", "Link rate of the virtual cluster, in tc's notation.")
+_TIMES: Final = ("5", "Timed calls of each scheme.")
+_WARMUP: Final = ("8", "Untimed calls of each scheme that has an error-feedback residual.")
+_CONFIG: Final = (None, "Configuration file (default: the digits example).")
+_FIGURE: Final = ("", "Write a plot to this file.")
+_ROUNDS: Final = "Rounds of each run."
+
+TUNE_OPTIONS: Final[Options] = {"n": ("25e6", "Parameters of the transformer, if no configuration is given.")}
+
+# fmt: off
+_SCALING_CASES: Final[Mapping[str, Options]] = {
+    "weak": {
+        "codecs": ("identity,bf16,qsgd,onebit,signsgd,topk,randomk,ternary,lowrank", "Codecs to measure."),
+        "samples": ("400", "Samples of each party."),
+        "turns": ("7", "Timed pairs of rounds."),
+    },
+    "growth": {
+        "hosts": ("2,4,8", "Sizes of the virtual cluster."),
+        "n": ("2.5e6", "float32 elements. Other schemes get as many as send the same bytes."),
+        "rate": ("50mbit", _RATE[1]),
+        "times": ("3", _TIMES[1]),
+        "schemes": ("ring,bf16", "Schemes of bench collectives that have a formula for their bytes."),
+    },
+    "parties": {
+        "parties": ("1e6", "Simulated parties."),
+        "cohort": ("1000", "Parties in each round."),
+        "rounds": ("20", _ROUNDS),
+    },
+    "memory": {
+        "n": ("500e6", "Elements of the large 1-bit exchange."),
+        "table": ("50e6", "Elements for the table of memory by scheme."),
+        "schemes": ("", "Schemes of bench collectives in that table (default: all)."),
+    },
+    "size": {"n": ("105e6", "Elements of each rank's update."), "times": ("3", "Timed exchanges.")},
+    "sweep": {
+        "scaling": ("weak", "weak: parties counts per rank; strong: parties is the total."),
+        "ranks": ("1,2", "Numbers of ranks."),
+        "parties": ("2", "Numbers of parties, with 64 samples each."),
+        "params": ("1e6", "Approximate parameter counts of the MLP."),
+        "codec": ("identity,onebit", "Values of exchange.codec."),
+        "collective": ("auto", "Values of exchange.collective."),
+        "topology": ("none", "Values of exchange.topology."),
+        "link": ("none", "Link rates of a virtual cluster, such as 1gbit; none uses plain mpirun."),
+        "rounds": ("6", "Rounds of each run. The first is a warm-up."),
+        "accuracy": ("0", "Also measure the time to this test accuracy, in per cent; 0 does not."),
+        "csv": ("scaling.csv", "The results file. Points that it already has are skipped."),
+        "plot": _FIGURE,
+    },
+}
+
+BENCHMARKS: Final[Mapping[str, Benchmark]] = {
+    "kernels": Benchmark("Compression kernels, against torch.add and torch.topk.", 1, "n=2e6 times=3", {
+        "device": ("cpu", "cpu or cuda."),
+        "n": ("", "Buffer sizes in elements (default: 25e6 on a CPU; 2^20, 2^24 and 2^27 on a GPU)."),
+        "threads": ("1", "CPU threads."),
+        "times": ("9", "Timed calls of each kernel."),
+        "peers": ("1", "0 skips the comparison with plain torch implementations."),
+        "only": ("", "Measure only the operations whose name contains this text."),
+    }),
+    "collectives": Benchmark(
+        "Dense and compressed allreduce, against Horovod, gloo and MPI.",
+        6, "where=local n=1e6 p=2 times=3 warmup=3", {
+        "where": ("both", "lab (the virtual cluster; needs root), local (shared memory) or both."),
+        "n": ("", "Buffer sizes in elements (default: 25e6 in the lab, 2^24 in shared memory)."),
+        "hosts": _HOSTS,
+        "rate": _RATE,
+        "ranks": ("2", "Ranks in shared memory."),
+        "p": ("2,4,8", "Numbers of ranks at which bytes are counted, with at most 1e6 elements."),
+        "times": _TIMES,
+        "warmup": _WARMUP,
+        "peers": ("1", "0 skips Horovod, gloo and MPI.Allreduce."),
+        "runs": ("50", "Short PowerSGD runs in the lab, none of which may hang."),
+        "plot": _FIGURE,
+        "schemes": (
+            "dense,ring,dense mean,bf16,qsgd 4 bit,onebit,vote,topk 1%,topk 0.1%,regions 1%,ternary 1%,"
+            "randomk 1%,lowrank 4",
+            "Schemes to measure.",
+        ),
+    }),
+    "gossip": Benchmark(
+        "Gossip's accuracy and exchange time, against FedAvg and Horovod.",
+        17, "where=digits,small case=ring seeds=0 rounds=20", {
+        "where": ("digits,lab,small", "Accuracy; time on the virtual cluster (needs root); 4 KB latency."),
+        "case": (
+            "fedavg,fedavg-equal,ring,exponential,iid-fedavg,iid-exponential,skewed,skewed-plain,tracking,"
+            "quasi-global,choco-topk5,choco-topk1,choco-sign",
+            "digits: comparisons to run.",
+        ),
+        "config": _CONFIG,
+        "seeds": _SEEDS,
+        "rounds": ("100", _ROUNDS),
+        "ranks": ("1", _RANKS[1]),
+        "jobs": (None, "digits: concurrent runs (default: one for each core)."),
+        "schemes": ("one-peer,ring,exponential,ring bf16,choco topk 1%,choco sign", "lab: schemes to time."),
+        "n": ("25e6", "lab: buffer size in elements."),
+        "hosts": _HOSTS,
+        "rate": _RATE,
+        "times": _TIMES,
+        "warmup": _WARMUP,
+        "peers": ("1", "lab: 0 skips Horovod."),
+        "exchanges": ("1000", "small: exchanges to average over."),
+    }),
+    "round": Benchmark("Time of a round, against a plain torch loop.", 4, "shape=lr,mlp rounds=50", {
+        "shape": ("lr,mlp,cifar,lr-one-party,two-at-once", "Workloads to measure."),
+        "ranks": ("", "Numbers of ranks (default: depends on the shape)."),
+        "rounds": ("", "Timed rounds (default: depends on the shape)."),
+        "executor": ("auto", "The value of training.executor."),
+    }),
+    "accuracy": Benchmark("Test accuracy of the example configurations.", 3, "case=digits seeds=0 ranks=2", {
+        "case": ("digits,breast_cancer", "Configurations to train."),
+        "configs": (None, "Their folder (default: configs/ of the source checkout)."),
+        "seeds": _SEEDS,
+        "rounds": ("", "Rounds of each run (default: 30)."),
+        "ranks": ("4", _RANKS[1]),
+    }),
+    "convergence": Benchmark(
+        "Accuracy with compressed updates, against dense updates.", 6, "codec=onebit seeds=0 rounds=20", {
+        "codec": (
+            "topk10,topk1,onebit",
+            "Codecs; also fp16, bf16, randomk10, threshold, signsgd, qsgd4, ternary, lowrank4 and chain.",
+        ),
+        "config": _CONFIG,
+        "seeds": _SEEDS,
+        "rounds": ("100", _ROUNDS),
+        "ranks": _RANKS,
+    }),
+    "strategies": Benchmark(
+        "Rounds to an accuracy on non-IID data, against FedAvg.",
+        40, "strategy=scaffold skew=0.1 seeds=0 rounds=20", {
+        "strategy": (
+            "fedavg,fedprox,scaffold,fednova,feddyn,admm,easgd,fedavgm,fedadam,distil,ensemble",
+            "Strategies to compare.",
+        ),
+        "skew": ("0.1,0.5,100", "Dirichlet alphas of the partition."),
+        "accuracy": ("95", "Test accuracy to reach, in per cent."),
+        "rounds": ("60", "Maximum rounds of each run."),
+        "seeds": _SEEDS,
+        "ranks": _RANKS,
+        "figure": _FIGURE,
+    }),
+    "pace": Benchmark("Asynchronous and overlapped rounds, against synchronous ones.", 5, "seeds=0", {
+        "case": ("virtual,real,arrivals,server,overlap", "Cases to measure."),
+        "accuracy": ("95", "virtual: test accuracy to reach, in per cent."),
+        "seeds": _SEEDS,
+        "rounds": ("100", "virtual: a run ends after at most four times this many rounds."),
+        "ranks": ("2", "virtual: MPI ranks of each run."),
+        "rate": _RATE,
+    }),
+    "language": Benchmark(
+        "DiLoCo and its variants, against an allreduce in every step.", 40, "case=quality rounds=3 seeds=0", {
+        "case": ("quality,link,encode", "Test loss; compute share on slow links (needs root); kernel time."),
+        "rounds": ("150", "quality: rounds of 30 steps."),
+        "seeds": _SEEDS,
+        "figure": _FIGURE,
+        "rate": ("20mbit", _RATE[1]),
+        "delay": ("25", "link: one-way latency in milliseconds."),
+        "n": ("25000000", "encode: buffer size in elements."),
+    }),
+    "prox": Benchmark("FedProx on its paper's synthetic data, against FedAvg.", 12, "rounds=10 seeds=0", {
+        "rounds": ("200", _ROUNDS),
+        "seeds": _SEEDS,
+        "ranks": _RANKS,
+        "mu": ("1", "Weight of the proximal term."),
+    }),
+    "robust": Benchmark(
+        "Robust aggregation with 3 Byzantine parties of 10.", 10, "alpha=100 rounds=10 lie=inner_product", {
+        "alpha": ("100,0.5", "Dirichlet alphas of the partition."),
+        "rounds": ("30", _ROUNDS),
+        "seeds": ("0", _SEEDS[1]),
+        "rule": (
+            "mean,median,trimmed_mean,geometric_median,krum,multi_krum,norm_bound,centred_clipping",
+            "Aggregation rules.",
+        ),
+        "lie": ("sign_flip,gaussian,label_flip,a_little,inner_product,nan", "Attacks."),
+    }),
+    "secure": Benchmark("Secure aggregation, against a plain allreduce.", 2, "times=3", {
+        "case": (
+            "time,encryption,learning,ids",
+            "Time on the virtual cluster (needs root); homomorphic encryption; accuracy of sparse secure "
+            "aggregation; private set intersection.",
+        ),
+        "n": ("25e6", "time: buffer size in elements."),
+        "hosts": _HOSTS,
+        "rate": _RATE,
+        "times": _TIMES,
+        "rounds": ("100", _ROUNDS),
+        "seeds": _SEEDS,
+        "ids": ("1e6", "ids: identifiers on each rank."),
+    }),
+    "dp_sgd": Benchmark(
+        "Accuracy and speed of DP-SGD, against Opacus.",
+        8, "epochs=10 batches=6 lr=2,4 tuning=2 seeds=10 times=5", {
+        "case": ("accuracy,step", "Cases to measure."),
+        "epsilon": ("1,3", "accuracy: privacy budgets."),
+        "epochs": ("10,30", "Tuning grid: epochs."),
+        "batches": ("3,6", "Tuning grid: batches per epoch."),
+        "lr": ("0.5,1,2,4,8", "Tuning grid: learning rates."),
+        "tuning": ("8", "Number of seeds for tuning."),
+        "seeds": ("100", "Number of further seeds for the measurement."),
+        "model": ("linear,mlp,cnn", "step: models to time."),
+        "times": ("15", "step: timed repetitions."),
+    }),
+    "privacy_audit": Benchmark(
+        "Empirical lower bounds on epsilon, against the reported one.",
+        2, "case=dp_sgd/poisson/synchronous,party/central", {
+        "case": (None, "Configurations to audit, such as party/central or dp_sgd/scaffold (default: all)."),
+        "seed": ("0", "Seed that decides which canaries are present."),
+    }),
+    "step": Benchmark("DistributedOptimizer, against Horovod and DDP.", 9, "case=mlp,latency times=3", {
+        "case": ("resnet18,mlp,transformer,latency,lab,hidden,accuracy", "Cases; lab and hidden need root."),
+        "times": ("8", "Repetitions of two timed steps."),
+        "ranks": ("2", "Ranks in shared memory."),
+        "hosts": _HOSTS,
+        "rate": _RATE,
+        "steps": ("400", "accuracy: steps of each run."),
+        "seeds": _SEEDS,
+    }),
+    "parallel": Benchmark(
+        "Pipeline parallelism, against torch and an unsplit model.", 8, "case=piece,chain times=3", {
+        "case": (
+            "piece,memory,chain,torch,exchange,accuracy",
+            "Against the unsplit model; peak memory; the partitioner's time; against "
+            "torch.distributed.pipelining; concurrent exchange (needs root); multi-rank parties.",
+        ),
+        "stages": ("2", "Pipeline stages."),
+        "microbatches": ("8", "Micro-batches of a step."),
+        "depth": ("8", "Transformer blocks."),
+        "batch": ("16", "Batch size."),
+        "times": ("9", "Timed steps."),
+        "n": ("5e6", "exchange: elements of each stage."),
+        "rate": _RATE,
+        "rounds": ("30", _ROUNDS),
+        "seeds": _SEEDS,
+    }),
+    "startup": Benchmark("Time to the first round, against importing torch.", 2, "ranks=2 times=1", {
+        "ranks": ("4", _RANKS[1]),
+        "times": ("5", "Timed starts."),
+    }),
+    "predict": Benchmark("Error of the cost model of hpc-fl predict.", 4, "points=4:20mbit times=1", {
+        "points": ("4:20mbit,6:15mbit,8:10mbit", "Virtual clusters to predict, as HOSTS:RATE (needs root)."),
+        "times": ("4", _TIMES[1]),
+    }),
+    "memory": Benchmark(
+        "Peak memory with many parties, and with a split model.",
+        8, "executor=loop ranks=1 times=1 features=512", {
+        "case": ("parties,ranks,gpus", "1,000 parties on a rank; a model split over ranks; over two GPUs."),
+        "executor": ("loop,auto", "parties: values of training.executor."),
+        "ranks": ("1,2", "parties: numbers of ranks."),
+        "width": ("4096", "parties: width of the MLP's two hidden layers."),
+        "times": ("3", "parties: repetitions."),
+        "features": ("3072", "ranks and gpus: width of the 16 linear layers."),
+    }),
+    "preempt": Benchmark("Rounds lost to preemption, against an uninterrupted run.", 4, "times=6", {
+        "times": ("30", "Number of preemptions."),
+        "ranks": _RANKS,
+        "seed": ("0", "Seed of the preemption times."),
+    }),
+    "scaling": Benchmark("Time and memory as ranks, parties and models grow.", 12, "case=parties rounds=5", {
+        "case": ("weak,growth,parties,memory,size", "Cases to measure; also sweep. growth needs root."),
+    }, _SCALING_CASES),
+}
+"""The benchmarks, by the name of their module in this package.
+
+Each module has a function ``run(options)`` that yields lists of records as soon as they are measured, and
+raises :class:`ConfigError` for invalid options. A module's ``show(records)``, if it has one, replaces the
+default printing.
+"""
+# fmt: on
