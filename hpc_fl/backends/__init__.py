@@ -1,4 +1,4 @@
-"""The compression kernels, whatever runs them: NumPy, C++ on the CPU, CUDA."""
+"""The compression kernels and their backends: NumPy (reference), C++ on the CPU, and CUDA."""
 
 from hpc_fl.backends.backend import Backend
 from hpc_fl.backends.choice import backend_of, cpu

@@ -1,4 +1,4 @@
-"""The kernels' one door: what all of them have in common, whatever runs them."""
+"""The interface that every backend of the compression kernels implements."""
 
 from functools import partial
 from typing import Any, Final
@@ -12,34 +12,35 @@ from hpc_fl.backends.sparse import SparseKernels
 
 
 class Backend(SparseKernels, Bits, ChunkKernels):
-    """The kernels, on arrays of one device. Here they are in NumPy: the definition, which is slow.
+    """The compression kernels on the arrays of one device. This class is the slow NumPy reference.
 
-    ``native`` and ``cuda`` give the same bits, except for means of magnitudes, which are summed in another
-    order (within 1e-6 of the value). The caller gives the outputs, so that no call allocates what it returns.
+    The ``native`` and ``cuda`` backends are bitwise identical to the reference, except for mean magnitudes,
+    which they sum in another order (relative error below 1e-6). The caller allocates all output arrays.
 
-    Common to all that read an update ``g``:
+    Every kernel that reads an update ``g`` follows these conventions:
 
-    - ``e``, where there is one, is what error feedback kept back; None means zeros. c = g + e, in float32.
-    - ``c`` receives what is to be kept back next. It may be the memory of ``g``, never that of ``e``: when
-      ``g`` or ``e`` holds a NaN or an infinity, or their sum overflows, :class:`NotFiniteError` is raised and
-      ``e`` is as it was. What the outputs hold then is not defined.
-    - Magnitudes are compared as the 31 bits below the sign, so that subnormals count; ties go to the lower
+    - ``e`` is the error-feedback residual, and None means zeros. The kernel compresses g + e, in float32.
+    - ``c`` receives the next residual, unless it is None. It may share memory with ``g``, but never with
+      ``e``. If ``g`` or ``e`` holds a NaN or an infinity, or their sum overflows, the kernel raises
+      :class:`NotFiniteError`, leaves ``e`` unchanged and leaves the outputs undefined.
+    - Magnitudes are compared by the 31 bits below the sign bit, so subnormals count. Ties go to the lower
       index.
 
-    Arguments that do not fit together raise :class:`CodecError`, with nothing written.
+    Inconsistent arguments raise :class:`CodecError` before anything is written.
     """
 
     name = "reference"
 
     def empty(self, size: int, dtype: str) -> Array:
-        """A new array that this backend can use; its memory is taken when it is written."""
+        """Return an uninitialised array of ``size`` elements on this backend's device."""
         return np.empty(size, dtype)
 
     def check(self) -> None:
-        """Raises the first error that calls since the last check have found.
+        """Raise the first error that a kernel has recorded since the last check.
 
-        The CPU raises at the call itself. A GPU only notes what it finds, so that no call waits for it:
-        :class:`NotFiniteError` and :class:`WireError` come here, or from a call that returns an int.
+        CPU kernels raise immediately. GPU kernels only record errors, so that launches stay asynchronous:
+        their :class:`NotFiniteError` and :class:`WireError` are raised here, or by a kernel that returns an
+        int.
         """
 
 
@@ -49,11 +50,11 @@ SIGNATURES: Final = {
     for name, definition in vars(kernels).items()
     if not name.startswith("_")
 }
-"""The arguments that each kernel takes, by its name."""
+"""The signature of each kernel, by the kernel's name."""
 
 
 class Checked(Backend):
-    """The kernels of ``backend``, called with what :meth:`Signature.check` lets pass."""
+    """A wrapper that validates arguments with :meth:`Signature.check` before it calls ``backend``."""
 
     def __init__(self, backend: Any, take: Take) -> None:
         self.name = backend.name
@@ -68,7 +69,7 @@ class Checked(Backend):
 
 
 def host_array(x: Any) -> Array | None:
-    """``x``, or a torch tensor's memory on the CPU, as a NumPy array; None where that cannot be."""
+    """Return a NumPy view of an array or a CPU tensor, or None if ``x`` has no such view."""
     if isinstance(x, np.ndarray):
         return x
     try:

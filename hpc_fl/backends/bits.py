@@ -1,6 +1,6 @@
-"""Kernels that keep few bits of each element: its sign alone, or a rounded value, with a scale for many.
+"""Reference kernels for 1-bit sign compression and for blockwise stochastic quantisation.
 
-Each function is the definition of its kernel: its arguments, what it does, and the same in NumPy.
+Each method defines its kernel: the annotations give the arguments, and the NumPy body gives the result.
 """
 
 from typing import Annotated
@@ -42,7 +42,7 @@ Block = Annotated[
 
 
 class Bits:
-    """See :class:`hpc_fl.backends.backend.Backend` for what is common to all kernels."""
+    """The sign and quantisation kernels. :class:`hpc_fl.backends.backend.Backend` has the conventions."""
 
     def add_sign(
         self,
@@ -54,13 +54,21 @@ class Bits:
         bits: Annotated[Array, Out("uint8", eighths)],
         scales: Annotated[Array, Out("float32", "segments")],
     ) -> None:
-        """One bit an element, and a scale for each segment bounds[s]..bounds[s + 1].
+        """Compress the update plus its residual to one sign bit per element and one scale per segment.
 
-        ``e`` and ``e_scales`` are ``c`` and ``scales`` of the call before: what was kept back is formed only
-        now, as e - copysign(scale, e), so that c = g + (e - copysign(scale, e)) in one pass. ``bits``
-        (ceil(n / 8)): bit i % 8 of byte i // 8 is the sign bit of c[i]; the bits past n are 0. ``scales``:
-        the mean of \\|c\\| over the segment, 0 for an empty one. Bounds ascend from 0 to n: the CPU looks,
-        and raises :class:`CodecError`; a GPU, which would have to wait, trusts them.
+        The residual is formed lazily, so that one pass suffices: c = g + (e - copysign(e_scale, e)).
+
+        Args:
+            g: The update (n,).
+            e: The ``c`` of the previous call, or None.
+            e_scales: The ``scales`` of the previous call, or None.
+            c: Receives the corrected update, before compression.
+            bounds: Segment s is ``bounds[s]:bounds[s + 1]``. The bounds must ascend from 0 to n. The CPU
+                checks this and raises :class:`CodecError`; a GPU does not, because it would have to
+                synchronise.
+            bits: Receives ceil(n / 8) bytes. Bit i % 8 of byte i // 8 is the sign bit of c[i]. Padding bits
+                are 0.
+            scales: Receives the mean magnitude of each segment of c, or 0 for an empty segment.
         """
         if e is None or e_scales is None:
             total = corrected(g, None)
@@ -75,7 +83,7 @@ class Bits:
             c[:] = total
 
     def sign_residual(self, c: Update, bounds: Bounds, scales: Scales, out: Sum) -> None:
-        """What :meth:`add_sign` keeps back, formed: out = c - copysign(scale, c). ``out`` may be ``c``."""
+        """Compute the residual of :meth:`add_sign`: out = c - copysign(scale, c). ``out`` may be ``c``."""
         np.subtract(c, np.copysign(_spread(scales, bounds, len(c)), c), out=out)
 
     def add_signs(
@@ -86,7 +94,7 @@ class Bits:
         weight: float,
         out: Sum,
     ) -> None:
-        """out += weight * scale, with the sign of the bit. The product is rounded to float32 first."""
+        """Decode sign bits and accumulate them: out += ±(weight * scale), the product rounded to float32."""
         step = _spread(np.float32(weight) * scales, bounds, len(out))
         negative = np.unpackbits(bits, count=len(out), bitorder="little").astype(bool)
         out += np.where(negative, -step, step)
@@ -96,7 +104,7 @@ class Bits:
         rows: Annotated[Array, In("uint8", "nbytes", dimensions=2)],
         out: Annotated[Array, Out("uint8", "nbytes")],
     ) -> None:
-        """``rows`` (m, nbytes) of bits -> ``out`` (nbytes): set where more than half of the m are."""
+        """Take a bitwise majority vote of ``rows`` (m, nbytes) into ``out`` (nbytes,). A tie gives 0."""
         votes = np.unpackbits(rows, axis=1, bitorder="little").sum(0, dtype=np.int64)
         out[:] = np.packbits(2 * votes > len(rows), bitorder="little")
 
@@ -111,13 +119,25 @@ class Bits:
         codes: Annotated[Array, Out("uint8", _nbytes)],
         scales: Annotated[Array, Out("float32", _blocks)],
     ) -> None:
-        """``width`` (2 to 8) bits an element, stochastically rounded, a scale for each ``block`` elements.
+        """Quantise c = g + e stochastically to ``width`` bits per element, with one scale per block.
 
-        scale = the largest \\|c\\| of the block; unit = scale / L with L = 2^(width-1) - 1 levels; inverse =
-        min(L / scale, the largest float); q = min(L, floor(\\|c\\| * inverse + u)), all in float32, with u =
-        :func:`uniform` (key, i). The code is q, with bit width - 1 set where c's sign bit is. Eight codes
-        fill ``width`` bytes, the first in the lowest bits; ``block`` is a multiple of 8 below 2^31; codes
-        past n are 0. ``c`` receives c - copysign(q * unit, c).
+        All arithmetic is in float32::
+
+            L = 2^(width - 1) - 1
+            scale = the largest magnitude of the block
+            inverse = min(L / scale, the largest float)
+            q = min(L, floor(abs(c) * inverse + uniform(key, i)))
+
+        Args:
+            g: The update (n,).
+            e: The error-feedback residual, or None.
+            c: Receives the next residual, c - copysign(q * (scale / L), c).
+            width: The bits per element, 2 to 8.
+            block: The elements per block, a multiple of 8 below 2^31.
+            key: The 64-bit key of the random numbers of :func:`uniform`.
+            codes: Receives each q, with the sign in bit ``width - 1``. Eight codes fill ``width`` bytes, the
+                first in the lowest bits. Padding codes are 0.
+            scales: Receives the scale of each block.
         """
         total = corrected(g, e)
         n, levels = len(total), np.float32(2 ** (width - 1) - 1)
@@ -144,7 +164,7 @@ class Bits:
         weight: float,
         out: Sum,
     ) -> None:
-        """out += weight * (q * unit) with the code's sign: the inverse of :meth:`add_quantize`."""
+        """Decode the output of :meth:`add_quantize` and add ``weight`` times the values to ``out``."""
         n, levels = len(out), np.float32(2 ** (width - 1) - 1)
         planes = np.unpackbits(codes, bitorder="little").reshape(-1, width)[:n]
         code = (planes << np.arange(width, dtype=np.uint8)).sum(1, dtype=np.uint8)
@@ -154,7 +174,7 @@ class Bits:
 
 
 def _spread(scales: Array, bounds: Array, n: int) -> Array:
-    """Each segment's scale, once for each of its elements."""
+    """Expand one scale per segment to one scale per element."""
     _check_bounds(bounds, n)
     return np.repeat(scales, np.diff(bounds))
 
@@ -166,18 +186,19 @@ def _check_bounds(bounds: Array, n: int) -> None:
 
 
 def uniform(key: int, start: int, stop: int) -> NDArray[np.float32]:
-    """u(key, i) for i in start..stop-1: odd multiples of 2^-17, between 0 and 1.
+    """Return counter-based random numbers u(key, i) in (0, 1) for i in ``range(start, stop)``.
 
-    Two neighbours share what is drawn for j = i // 2. With k0, k1 the lower and upper half of the 64-bit key,
-    all arithmetic modulo 2^32::
+    The numbers are odd multiples of 2^-17. Two adjacent elements share the hash of j = i // 2. With k0 and k1
+    the lower and upper half of the 64-bit key, and all arithmetic modulo 2^32::
 
         x = low32(j) + k0 + high32(j) * 0x9E3779B9
         x ^= x >> 16;  x *= 0x7feb352d;  x ^= x >> 15;  x += k1;  x *= 0x846ca68b;  x ^= x >> 16
         u = (half + 1/2) * 2^-16, half = the lower 16 bits of x for even i, the upper ones for odd i
 
-    So |u - its exact twin| is at most 2^-17, and as often above as below: rounding by u errs by less than
-    1e-5 of a level in the mean. The mixer is lowbias32 (C. Wellons, Prospecting for hash functions, 2018),
-    with half of the key added between its two multiplications; 32 numbers take ten AVX-512 instructions.
+    u differs from a continuous uniform number by at most 2^-17, in either direction equally often, so the
+    bias of stochastic rounding is below 1e-5 of a level. The hash is lowbias32 (C. Wellons, Prospecting for
+    hash functions, 2018), with half of the key added between its two multiplications. 32 numbers take ten
+    AVX-512 instructions.
     """
     j = np.arange(start // 2, (stop + 1) // 2, dtype=np.uint64)
     x = (

@@ -1,4 +1,4 @@
-"""The one function that chooses a backend."""
+"""Selection of the kernel backend for an array or a device."""
 
 import os
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.errors import ConfigError
 
 BACKEND: Final = "HPC_FL_BACKEND"
-"""Environment variable: ``reference`` or ``native``, to have that one on the CPU or an error."""
+"""The environment variable that forces the CPU backend: ``reference`` or ``native``."""
 
 _CPU: Final[dict[str, Callable[[], Backend]]] = {
     "native": Native,
@@ -28,7 +28,17 @@ _CPU: Final[dict[str, Callable[[], Backend]]] = {
 
 
 def backend_of(array: Any) -> Backend:
-    """Return the backend for a NumPy array, a CuPy array, a plain tensor or a :class:`TensorArray`."""
+    """Return the backend that runs kernels on the device of an array.
+
+    Args:
+        array: A NumPy array, a CuPy array, a plain tensor or a :class:`TensorArray`.
+
+    Returns:
+        The CPU, CUDA or multi-device backend.
+
+    Raises:
+        ConfigError: If that backend is not available.
+    """
     if isinstance(array, np.ndarray) or getattr(array, "is_cpu", False):
         return cpu()
     return _multi_device() if isinstance(array, TensorArray) else cuda(gpu_index(array))
@@ -41,9 +51,10 @@ def _multi_device() -> Backend:
 
 @cache
 def cpu() -> Backend:
-    """The kernels on NumPy arrays: ``native`` where it was built, else ``reference``, which is slow.
+    """Return the CPU backend: ``native`` if the C++ extension was built, else the slow ``reference``.
 
-    Raises :class:`ConfigError` where the environment asks for one that is not there.
+    Raises:
+        ConfigError: If ``HPC_FL_BACKEND`` names a backend that is unknown or was not built.
     """
     wanted = os.environ.get(BACKEND) or ("native" if library.find_library() else "reference")
     if wanted not in _CPU:

@@ -1,6 +1,6 @@
-"""Kernels that take few elements out of each chunk of an update, in few bits each, and read them again.
+"""Reference kernels for chunked top-k with quantised values and Rice-coded positions.
 
-Each function is the definition of its kernel: its arguments, what it does, and the same in NumPy.
+Each method defines its kernel: the annotations give the arguments, and the NumPy body gives the result.
 """
 
 from typing import Annotated, Final
@@ -13,25 +13,26 @@ from hpc_fl.backends.signature import MAX_N, Array, In, Kept, Number, Out, Resid
 from hpc_fl.backends.sparse import corrected, largest
 
 LONGEST: Final = 4096
-"""The most elements of a chunk."""
-_TURNS: Final = 2
-"""How often levels and scale are fitted to each other: more gain less than 2%."""
+"""The maximum number of elements in a chunk."""
+_FIT_ITERATIONS: Final = 2
+"""The iterations that fit levels and scale to each other. More iterations gain less than 2%."""
 
 
 def low_bits(size: int, keep: int) -> int:
-    """The bits of a gap that travel as they are: of those that a Rice code may have, about the best for
-    ``keep`` of ``size`` elements at random places.
+    """Return the Rice parameter: the number of low bits of an index gap that are stored in binary.
+
+    The value is close to optimal for ``keep`` of ``size`` elements at random positions.
     """
     return max(0, (size // keep).bit_length() - 2)
 
 
 def sent(n: int, size: int, keep: int) -> int:
-    """How many of n elements are taken."""
+    """Return the number of elements selected from n, at ``keep`` per chunk of ``size``."""
     return n // size * min(keep, size) + min(keep, n % size)
 
 
 def code_bytes(n: int, size: int, keep: int, bits: int) -> int:
-    """The bytes of their codes."""
+    """Return the bytes that the codes (value and low gap bits) of the selected elements occupy."""
     return -(-sent(n, size, keep) * (bits + low_bits(size, keep)) // 8)
 
 
@@ -47,16 +48,16 @@ def _code_bytes(size: Sizes) -> int:
     return code_bytes(size["n"], size["size"], size["keep"], size["bits"])
 
 
-def _eights(most: int) -> Number:
+def _multiple_of_eight(most: int) -> Number:
     return Number(lambda x: 8 <= x <= most and x % 8 == 0, f"a multiple of 8 up to {most}")
 
 
-ChunkSize = Annotated[int, _eights(LONGEST)]
+ChunkSize = Annotated[int, _multiple_of_eight(LONGEST)]
 ValueBits = Annotated[int, Number(lambda bits: 1 <= bits <= 8, "1 to 8")]
 
 
 class ChunkKernels:
-    """See :class:`hpc_fl.backends.backend.Backend` for what is common to all kernels."""
+    """The chunked top-k kernels. :class:`hpc_fl.backends.backend.Backend` has the conventions."""
 
     def add_chunks(
         self,
@@ -70,19 +71,28 @@ class ChunkKernels:
         scales: Annotated[Array, Out("float32", _chunks)],
         steps: Annotated[Array, Out("int32", _sent)],
     ) -> None:
-        """Of each ``size`` elements of g + e, and of those left over, the ``keep`` largest magnitudes.
+        """Select the ``keep`` largest magnitudes in each chunk of g + e, and quantise them.
 
-        What is 0 is not taken: elements past the chunk's end have their places where others are too few.
+        Zeros are never selected. A chunk with too few non-zeros is padded with positions past its end. The
+        gap of an element is the number of elements skipped since the previous selected one, or since the
+        chunk's start.
 
-        An element's code has, from the lowest bit on, ``bits`` for its value (level, then sign), and the
-        lowest bits of its gap, the number of elements since the one before it, or since the chunk's start:
-        so many as :func:`low_bits` says. Codes follow each other without padding. ``steps``: 1 + the rest of
-        the gap, for a unary code.
+        Level l, of 2^(bits - 1), stands for scale * f, where f is the l-th float from 1 upwards with bits //
+        2 mantissa bits: 1 and 1.5 for 2 bits; 1, 1.25, ..., 3.5 for 4 bits. Each value takes the nearest
+        level. The scale minimises the squared error: it starts at the smallest selected magnitude and is
+        updated twice to sum(abs(c) f) / sum(f^2), summed in index order in float64.
 
-        Level l of 2^(bits-1) stands for scale * f, f = the l-th float from 1 on that has bits // 2 bits of
-        mantissa: 1 and 1.5, of 4 bits 1, 1.25, ... 3.5. The nearest is taken, and the scale is that of the
-        least squared error: first the smallest magnitude taken, then twice sum(\\|c\\| f) / sum(f^2), each
-        summed by index in float64. ``c`` receives what is lost.
+        Args:
+            g: The update (n,).
+            e: The error-feedback residual, or None.
+            c: Receives the next residual, which includes the quantisation error.
+            size: The elements per chunk. The last chunk may be shorter.
+            keep: The elements to select per chunk.
+            bits: The bits per value.
+            codes: Receives one code per selected element, without padding. From the lowest bit: the level,
+                the sign, then the :func:`low_bits` lowest bits of the gap.
+            scales: Receives the scale of each chunk.
+            steps: Receives 1 + the remaining high bits of each gap, for a unary code.
         """
         total, low = corrected(g, e), low_bits(size, keep)
         found, first = np.empty(len(steps), np.int64), 0
@@ -92,7 +102,7 @@ class ChunkKernels:
             taken = largest(x, k)
             taken = taken[x[taken] != 0]
             values, slot = x[taken], slice(first, first + k)
-            scales[chunk] = scale = _fitted(np.abs(values), bits)
+            scales[chunk] = scale = _fit_scale(np.abs(values), bits)
             level = _levels(np.abs(values), scale, bits)
             x[taken] -= np.copysign(_values(level, scale, bits), values)
             gaps = np.diff(np.append(taken, len(x) + np.arange(k - len(taken))), prepend=-1) - 1
@@ -115,11 +125,13 @@ class ChunkKernels:
         indices: Annotated[Array, Out("int32", _sent)],
         values: Annotated[Array, Out("float32", _sent)],
     ) -> None:
-        """The inverse of :meth:`add_chunks` for n elements: which were taken, ascending, and their values.
-        Those past the end of their chunk have the value 0.
+        """Decode the output of :meth:`add_chunks` for n elements into ``indices`` and ``values``.
 
-        ``ones``, ascending from 0 or more: the sums of all steps up to each, less 1. Raises
-        :class:`WireError`, with what the outputs hold undefined, where gaps lead further than they can.
+        ``ones`` holds the positions of the set bits of the unary code, which are ``cumsum(steps) - 1``.
+        Padding positions past the end of a chunk get the value 0.
+
+        Raises:
+            WireError: If the gaps lead beyond a chunk and its padding. The outputs are then undefined.
         """
         low = low_bits(size, keep)
         planes = np.unpackbits(codes, count=len(ones) * (bits + low), bitorder="little")
@@ -130,27 +142,29 @@ class ChunkKernels:
         for chunk, start in enumerate(range(0, n, size)):
             length = min(size, n - start)
             slot = slice(first, first + min(keep, length))
-            places = np.cumsum(gaps[slot] + 1) - 1
-            if places[-1] >= length + len(places):
+            positions = np.cumsum(gaps[slot] + 1) - 1
+            if positions[-1] >= length + len(positions):
                 raise Refusal.SPARSE_INDEX(n)
-            size_of = np.where(places < length, _values(level[slot], scales[chunk], bits), np.float32(0))
-            indices[slot], values[slot] = start + places, np.where(negative[slot], -size_of, size_of)
+            magnitudes = np.where(
+                positions < length, _values(level[slot], scales[chunk], bits), np.float32(0)
+            )
+            indices[slot], values[slot] = start + positions, np.where(negative[slot], -magnitudes, magnitudes)
             first = slot.stop
 
 
-def _fitted(magnitudes: NDArray[np.float32], bits: int) -> np.float32:
-    """The scale of these magnitudes, 0 of none."""
+def _fit_scale(magnitudes: NDArray[np.float32], bits: int) -> np.float32:
+    """Return the least-squares scale for these magnitudes, or 0 if there are none."""
     if not len(magnitudes):
         return np.float32(0)
     scale = magnitudes.min()
-    for _ in range(_TURNS):
+    for _ in range(_FIT_ITERATIONS):
         f = _factors(_levels(magnitudes, scale, bits), bits).astype(np.float64)
         scale = np.float32(np.add.accumulate(magnitudes * f)[-1] / np.add.accumulate(f * f)[-1])
     return np.float32(scale)
 
 
 def _levels(magnitudes: NDArray[np.float32], scale: np.float32, bits: int) -> NDArray[np.int64]:
-    """The level nearest to each magnitude. With a scale of 0 all have the highest."""
+    """Return the level nearest to each magnitude. A scale of 0 gives the highest level."""
     dropped = 23 - bits // 2
     with np.errstate(all="ignore"):
         key = ((magnitudes / scale).view(np.uint32) & np.uint32(0x7FFFFFFF)).astype(np.int64)
@@ -159,11 +173,11 @@ def _levels(magnitudes: NDArray[np.float32], scale: np.float32, bits: int) -> ND
 
 
 def _factors(level: NDArray[np.int64], bits: int) -> NDArray[np.float32]:
-    """What levels stand for, in scales."""
+    """Return the multiple of the scale that each level stands for."""
     return (level + (127 << bits // 2) << 23 - bits // 2).astype(np.uint32).view(np.float32)
 
 
 def _values(level: NDArray[np.int64], scale: np.float32, bits: int) -> NDArray[np.float32]:
-    """What levels stand for, finite."""
+    """Return the magnitude that each level stands for, clipped to the largest float32."""
     with np.errstate(over="ignore"):
         return np.asarray(np.minimum(_factors(level, bits) * scale, np.finfo(np.float32).max))

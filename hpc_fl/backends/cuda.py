@@ -1,7 +1,7 @@
-"""The kernels on a GPU: the host's part. kernels/cuda holds the device's, and says what each launch moves.
+"""Host-side launch code for the CUDA kernels in kernels/cuda.
 
-No call waits for the device, but for those that return an int and :meth:`Cuda.check`. Working memory is taken
-once for each purpose, thread and stream, and kept.
+Only :meth:`Cuda.check` and the calls that return an int synchronise with the device. Workspaces are allocated
+once per purpose, thread and stream, and then reused.
 """
 
 import threading
@@ -16,35 +16,35 @@ from hpc_fl.backends.refusal import refusal
 from hpc_fl.backends.signature import Array
 
 THREADS: Final = 256
-"""Of a block; common.cuh has the same constants."""
+"""The threads per block. common.cuh defines the same constants."""
 TILE: Final = 4096
-"""Elements that a block of a selecting pass takes, four runs of four a thread."""
+"""The elements per block in a selection pass: four runs of four elements per thread."""
 ITEMS: Final = 4 * THREADS
-"""The same where a thread takes one element of each run."""
+"""The elements per block when a thread handles one element of each run."""
 SAMPLE_THREADS: Final = 1024
 TOPK_WORDS: Final = 24616 // 8
-"""struct TopK of topk.cu."""
+"""The size of struct TopK of topk.cu, in 64-bit words."""
 GAPS_WORDS: Final = 24 // 8
-"""struct Gaps of index.cu."""
+"""The size of struct Gaps of index.cu, in 64-bit words."""
 CHUNK: Final = 1024
-"""Elements of a warp in sign.cu."""
+"""The elements per warp in sign.cu."""
 WARPS: Final = THREADS // 32
 SMALL_BLOCK: Final = 1024
-"""The largest block of quantisation that a warp takes in registers."""
+"""The largest quantisation block that a warp holds in registers."""
 MERGED: Final = 8 * THREADS
-"""Pairs that a block merges."""
+"""The (index, value) pairs that one block merges."""
 
 
 class Cuda:
-    """See :class:`hpc_fl.backends.backend.Backend`; arguments have been checked.
+    """Launches the kernels that :class:`hpc_fl.backends.backend.Backend` defines, on validated arguments.
 
-    Errors are noted on the device for the calling thread's current stream: check on the stream of the calls.
+    Errors are recorded on the device per thread and stream, so call :meth:`check` on the launching stream.
     """
 
     name = "cuda"
 
     def __init__(self, launcher: CupyLauncher | None = None) -> None:
-        """Raises :class:`ConfigError` where there is no CuPy or no device."""
+        """Create the backend, or raise :class:`ConfigError` if CuPy or a GPU is missing."""
         self._launcher = launcher or CupyLauncher()
         self._local = threading.local()
 
@@ -56,30 +56,45 @@ class Cuda:
 
     def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, hint: Array) -> Array:
         n, k = np.int64(g.size), np.uint32(indices.size)
-        # Half as many again as wanted, and what a hint that was lowered by 6% lets through for small k.
+        # Capacity for 1.5 k candidates, plus those that a hint lowered by 6% admits when k is small.
         room = min(g.size, indices.size + indices.size // 2 + g.size // 64)
         tiles, emits = _parts(g.size, TILE), _parts(g.size, ITEMS)
         state = self._zeros("topk", TOPK_WORDS + tiles + emits)
         collected, emitted = state[TOPK_WORDS:], state[TOPK_WORDS + tiles :]
         size = min(g.size, room + indices.size)
-        listed, found = self._memory("indices", size, "int32"), self._memory("values", size, "float32")
+        candidate_indices, candidates = (
+            self._memory("indices", size, "int32"),
+            self._memory("values", size, "float32"),
+        )
         least = self._launcher.empty((), "float32")
-        here = isinstance(hint, type(g)) and hint.dtype == "float32"
-        known, start = (hint, _single(0)) if here else (None, _single(float(hint)))
-        self._run("topk", "topk_sample", 1, (g, e, n, k, start, known, state), SAMPLE_THREADS)
-        collect = (g, e, c, n, k, np.uint32(room), listed, found, state, collected, self._status())
+        hint_on_device = isinstance(hint, type(g)) and hint.dtype == "float32"
+        device_hint, host_hint = (hint, _float32(0)) if hint_on_device else (None, _float32(float(hint)))
+        self._run("topk", "topk_sample", 1, (g, e, n, k, host_hint, device_hint, state), SAMPLE_THREADS)
+        collect = (
+            g,
+            e,
+            c,
+            n,
+            k,
+            np.uint32(room),
+            candidate_indices,
+            candidates,
+            state,
+            collected,
+            self._status(),
+        )
         self._run("topk", "topk_collect", tiles, collect)
         for level in range(3):
-            args = (np.int32(level), found, g, e, c, state)
+            args = (np.int32(level), candidates, g, e, c, state)
             self._run("topk", "topk_digit", min(emits, self._launcher.resident), args)
-        emit = (listed, found, g, e, c, k, indices, values, least, state, emitted)
+        emit = (candidate_indices, candidates, g, e, c, k, indices, values, least, state, emitted)
         self._run("topk", "topk_emit", min(emits, self._launcher.resident), emit)
         return least
 
     def add_threshold(self, g: Array, e: Array, c: Array, tau: float, indices: Array, values: Array) -> int:
         tiles = _parts(g.size, TILE)
         state = self._zeros("scan", 1 + tiles)
-        args = (g, e, c, np.int64(g.size), _single(tau), indices, values, state, state[1:], self._status())
+        args = (g, e, c, np.int64(g.size), _float32(tau), indices, values, state, state[1:], self._status())
         self._run("threshold", "threshold_select", tiles, args)
         return self._read()
 
@@ -91,17 +106,17 @@ class Cuda:
         sums = self._memory("sums", chunks + scales.size, "float64")
         args = (g, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
         self._run("sign", "sign_pack", _parts(chunks, WARPS), args)
-        # Few segments have many partial sums each, and a block adds up one; else a thread does.
-        each = 1 if scales.size <= 4096 else THREADS
-        means = (sums, bounds, segments, np.int32(each), scales)
-        self._run("sign", "sign_scales", _parts(scales.size, each), means)
+        # With few segments, each has many partial sums and gets a block. Otherwise each gets a thread.
+        per_block = 1 if scales.size <= 4096 else THREADS
+        means = (sums, bounds, segments, np.int32(per_block), scales)
+        self._run("sign", "sign_scales", _parts(scales.size, per_block), means)
 
     def sign_residual(self, c: Array, bounds: Array, scales: Array, out: Array) -> None:
         args = (c, np.int64(c.size), bounds, np.int64(scales.size), scales, out)
         self._run("sign", "sign_residual", _parts(c.size, CHUNK * WARPS), args)
 
     def add_signs(self, bits: Array, bounds: Array, scales: Array, weight: float, out: Array) -> None:
-        args = (bits, np.int64(out.size), bounds, np.int64(scales.size), scales, _single(weight), out)
+        args = (bits, np.int64(out.size), bounds, np.int64(scales.size), scales, _float32(weight), out)
         self._run("sign", "sign_add", _parts(out.size, CHUNK * WARPS), args)
 
     def majority(self, rows: Array, out: Array) -> None:
@@ -112,7 +127,7 @@ class Cuda:
         k, n = np.int64(indices.size), np.int64(out.size)
         found, grid = self._zeros("scan", 1), _parts(indices.size, THREADS)
         self._run("sparse", "sparse_check", grid, (indices, values, k, n, found))
-        args = (indices, values, k, _single(weight), out, n, found, self._status())
+        args = (indices, values, k, _float32(weight), out, n, found, self._status())
         self._run("sparse", "sparse_scatter", grid, args)
 
     def merge_add(
@@ -152,19 +167,19 @@ class Cuda:
         self, codes: Array, scales: Array, width: int, block: int, weight: float, out: Array
     ) -> None:
         n = np.int64(out.size)
-        args = (codes, scales, np.int32(width), np.int64(block), _single(weight), out, n)
+        args = (codes, scales, np.int32(width), np.int64(block), _float32(weight), out, n)
         self._run("quantize", "quantize_add", _parts(out.size, 8 * THREADS), args)
 
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *outputs: Array
     ) -> None:
-        args = (g, e, c, *_form(g.size, size, keep, bits), *outputs, self._status())
+        args = (g, e, c, *_chunk_format(g.size, size, keep, bits), *outputs, self._status())
         self._run("chunks", "chunks_encode", _parts(g.size, size), args)
 
     def decode_chunks(
         self, codes: Array, scales: Array, ones: Array, n: int, size: int, keep: int, bits: int, *out: Array
     ) -> None:
-        form = np.int64(codes.size), scales, ones, *_form(n, size, keep, bits)
+        form = np.int64(codes.size), scales, ones, *_chunk_format(n, size, keep, bits)
         self._run("chunks", "chunks_decode", _parts(n, size * WARPS), (codes, *form, *out, self._status()))
 
     def encode_gaps(self, indices: Array, out: Array) -> int:
@@ -197,7 +212,7 @@ class Cuda:
         self._launcher.launch(file, kernel, grid, block, args)
 
     def _memory(self, purpose: str, size: int, dtype: str) -> Array:
-        """Room for ``size`` elements or more, of what the last call with this purpose left."""
+        """Return the cached workspace for ``purpose``, of at least ``size`` elements. It is not cleared."""
         kept: dict[Hashable, Array] = self._local.__dict__.setdefault("kept", {})
         key = (purpose, self._launcher.place())
         if key not in kept or kept[key].size < size:
@@ -205,13 +220,13 @@ class Cuda:
         return kept[key]
 
     def _zeros(self, purpose: str, words: int) -> Array:
-        """``words`` zeros of 64 bits."""
+        """Return a zeroed workspace of ``words`` 64-bit words."""
         zeros = self._memory(purpose, words, "uint64")[:words]
         self._launcher.zero(zeros)
         return zeros
 
     def _status(self) -> Array:
-        """Four words of 64 bits: the first error, its two numbers, the int that a call returns."""
+        """Return the stream's four status words: the first error, its two numbers, and the int result."""
         kept: dict[Hashable, Array] = self._local.__dict__.setdefault("statuses", {})
         place = self._launcher.place()
         if place not in kept:
@@ -220,7 +235,7 @@ class Cuda:
         return kept[place]
 
     def _read(self) -> int:
-        """Waits; raises the first error noted, and forgets it. The last call's int."""
+        """Synchronise, raise and clear any recorded error, and return the last kernel's int result."""
         status = self._status()
         code, a, b, result = (int(word) for word in self._launcher.host(status))
         if code:
@@ -229,17 +244,17 @@ class Cuda:
         return result
 
 
-def _form(n: int, size: int, keep: int, bits: int) -> tuple[np.integer[Any], ...]:
-    """What the kernels of chunks are told of their format."""
+def _chunk_format(n: int, size: int, keep: int, bits: int) -> tuple[np.integer[Any], ...]:
+    """Return the format arguments of the chunk kernels as NumPy scalars."""
     return np.int64(n), *map(np.int32, (size, min(keep, size), bits, low_bits(size, keep)))
 
 
 def _parts(size: int, part: int) -> int:
-    """How many parts cover ``size``: at least one, since a grid cannot be empty."""
+    """Return ceil(size / part), but at least 1, because a grid cannot be empty."""
     return max(1, -(-size // part))
 
 
-def _single(x: float) -> np.float32:
-    """``x`` as float32: infinite where it is too large for that."""
+def _float32(x: float) -> np.float32:
+    """Convert ``x`` to float32. Overflow gives infinity without a warning."""
     with np.errstate(over="ignore"):
         return np.float32(x)

@@ -1,7 +1,7 @@
-"""Compiles the kernels' sources at first use, for the GPU at hand; launches them on CuPy's current stream.
+"""Compiles the CUDA kernels at first use and launches them on CuPy's current stream.
 
-What is compiled stays in CuPy's cache folder, under the hash of source, options, compiler and architecture:
-the next process does not compile again.
+Binaries are cached in CuPy's cache folder under a hash of the source, options, compiler version and GPU
+architecture, so later processes do not compile again.
 """
 
 import os
@@ -19,10 +19,10 @@ from hpc_fl.backends.library import kernels_folder
 from hpc_fl.backends.signature import Array
 from hpc_fl.errors import ConfigError
 
-# No contraction of a product and a sum into one rounding, and subnormals as they are: the bits are the CPU's.
+# No fused multiply-add and no flushing of subnormals, so that results are bitwise identical to the CPU's.
 OPTIONS: Final = ("--std=c++17", "--fmad=false", "--ftz=false")
 OLDEST: Final = 70
-"""The compute capability, times ten, from which on threads of a warp can nap while they wait for others."""
+"""The minimum compute capability, times ten. The kernels need ``__nanosleep`` to wait for other blocks."""
 BLOCKS_PER_PROCESSOR: Final = 8
 INSTALL: Final = "pip install 'hpc_fl[gpu]', or 'hpc_fl[gpu12]' beside a torch for CUDA 12"
 NULL: Final = np.uint64(0)
@@ -37,7 +37,7 @@ def import_cupy() -> Any:
 
 
 def source(file: str) -> str:
-    """The text of kernels/cuda/``file``.cu with what it includes; :class:`ConfigError` without it."""
+    """Return kernels/cuda/``file``.cu with common.cuh inlined, or raise :class:`ConfigError` if missing."""
     cuda = kernels_folder() / "cuda"
     if not cuda.is_dir():
         raise ConfigError(f"the CUDA kernels were not installed: {cuda} does not exist")
@@ -46,10 +46,10 @@ def source(file: str) -> str:
 
 
 class CupyLauncher:
-    """Compiles and launches the kernels; in the tests an interpreter takes its place."""
+    """Compiles and launches the CUDA kernels with CuPy. The tests replace it with a SIMT interpreter."""
 
     def __init__(self) -> None:
-        """Raises :class:`ConfigError` where there is no CuPy, or no GPU for it."""
+        """Create the launcher, or raise :class:`ConfigError` if CuPy or a usable GPU is missing."""
         self._cupy = import_cupy()
         if not self._cupy.cuda.is_available():
             raise ConfigError("CuPy finds no GPU: move the buffers to the CPU, or see `nvidia-smi`")
@@ -60,7 +60,7 @@ class CupyLauncher:
 
     @property
     def resident(self) -> int:
-        """Blocks of 256 threads that fill the device."""
+        """The number of 256-thread blocks that fill the current device."""
         device = self._cupy.cuda.Device()
         if device.id not in self._resident:
             processors = device.attributes["MultiProcessorCount"]
@@ -68,7 +68,7 @@ class CupyLauncher:
         return self._resident[device.id]
 
     def place(self) -> Hashable:
-        """The device and stream that calls of this thread go to now."""
+        """Return the calling thread's current (device id, stream pointer)."""
         return self._cupy.cuda.runtime.getDevice(), self._cupy.cuda.get_current_stream().ptr
 
     def empty(self, shape: int | tuple[()], dtype: str) -> Array:
@@ -79,7 +79,7 @@ class CupyLauncher:
             array.data.memset_async(0, array.nbytes)
 
     def launch(self, file: str, kernel: str, grid: int, block: int, args: tuple[Any, ...]) -> None:
-        """Queues ``kernel`` of kernels/cuda/``file``.cu; args are arrays, None, or NumPy scalars."""
+        """Enqueue ``kernel`` of kernels/cuda/``file``.cu. ``args`` are arrays, None or NumPy scalars."""
         device = self._cupy.cuda.runtime.getDevice()
         function = self._kernels.get((device, kernel))
         if function is None:
@@ -89,7 +89,7 @@ class CupyLauncher:
         function((grid,), (block,), tuple(NULL if x is None else x for x in args))
 
     def _architecture(self) -> str:
-        """The compute capability of the GPU at hand, as in sm_90. :class:`ConfigError` for old ones."""
+        """Return the current GPU's compute capability, such as "90". Raise ConfigError below 7.0."""
         device = self._cupy.cuda.Device()
         found: str = device.compute_capability
         if int(found) < OLDEST:
@@ -100,20 +100,20 @@ class CupyLauncher:
         return found
 
     def _compiled(self, text: str) -> Path:
-        """The file with what ``text`` compiles to. ``RawModule(code=...)`` would always add -ftz=true."""
+        """Compile ``text`` and return the cached cubin. ``RawModule(code=...)`` would force -ftz=true."""
         cuda = self._cupy.cuda
-        made_by = text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion()
+        cache_key = text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion()
         folder = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser()
-        path = folder / f"hpc_fl-{sha256(repr(made_by).encode()).hexdigest()}.cubin"
+        path = folder / f"hpc_fl-{sha256(repr(cache_key).encode()).hexdigest()}.cubin"
         if not path.exists():
             binary, _ = cuda.compiler.compile_using_nvrtc(text, OPTIONS)
             folder.mkdir(parents=True, exist_ok=True)
             with NamedTemporaryFile(dir=folder, delete=False) as part:
                 part.write(binary)
-            Path(part.name).replace(path)  # other ranks may write the same
+            Path(part.name).replace(path)  # atomic, because other ranks may write the same file
         return path
 
     def host(self, array: Array) -> NDArray[Any]:
-        """A copy in the host's memory, once all that was queued is done."""
+        """Wait for the stream and return a host copy of ``array``."""
         copied: NDArray[Any] = array.get()
         return copied

@@ -1,4 +1,4 @@
-"""Where the kernels are: their sources, and the extension module made of those for the CPU."""
+"""Locates the kernel sources and loads the compiled CPU extension."""
 
 from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
@@ -13,7 +13,7 @@ _LOADING: Final = Lock()
 
 
 def kernels_folder() -> Path:
-    """Where the kernels' sources and the compiled module are: installed, or beside the package."""
+    """Return the folder of the kernel sources and the extension, in an installation or a checkout."""
     spec = find_spec("hpc_fl._kernels")
     if spec is not None and spec.submodule_search_locations:
         return Path(next(iter(spec.submodule_search_locations)))
@@ -21,14 +21,16 @@ def kernels_folder() -> Path:
 
 
 def find_library() -> Path | None:
-    """The compiled module; None where the package was installed without a compiler."""
+    """Return the path of the compiled extension, or None if the package was installed without a compiler."""
     path = kernels_folder() / f"_cpu{EXTENSION_SUFFIXES[0]}"
     return path if path.exists() else None
 
 
 def load() -> Any:
-    """The compiled module (kernels/cpu/module.cpp), the same in all threads. Raises :class:`ConfigError`
-    where there is none.
+    """Load the compiled extension (kernels/cpu/module.cpp) once, thread-safely, and return it.
+
+    Raises:
+        ConfigError: If the extension was not built.
     """
     with _LOADING:
         return _loaded()

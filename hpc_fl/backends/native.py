@@ -1,4 +1,4 @@
-"""The kernels in C++ (kernels/cpu), on arrays in the host's memory."""
+"""The backend that runs the C++ kernels (kernels/cpu) on host arrays."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -11,15 +11,19 @@ from hpc_fl.backends.signature import Signature
 from hpc_fl.errors import ConfigError
 
 PER_THREAD: Final = 65_536
-"""Elements below which another thread costs more than it saves (it takes about 10 us to start)."""
+"""The minimum number of elements that is worth another thread, which takes about 10 us to start."""
 
 
 class Native(Backend):
-    """See :class:`Backend`.
+    """The C++ implementation of :class:`Backend`.
 
-    ``isa``: ``portable``, ``avx2`` or ``avx512``; None is the best that this processor has. ``threads``: the
-    most that a call takes, each for ``per_thread`` elements or more; None is torch's number, which is the
-    rank's share. Raises :class:`ConfigError` where the compiled module or the instruction set is missing.
+    Args:
+        isa: The instruction set: ``portable``, ``avx2`` or ``avx512``. None selects the best available.
+        threads: The maximum number of threads per call. None uses ``torch.get_num_threads()``.
+        per_thread: The minimum number of elements per thread.
+
+    Raises:
+        ConfigError: If the extension was not built or the processor lacks the instruction set.
     """
 
     name = "native"
@@ -33,26 +37,31 @@ class Native(Backend):
             raise ConfigError(
                 f"instruction set: {self.isa} given, this processor has {', '.join(module.sets)}"
             )
-        most = torch.get_num_threads if threads is None else lambda: threads
+        max_threads = torch.get_num_threads if threads is None else lambda: threads
         for name, signature in SIGNATURES.items():
-            call = _entry(getattr(module, name), signature, module.sets[self.isa], most, per_thread)
+            call = _entry(getattr(module, name), signature, module.sets[self.isa], max_threads, per_thread)
             setattr(self, name, call)
 
 
 def _entry(
-    kernel: Callable[..., Any], signature: Signature, isa: int, most: Callable[[], int], per_thread: int
+    kernel: Callable[..., Any],
+    signature: Signature,
+    isa: int,
+    max_threads: Callable[[], int],
+    per_thread: int,
 ) -> Callable[..., Any]:
-    """A compiled kernel as a method.
+    """Wrap a compiled kernel as a backend method.
 
-    It looks at its arguments itself, since on few elements that takes Python longer than the work. What it
-    does not take has changed nothing yet; then the signature says what is wrong, or makes arrays of tensors.
+    The kernel validates its own arguments, because on small inputs validation in Python takes longer than the
+    work. If it rejects them, nothing has been written: the signature then either converts tensors to arrays
+    for a second attempt, or raises a precise error.
     """
 
     def call(*given: Any, **named: Any) -> Any:
         try:
-            return kernel(isa, most(), per_thread, *given, **named)
+            return kernel(isa, max_threads(), per_thread, *given, **named)
         except (TypeError, ValueError):
             pass
-        return kernel(isa, most(), per_thread, *signature.check(host_array, given, named))
+        return kernel(isa, max_threads(), per_thread, *signature.check(host_array, given, named))
 
     return call

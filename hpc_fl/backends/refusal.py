@@ -1,4 +1,4 @@
-"""Errors that kernels find in their data: the same classes and texts for all backends."""
+"""The errors that kernels detect in their data, with the same classes and messages for all backends."""
 
 from enum import Enum
 
@@ -6,13 +6,13 @@ from hpc_fl.errors import CodecError, HpcFlError, NotFiniteError, WireError
 
 
 class Refusal(Enum):
-    """The error to raise, with the numbers of its text: ``raise Refusal.GAPS_END(found, k)``.
+    """The kernel errors. Call a member to build its exception: ``raise Refusal.GAPS_END(found, k)``.
 
-    Compiled kernels know them by their place here, from 1 on: see kernels/cpu/kernels.h and
-    kernels/cuda/common.cuh.
+    Compiled kernels identify an error by its 1-based position in this enum. Keep the order in step with
+    kernels/cpu/kernels.h and kernels/cuda/common.cuh.
     """
 
-    NOT_FINITE = NotFiniteError, "the update, or what was kept back of earlier ones, is not finite"
+    NOT_FINITE = NotFiniteError, "the update or its error-feedback residual is not finite"
     SPARSE_INDEX = WireError, "indices of a sparse payload must ascend, and be below {}"
     SPARSE_VALUE = WireError, "a sparse payload holds a value that is not finite"
     GAPS_MANY = WireError, "gaps lead to more than {} indices below {}"
@@ -22,7 +22,7 @@ class Refusal(Enum):
     BOUNDS = CodecError, "bounds must ascend from 0 to {}"
     DESCENDING = CodecError, "indices must ascend from 0"
     BEYOND_MASK = CodecError, "indices beyond a mask of {} bytes"
-    RESIDUAL_WRITTEN = CodecError, "c: the memory of the residual e given; that must stay as it was"
+    RESIDUAL_WRITTEN = CodecError, "c: shares memory with the residual e, which must stay unchanged"
 
     def __call__(self, *numbers: int) -> HpcFlError:
         error: type[HpcFlError] = self.value[0]
@@ -30,5 +30,5 @@ class Refusal(Enum):
 
 
 def refusal(place: int, *numbers: int) -> HpcFlError:
-    """The error that a compiled kernel has found. It gives ``numbers`` for the longest text."""
+    """Return the exception for a compiled kernel's error code ``place``. Surplus ``numbers`` are ignored."""
     return list(Refusal)[place - 1](*numbers)

@@ -1,8 +1,7 @@
-"""A row and the slots where its neighbours' rows arrive: what is done before short messages and after them.
+"""Fused gossip averaging of one model row with the receive buffers (slots) of its neighbours.
 
-For rows of a few kilobytes in the host's memory, whatever device they were made on: beside those a call from
-Python takes longer than its arithmetic, so that all that can be said before is said once. A segment of a long
-row with one source is mixed by it too, in one pass.
+For host rows of a few kilobytes, a Python call takes longer than the arithmetic, so buffers and weights are
+bound once. The same kernel also mixes a segment of a long row with a single source in one pass.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,10 +17,15 @@ Floats = NDArray[Any]
 
 
 class ShortRow:
-    """``row`` (n,), n at least 1, and ``slots`` (sources, n): contiguous, both float32 or both float64, kept
-    in their place. Weights are rounded to that dtype first; products are, before they are added.
+    """The reference implementation, to which kernels/cpu/short_row.h is bitwise identical.
 
-    This is the definition; kernels/cpu/short_row.h gives the same bits.
+    Weights are first rounded to the row's dtype, and each product is rounded before it is added.
+
+    Args:
+        row: The contiguous float32 or float64 row (n,), with n at least 1. It is updated in place.
+        slots: The contiguous receive buffers (sources, n), of the same dtype.
+        keep: The weight of the row itself.
+        takes: The weight of each slot.
     """
 
     def __init__(self, row: Floats, slots: Floats, keep: float, takes: Sequence[float]) -> None:
@@ -29,12 +33,12 @@ class ShortRow:
         self._keep, self._takes = row.dtype.type(keep), [row.dtype.type(take) for take in takes]
 
     def ready(self) -> bool:
-        """Whether all of the row is finite. Marks each slot, by NaN, as one in which nothing has arrived."""
+        """Mark every slot as empty (NaN in its first element), and return whether the row is finite."""
         self._slots[:, 0] = np.nan
         return bool(np.isfinite(self._row).all())
 
     def mix(self) -> None:
-        """In this order: row = keep * row + take[0] * slots[0] + ...; an empty slot counts as the row."""
+        """Set row = keep * row + takes[0] * slots[0] + ..., in order. An empty slot counts as the row."""
         mixed = self._row * self._keep
         for slot, take in zip(self._slots, self._takes, strict=True):
             mixed += (self._row if np.isnan(slot[0]) else slot) * take
@@ -42,7 +46,7 @@ class ShortRow:
 
 
 def short_row(row: Floats, slots: Floats, keep: float, takes: Sequence[float]) -> ShortRow:
-    """See :class:`ShortRow`; by the backend of the CPU."""
+    """Return a :class:`ShortRow`, or its C++ equivalent if the CPU backend is ``native``."""
     kind: Callable[..., ShortRow] = ShortRow
     if cpu().name == "native":
         kind = {"float32": load().ShortRowFloat32, "float64": load().ShortRowFloat64}[row.dtype.name]

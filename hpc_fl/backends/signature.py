@@ -1,7 +1,7 @@
-"""The arguments that a kernel takes: read from its definition's annotations, and checked before it runs.
+"""Validation of kernel arguments against the annotations of the kernel's reference implementation.
 
-Arguments that pass cannot make a kernel leave its arrays. Outputs may not overlap inputs, except where the
-definition says so; that is not checked.
+Arguments that pass cannot cause an out-of-bounds access. Outputs must not overlap inputs unless the kernel
+allows it; overlap is not checked.
 """
 
 import inspect
@@ -14,19 +14,19 @@ from hpc_fl.backends.refusal import Refusal
 from hpc_fl.errors import CodecError
 
 Array = Any
-"""A NumPy or CuPy array: each backend works on its own kind, and takes others that share memory by DLPack."""
+"""A NumPy or CuPy array. Each backend also accepts other arrays on its device through DLPack."""
 Take = Callable[[Any], Array | None]
-"""Gives what lies on the backend's device as an array of its kind, without a copy; None for all else."""
+"""Returns a zero-copy view in the backend's array type, or None for an object that is not on its device."""
 Sizes = Mapping[str, int]
-"""The lengths that have names, and the numbers among the arguments."""
+"""The named array lengths and the numeric arguments of one kernel call."""
 MAX_N: Final = 2**31 - 1
 
 
 @dataclass(frozen=True)
 class In:
-    """An array that is read: contiguous, (``length``,), or with two ``dimensions`` (1 or more, ``length``).
+    """Annotation for a contiguous input array of shape (length,), or (m >= 1, length) with two dimensions.
 
-    ``length`` is a name, which stands for the same number in the whole call, or follows from such numbers.
+    ``length`` is either a name, which must have one value throughout the call, or a function of such values.
     """
 
     dtype: str
@@ -36,33 +36,33 @@ class In:
 
 @dataclass(frozen=True)
 class Out(In):
-    """An array that is written, and maybe read."""
+    """Annotation for an array that the kernel writes, and may also read."""
 
 
 @dataclass(frozen=True)
 class Number:
-    """A number that ``allows`` accepts; ``expected`` says in the error what another one should have been."""
+    """Annotation for a number that must satisfy ``allows``. ``expected`` describes the range in errors."""
 
     allows: Callable[[Any], bool]
     expected: str
 
 
 def eighths(size: Sizes) -> int:
-    """The bytes that n bits fill."""
+    """Return ceil(n / 8), the number of bytes that hold n bits."""
     return -(-size["n"] // 8)
 
 
 Update = Annotated[Array, In("float32", "n")]
 Residual = Annotated[Array | None, In("float32", "n")]
-"""What error feedback kept back of earlier updates; None means zeros."""
+"""The error-feedback residual of earlier updates. None means zeros."""
 Kept = Annotated[Array | None, Out("float32", "n")]
-"""Where what is to be kept back next goes; None where nothing is kept."""
+"""The output for the next residual. None disables it."""
 Sum = Annotated[Array, Out("float32", "n")]
 """An array that a kernel adds to."""
 
 
 class Signature:
-    """The arguments of ``definition``, a method."""
+    """The argument rules of one kernel, read from the annotations of its reference method ``definition``."""
 
     def __init__(self, definition: Callable[..., Any]) -> None:
         self._signature = inspect.signature(definition)
@@ -74,28 +74,29 @@ class Signature:
         }
         self._numbers = [(name, *kind) for name, kind in kinds.items() if kind[0] in (int, float)]
         arrays = [(name, *kind) for name, kind in kinds.items() if isinstance(kind[1], In)]
-        # First the arrays that say how long n is, then those whose length follows.
+        # Arrays that define a named length come before arrays whose length is derived from it.
         self._arrays = sorted(arrays, key=lambda array: callable(array[2].length))
 
     def check(self, take: Take, given: Sequence[Any], named: Mapping[str, Any]) -> Iterable[Any]:
-        """The arguments in their order: numbers as Python's, arrays as the backend's.
+        """Validate a call and return its arguments in order, as Python numbers and backend arrays.
 
-        Raises :class:`CodecError`, which says what was given and what was expected.
+        Raises:
+            CodecError: If an argument has the wrong type, shape or value.
         """
         if named or len(given) != len(self._names):
             bound = self._signature.bind(None, *given, **named)
             bound.apply_defaults()
             given = bound.args[1:]
-        found = dict(zip(self._names, given, strict=True))
+        arguments = dict(zip(self._names, given, strict=True))
         sizes: dict[str, Any] = {}
         for name, kind, rule in self._numbers:
-            found[name] = sizes[name] = _number(name, found[name], kind, rule)
+            arguments[name] = sizes[name] = _number(name, arguments[name], kind, rule)
         for name, kind, rule in self._arrays:
-            if found[name] is not None or type(None) not in get_args(kind):
-                found[name] = _array(name, found[name], take, rule, sizes)
-        if "g" in found:
-            _check_update(found, sizes)
-        return found.values()
+            if arguments[name] is not None or type(None) not in get_args(kind):
+                arguments[name] = _array(name, arguments[name], take, rule, sizes)
+        if "g" in arguments:
+            _check_update(arguments, sizes)
+        return arguments.values()
 
 
 def _number(name: str, x: Any, kind: type, rule: Number | None) -> Any:
@@ -114,12 +115,12 @@ def _array(name: str, x: Any, take: Take, rule: In, sizes: dict[str, Any]) -> Ar
         raise CodecError(f"{name}: {type(x).__name__} given, which is no array of this backend's device")
     size = array.shape[-1] if array.ndim else 0
     wanted = rule.length(sizes) if callable(rule.length) else sizes.setdefault(rule.length, size)
-    gaps = "" if array.flags.c_contiguous else " with gaps"
-    known = array.ndim == rule.dimensions and array.dtype == rule.dtype and size == wanted
-    if gaps or not known or (rule.dimensions == 2 and len(array) == 0):
+    strided = "" if array.flags.c_contiguous else " with gaps"
+    matches = array.ndim == rule.dimensions and array.dtype == rule.dtype and size == wanted
+    if strided or not matches or (rule.dimensions == 2 and len(array) == 0):
         shape = f"({wanted},)" if rule.dimensions == 1 else f"(1 or more, {wanted})"
         raise CodecError(
-            f"{name}: {array.dtype} {tuple(array.shape)}{gaps} given, "
+            f"{name}: {array.dtype} {tuple(array.shape)}{strided} given, "
             f"contiguous {rule.dtype} {shape} expected"
         )
     if isinstance(rule, Out) and not getattr(array.flags, "writeable", True):  # CuPy's always are
@@ -127,14 +128,14 @@ def _array(name: str, x: Any, take: Take, rule: In, sizes: dict[str, Any]) -> Ar
     return array
 
 
-def _check_update(found: Mapping[str, Any], sizes: Mapping[str, int]) -> None:
-    """Check the arguments that all kernels have which read an update."""
+def _check_update(arguments: Mapping[str, Any], sizes: Mapping[str, int]) -> None:
+    """Check the constraints that are common to all kernels that read an update ``g``."""
     n, k = sizes["n"], sizes.get("k", 0)
     if n > MAX_N:
         raise CodecError(f"update: {n} elements, at most {MAX_N}: split the buffer")
     if k > n:
         raise CodecError(f"top-k: k = {k} of a buffer of {n} elements; at most {n}")
-    if found["c"] is not None and found["c"] is found["e"]:
+    if arguments["c"] is not None and arguments["c"] is arguments["e"]:
         raise Refusal.RESIDUAL_WRITTEN()
-    if "e_scales" in found and (found["e"] is None) != (found["e_scales"] is None):
-        raise CodecError("sign: what was kept back and its scales go together: give both or neither")
+    if "e_scales" in arguments and (arguments["e"] is None) != (arguments["e_scales"] is None):
+        raise CodecError("sign: the residual e and its scales go together: give both or neither")

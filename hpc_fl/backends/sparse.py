@@ -1,6 +1,6 @@
-"""Kernels that take few elements out of an update, and that work on what was taken: indices and values.
+"""Reference kernels for sparsification (top-k, threshold), sparse addition and index coding.
 
-Each function is the definition of its kernel: its arguments, what it does, and the same in NumPy.
+Each method defines its kernel: the annotations give the arguments, and the NumPy body gives the result.
 """
 
 from typing import Annotated
@@ -17,7 +17,7 @@ Size = Annotated[int, Number(lambda n: 0 <= n < 2**63, "0 to 2^63 - 1")]
 
 
 class SparseKernels:
-    """See :class:`hpc_fl.backends.backend.Backend` for what is common to all kernels."""
+    """The sparse kernels. :class:`hpc_fl.backends.backend.Backend` has the conventions."""
 
     def add_topk(
         self,
@@ -28,11 +28,19 @@ class SparseKernels:
         values: Annotated[Array, Out("float32", "k")],
         hint: float | Array = 0.0,
     ) -> float | Array:
-        """The k = len(indices) elements of g + e of largest magnitude, ascending by index.
+        """Select the k = len(indices) elements of g + e with the largest magnitudes.
 
-        ``c``: g + e with those set to 0; None where nothing is kept back. Returns the smallest magnitude
-        taken (infinity where k = 0), on a GPU as a 0-d array there. That of an earlier call on similar data,
-        given as ``hint``, saves a pass over the data when it is close, and never changes the result.
+        Args:
+            g: The update (n,).
+            e: The error-feedback residual, or None.
+            c: Receives g + e with the selected elements set to 0, unless it is None.
+            indices: Receives the selected indices, ascending.
+            values: Receives the selected values.
+            hint: The result of an earlier call on similar data. A close hint saves a pass over the data, and
+                no hint changes the result.
+
+        Returns:
+            The smallest selected magnitude, or infinity if k = 0. On a GPU it is a 0-d device array.
         """
         total = corrected(g, e)
         _take(total, largest(total, len(indices)), c, indices, values)
@@ -47,9 +55,10 @@ class SparseKernels:
         indices: Annotated[Array, Out("int32", "n")],
         values: Annotated[Array, Out("float32", "n")],
     ) -> int:
-        """The elements of g + e whose magnitude is greater than ``tau``, ascending by index; their number.
+        """Select the elements of g + e whose magnitude exceeds ``tau``, and return their number.
 
-        ``indices`` and ``values`` have room for n. ``c``: as in :meth:`add_topk`.
+        ``indices`` and ``values`` have length n and are filled from the start, in ascending index order.
+        ``c`` is as in :meth:`add_topk`.
         """
         total = corrected(g, e)
         taken = np.flatnonzero(np.abs(total) > np.float32(tau))
@@ -59,10 +68,11 @@ class SparseKernels:
     def scatter_add(
         self, indices: Indices, values: Annotated[Array, In("float32", "k")], weight: float, out: Sum
     ) -> None:
-        """out[indices] += weight * values.
+        """Add a weighted sparse vector to a dense one: out[indices] += weight * values.
 
-        Raises :class:`WireError`, with ``out`` untouched, when an index is not below n or not above the one
-        before it, or a value is not finite.
+        Raises:
+            WireError: If the indices are out of range or not strictly ascending, or a value is not finite.
+                ``out`` is then unchanged.
         """
         steps = np.diff(indices.astype(np.int64), prepend=-1)
         if len(indices) and (indices[-1] >= len(out) or (steps <= 0).any()):
@@ -80,12 +90,12 @@ class SparseKernels:
         indices: Annotated[Array, Out("int32", lambda size: size["a"] + size["b"])],
         values: Annotated[Array, Out("float32", lambda size: size["a"] + size["b"])],
     ) -> int:
-        """The union of two ascending sparse buffers, summed where both have an element (a + b); its size.
+        """Add two sparse vectors with ascending indices, and return the number of elements in the sum.
 
-        ``indices`` and ``values`` have room for both.
+        The outputs ``indices`` and ``values`` must be as long as both inputs together.
         """
         union, places = np.unique(np.concatenate([a_indices, b_indices]), return_inverse=True)
-        total = np.full(len(union), -0.0, np.float32)  # which changes no number that is added to it
+        total = np.full(len(union), -0.0, np.float32)  # -0.0 + x is x, even for x = -0.0
         total[places[: len(a_indices)]] += a_values
         total[places[len(a_indices) :]] += b_values
         indices[: len(union)], values[: len(union)] = union, total
@@ -94,9 +104,10 @@ class SparseKernels:
     def encode_gaps(
         self, indices: Indices, out: Annotated[Array, Out("uint8", lambda size: 5 * size["k"])]
     ) -> int:
-        """Ascending indices -> the gaps i[j] - i[j - 1] - 1 (i[-1] = -1), 7 bits a byte; the bytes used.
+        """Encode ascending indices as variable-length gaps, and return the number of bytes written.
 
-        LEB128: the lowest 7 bits first, bit 7 set where more follow. ``out`` has room for 5 bytes an index.
+        Gap j is i[j] - i[j - 1] - 1, with i[-1] = -1. The code is LEB128: 7 bits per byte, lowest first, with
+        bit 7 set if more bytes follow. ``out`` must have 5 bytes per index.
         """
         gaps = np.diff(indices.astype(np.int64), prepend=-1) - 1
         if (gaps < 0).any():
@@ -114,10 +125,11 @@ class SparseKernels:
     def decode_gaps(
         self, code: Annotated[Array, In("uint8", "nbytes")], n: Size, indices: NewIndices
     ) -> None:
-        """The inverse of :meth:`encode_gaps` for k = len(indices).
+        """Decode the output of :meth:`encode_gaps` into ``indices``.
 
-        Raises :class:`WireError`, with what ``indices`` hold undefined, for a code that has not exactly k
-        gaps, or an index that is not below n.
+        Raises:
+            WireError: If the code does not hold exactly len(indices) gaps, or an index is not below n.
+                ``indices`` is then undefined.
         """
         found, gap, shift, last = 0, 0, 0, -1
         for byte in code.tolist():
@@ -135,7 +147,7 @@ class SparseKernels:
             raise Refusal.GAPS_END(found, len(indices))
 
     def encode_mask(self, indices: Indices, mask: Annotated[Array, Out("uint8", "nbytes")]) -> None:
-        """Ascending indices -> ``mask`` (ceil(n / 8)) with their bits set; the others are cleared."""
+        """Write a bitmask of ceil(n / 8) bytes in which only the bits at ``indices`` are set."""
         if len(indices) and not 0 <= indices.min() <= indices.max() < len(mask) * 8:
             raise Refusal.BEYOND_MASK(len(mask))
         chosen = np.zeros(len(mask) * 8, bool)
@@ -143,9 +155,10 @@ class SparseKernels:
         mask[:] = np.packbits(chosen, bitorder="little")
 
     def decode_mask(self, mask: Annotated[Array, In("uint8", eighths)], n: Size, indices: NewIndices) -> None:
-        """The inverse of :meth:`encode_mask`.
+        """Write the positions of the set bits of ``mask`` to ``indices``.
 
-        Raises :class:`WireError` where the mask has not exactly len(indices) bits, or one past n.
+        Raises:
+            WireError: If the number of set bits is not len(indices), or a bit at or beyond n is set.
         """
         found = np.flatnonzero(np.unpackbits(mask, bitorder="little"))
         if len(found) != len(indices) or (len(found) and found[-1] >= n):
@@ -154,7 +167,7 @@ class SparseKernels:
 
 
 def corrected(g: Array, e: Array | None) -> NDArray[np.float32]:
-    """g + e, finite."""
+    """Return g + e as a new array, or raise :class:`NotFiniteError` if the sum is not finite."""
     with np.errstate(over="ignore", invalid="ignore"):
         total: NDArray[np.float32] = g.copy() if e is None else g + e
     if not np.isfinite(total).all():
@@ -163,12 +176,13 @@ def corrected(g: Array, e: Array | None) -> NDArray[np.float32]:
 
 
 def largest(x: NDArray[np.float32], k: int) -> NDArray[np.int64]:
-    """The indices, ascending, of the k largest magnitudes; of equal ones the lower index is taken."""
+    """Return the ascending indices of the k largest magnitudes. Ties go to the lower index."""
     magnitude = (x.view(np.uint32) & np.uint32(0x7FFFFFFF)).astype(np.int64)
     return np.sort(np.argsort(-magnitude, kind="stable")[:k])
 
 
 def _take(total: Array, taken: Array, c: Array | None, indices: Array, values: Array) -> None:
+    """Write the selected elements to ``indices`` and ``values``, and the remainder to ``c``."""
     indices[:] = taken
     values[:] = total[taken]
     if c is not None:

@@ -129,7 +129,7 @@ def test_what_would_leave_an_array_is_refused(backend: Backend, case: str) -> No
 
 def test_the_residual_is_not_written_over(backend: Backend) -> None:
     e = floats(8)
-    with pytest.raises(CodecError, match="must stay as it was"):
+    with pytest.raises(CodecError, match="shares memory with the residual e"):
         backend.add_topk(floats(8), e, e, ints(1), floats(1))
 
 
