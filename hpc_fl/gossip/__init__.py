@@ -1,4 +1,8 @@
-"""Mixing with neighbours: rows of nodes -> the same rows, mixed by a step of a topology."""
+"""Gossip (decentralised) averaging: each node replaces its vector by a weighted mean over its neighbours.
+
+A node is a vertex of the topology, usually a party. A rank holds one row for each node that it hosts. One
+gossip step is called mixing, and :func:`mixing` builds the :class:`Mixer` that performs it.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -31,7 +35,7 @@ MIXERS: Final[dict[str, Callable[..., EncodedMixer]]] = {
     "choco": ChocoMixer,
     "squeeze": DeepSqueezeMixer,
 }
-"""The mixers of encoded rows, by the names that the codecs' specifications give them."""
+"""The compressed mixers, by the method names that codec specifications use."""
 
 
 def mixing(
@@ -44,13 +48,30 @@ def mixing(
     step: Step = None,
     ledger: Ledger | None = None,
 ) -> Mixer:
-    """Makes the mixer of rows over ``comm`` for ``codec`` (None: float32 as it is). Every rank must call it.
+    """Create the gossip mixer that suits a codec. Every rank must call this, once per buffer to be mixed.
 
-    ``placement``: which nodes each rank hosts; None: rank r is node r. ``method``: a name of :data:`MIXERS`
-    or "dense"; None: the codec's usual one, which for a codec that needs error feedback is CHOCO, or
-    DeepSqueeze where the codec does not contract or the matrices are ``changing`` from call to call.
-    ``step``: of these two, see :data:`hpc_fl.gossip.encoded.Step`. Make one mixer for each buffer. Raises
-    :class:`CodecError` for a codec that cannot be mixed.
+    Args:
+        comm: The ranks, as a transport or an mpi4py communicator.
+        codec: The compression of the rows. None sends them uncompressed.
+        placement: The nodes that each rank hosts. None means that rank r hosts node r.
+        method: "dense" or a key of :data:`MIXERS`. None selects the codec's default. For a codec that needs
+            error feedback, that is CHOCO if the codec is contractive and DeepSqueeze otherwise.
+        changing: Whether the mixing matrix changes between calls. If so, DeepSqueeze replaces CHOCO.
+        step: The consensus step size of CHOCO or DeepSqueeze, in (0, 1]. None chooses it from the codec and
+            the graph, and "codec" from the codec alone.
+        ledger: Counts the bytes sent.
+
+    Returns:
+        The mixer. Call its ``close`` on every rank when done.
+
+    Raises:
+        CodecError: If the codec does not support gossip, or ``step`` is out of range.
+
+    Example:
+        ```python
+        mixer = mixing(world, TopK(ratio=0.05))
+        mixer.mix(rows, Schedule(ring(world.size)).matrix(0), round_=0)
+        ```
     """
     transport, ledger, codec = transport_of(comm), ledger or Ledger(), codec or Identity()
     nodes = tuple((rank,) for rank in range(transport.size)) if placement is None else placement

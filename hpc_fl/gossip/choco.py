@@ -36,21 +36,25 @@ from hpc_fl.topology import MixingMatrix
 _PUBLIC: Final = "public"
 _PULL: Final = "pull"
 _ENERGY: Final = "energy"
-_EVERY: Final = 16
-"""Calls from one measurement to the next."""
+_MEASURE_EVERY: Final = 16
+"""The number of rounds between measurements of the energy share."""
 _PIECE: Final = 1 << 17
-"""Elements of a piece: it stays in the cache."""
-_TOGETHER: Final = 4
-"""Payloads of all elements that are held, at most, to be added in one pass."""
+"""The number of elements that are processed at a time, so that they stay in the cache."""
+_MAX_PENDING: Final = 4
+"""The maximum number of dense payloads that are buffered to be added in one pass."""
 
 AddPart = Callable[[float, int, Array], None]
 
 
 @dataclass
-class _Copies:
-    """``minus_h`` (n,): -h_i, which, added to x_i, leaves what the neighbours do not know; ``pull``
-    (n,): half of z_i, which is up to twice as long as any h; ``energy`` (2,) float64: ||x_i - h_i||^2
-    before and after the payload measured last; ``hints``: what the codec found last time.
+class _NodeState:
+    """The CHOCO state of one node.
+
+    Attributes:
+        minus_h: The negated public copy -h_i (n,), which the codec adds to x_i like a residual.
+        pull: z_i / 2 (n,). It is halved because z_i can be twice as large as any h.
+        energy: ||x_i - h_i||^2 before and after the last measured payload, (2,) float64.
+        hints: The codec's hints from the previous call.
     """
 
     minus_h: Tensor
@@ -60,15 +64,15 @@ class _Copies:
 
 
 class ChocoMixer(EncodedMixer):
-    """CHOCO-Gossip, for one matrix, whose columns sum to one, and any codec that contracts.
+    """CHOCO-Gossip for a contractive codec and a fixed mixing matrix whose columns sum to one.
 
-    The step gamma is by default chosen by the codec and the graph, see :mod:`hpc_fl.gossip.steps`; where it
-    has to be measured, each rank sends 16 bytes to all others in the first call, and when ``round_`` is a
-    multiple of 16. Keeps two buffers (n,) for each node hosted here, however many neighbours it has. A node
-    that is left out keeps its public copy, and so do its neighbours.
+    By default the step size gamma is chosen from the codec and the graph (:mod:`hpc_fl.gossip.steps`). If
+    that requires a measurement, each rank sends 16 bytes to all others in the first call and whenever
+    ``round_`` is a multiple of 16. The mixer holds two (n,) buffers per hosted node, whatever the degree. The
+    public copy of a node with a non-finite row stays unchanged, also at its neighbours.
 
-    Raises :class:`CodecError` for a codec that does not contract and for rows of another length than before;
-    :class:`TransportError` for another matrix than that of the calls since the last reset.
+    The arguments are those of :class:`EncodedMixer`. Mixing raises :class:`CodecError` if the codec is not
+    contractive or the row length changes, and :class:`TransportError` if the matrix changes without a reset.
     """
 
     name: ClassVar[str] = "choco"
@@ -77,10 +81,10 @@ class ChocoMixer(EncodedMixer):
         self, transport: Transport, ledger: Ledger, placement: Placement, codec: Codec, step: Step = None
     ) -> None:
         super().__init__(transport, ledger, placement, codec, step)
-        self._asked = step
+        self._requested_step = step
         self._reach: float | None = None
         self._adapts = self._measures = self._chooses = False
-        self._kept: dict[int, _Copies] = {}
+        self._kept: dict[int, _NodeState] = {}
         self._matrix: MixingMatrix | None = None
         self._difference = torch.empty(0)
 
@@ -88,26 +92,26 @@ class ChocoMixer(EncodedMixer):
         n = rows.shape[1]
         if self.codec.contraction(n) is None:
             raise CodecError(
-                f"choco gossip: {self.codec.name} gives no share of {n} elements for sure; use one that "
-                "does (top-k, one bit, qsgd of 8 bits), or DeepSqueeze"
+                f"choco gossip: {self.codec.name} is not contractive on {n} elements; use a codec that "
+                "is (top-k, one bit, qsgd of 8 bits), or DeepSqueeze"
             )
         if self._matrix is not None and self._matrix is not routes.matrix and self._matrix != routes.matrix:
             raise TransportError(
-                "choco gossip: another mixing matrix than before, for which what was kept is of no use; "
-                "call reset() on all ranks, or take DeepSqueeze where the topology changes"
+                "choco gossip: the mixing matrix has changed, which invalidates the public copies; "
+                "call reset() on all ranks, or use DeepSqueeze for a time-varying topology"
             )
-        if self._matrix is None and self._asked == "codec":
+        if self._matrix is None and self._requested_step == "codec":
             self.step = codec_gamma(self.codec, n)
-        elif self._matrix is None and self._asked is None:
+        elif self._matrix is None and self._requested_step is None:
             self._reach = reach_of(routes.matrix, self.codec)
             self.step = usual_gamma(self.codec, n, self._reach)
             self._adapts = self.step is None
         self._matrix = routes.matrix
-        self._measures = self._adapts and round_ % _EVERY == 0
+        self._measures = self._adapts and round_ % _MEASURE_EVERY == 0
         self._chooses = self._measures or self.step is None
         for node in self._nodes:
             if node not in self._kept:
-                self._kept[node] = _Copies(torch.zeros_like(rows[0]), torch.zeros_like(rows[0]))
+                self._kept[node] = _NodeState(torch.zeros_like(rows[0]), torch.zeros_like(rows[0]))
             kept = self._kept[node]
             if kept.minus_h.numel() != n:
                 raise CodecError(
@@ -127,7 +131,7 @@ class ChocoMixer(EncodedMixer):
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: IncomingPayloads
     ) -> None:
         kept = [self._kept[node] for node in self._nodes]
-        pulls = [_Pull(as_array(one.pull)) for one in kept]
+        pulls = [_PullAccumulator(as_array(one.pull)) for one in kept]
         for row, payload in enumerate(own):
             if payload is not None:
                 reading = self.codec.read(payload, as_array(rows[row]))
@@ -137,24 +141,24 @@ class ChocoMixer(EncodedMixer):
                 if measures:
                     after = self._energy(rows[row], kept[row])
                     kept[row].energy = torch.tensor([before, after], dtype=torch.float64)
-                for taker, weight in ((row, routes.weights[row, row] - 1.0), *routes.inside[row]):
-                    pulls[taker].take(weight, reading)
+                for receiver, weight in ((row, routes.weights[row, row] - 1.0), *routes.inside[row]):
+                    pulls[receiver].take(weight, reading)
         if self._chooses:
             self._choose_gamma(rows.shape[1])
-        for takers, arrived in arrivals.readings():
+        for receivers, arrived in arrivals.readings():
             if arrived is not None:
-                for taker, weight in takers:
-                    pulls[taker].take(weight, arrived)
+                for receiver, weight in receivers:
+                    pulls[receiver].take(weight, arrived)
         for row, pull in enumerate(pulls):
             pull.move(rows[row] if own[row] is not None else None, self.step or 0.0)
 
-    def _energy(self, x: Tensor, kept: _Copies) -> float:
-        """||x - h||^2."""
+    def _energy(self, x: Tensor, kept: _NodeState) -> float:
+        """Return ||x - h||^2, the squared distance between a row and its public copy."""
         torch.add(x, kept.minus_h, out=self._difference)
         return float(torch.linalg.vector_norm(self._difference, dtype=torch.float64)) ** 2
 
     def _choose_gamma(self, n: int) -> None:
-        """Sets the step by the share that all payloads carried; None if none. Every rank must call it."""
+        """Set gamma from the energy share of all ranks' payloads (None if 0). Every rank must call this."""
         mine = np.zeros(2) + sum(self._kept[node].energy.numpy() for node in self._nodes)
         table = np.zeros((self._transport.size, 2))
         self._transport.allgather(mine, table)
@@ -164,9 +168,9 @@ class ChocoMixer(EncodedMixer):
         self.step = min(1.0, share * (self._reach or 0.0)) or None
 
     def agree(self, values: Tensor) -> None:
-        """See :meth:`Mixer.agree`: all public copies are ``values`` then, and need not travel."""
+        """Set every public copy to ``values`` without communication. See :meth:`Mixer.agree`."""
         self.reset()
-        self._kept = {node: _Copies(-values, torch.zeros_like(values)) for node in self._nodes}
+        self._kept = {node: _NodeState(-values, torch.zeros_like(values)) for node in self._nodes}
 
     def state(self) -> PartyStates:
         """Return each hosted node's ``public`` h_i and ``pull`` z_i, both (n,), and ``energy`` (2,).
@@ -183,20 +187,23 @@ class ChocoMixer(EncodedMixer):
         }
 
     def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:
-        """Every rank must call it, with states of the same round, and go on with the same matrix."""
+        """Load a result of :meth:`state`.
+
+        Every rank must call this with states of the same round, and continue with the same matrix.
+        """
         self.reset()
         for node in self._nodes:
-            if of := state.get(node):
-                self._kept[node] = _Copies(-of[_PUBLIC], of[_PULL] / 2)
-                if _ENERGY in of:  # checkpoints of earlier versions have none
-                    self._kept[node].energy = of[_ENERGY].to("cpu", copy=True)
+            if saved := state.get(node):
+                self._kept[node] = _NodeState(-saved[_PUBLIC], saved[_PULL] / 2)
+                if _ENERGY in saved:  # checkpoints of earlier versions have none
+                    self._kept[node].energy = saved[_ENERGY].to("cpu", copy=True)
 
     def reset(self) -> None:
         self._kept, self._matrix = {}, None
 
 
-class _Pull:
-    """Adds decoded payloads to ``pull``, half of z_i: several in one pass, piece by piece."""
+class _PullAccumulator:
+    """Accumulates decoded payloads into ``pull`` (z_i / 2), several per pass over cache-sized pieces."""
 
     def __init__(self, pull: Array) -> None:
         self._pull, self._on_host = pull, isinstance(pull, np.ndarray)
@@ -209,7 +216,7 @@ class _Pull:
             reading.add(weight, self._pull)
             return
         self._waiting.append((weight, reading.add_part))
-        if len(self._waiting) == _TOGETHER:
+        if len(self._waiting) == _MAX_PENDING:
             self.move(None, 0.0)
 
     def move(self, x: Tensor | None, gamma: float) -> None:

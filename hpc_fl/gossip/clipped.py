@@ -12,7 +12,7 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array
-from hpc_fl.gossip.encoded import DirectMixer, IncomingPayloads, Takers
+from hpc_fl.gossip.encoded import DirectMixer, IncomingPayloads, Receivers
 from hpc_fl.gossip.routes import Placement, Routes
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -43,19 +43,19 @@ class ClippedMixer(DirectMixer):
             if reading is not None:
                 reading.into(as_array(row))
 
-        def take(neighbour: Tensor, takers: Takers) -> None:
-            for row, weight in takers:
+        def take(neighbour: Tensor, receivers: Receivers) -> None:
+            for row, weight in receivers:
                 if own[row] is not None:
                     difference = neighbour - sent[row]
                     length = torch.linalg.vector_norm(difference, dtype=torch.float64).item()
                     if math.isfinite(length):  # The difference of finite rows can overflow.
                         rows[row].add_(difference, alpha=weight * min(1.0, self.radius / max(length, 1e-30)))
 
-        for payload, row, takers in zip(own, sent, routes.inside, strict=True):
+        for payload, row, receivers in zip(own, sent, routes.inside, strict=True):
             if payload is not None:
-                take(row, takers)
+                take(row, receivers)
         received = torch.zeros_like(rows[0]) if len(rows) else rows  # A rank without nodes receives nothing.
-        for takers, reading in arrivals.readings():
+        for receivers, reading in arrivals.readings():
             if reading is not None:
                 reading.into(as_array(received))
-                take(received, takers)
+                take(received, receivers)

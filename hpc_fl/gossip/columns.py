@@ -1,11 +1,11 @@
-"""Rows mixed column by column: what leaves, what arrives and what is worked on are pieces of columns.
+"""Pipelined dense gossip: rows are cut into segments, which are sent and mixed column by column.
 
 ::
 
-    column      0        1        2        3     ...     of all rows hosted here
-    sent       done     under way ------------->         to all ranks that need them
-    received   done     added    under way ---->         from all sources, in one order
-    rows       mixed    (as they were ----------         until what was sent of them has left)
+    column      0        1        2        3     ...     of all hosted rows
+    sent       done     in flight ------------->         to all ranks that need them
+    received   done     added    in flight ---->         from all sources, in a fixed order
+    rows       mixed    unchanged ------------->         until their sends have completed
 """
 
 import struct
@@ -25,42 +25,47 @@ from hpc_fl.gossip.routes import Routes
 Floats = NDArray[Any]
 
 SEGMENT: Final = 1 << 18
-"""Bytes of a segment: see :data:`hpc_fl.collectives.dense.ring.SEGMENT`."""
+"""The segment size in bytes. See :data:`hpc_fl.collectives.dense.ring.SEGMENT`."""
 BUDGET: Final = 1 << 24
-"""Bytes of the segments that may be on their way here at once, of all sources together."""
+"""The maximum bytes of incoming segments in flight, from all sources together."""
 _SHORTEST: Final = 1 << 14
-_MOST: Final = 512
+_MAX_SLOTS: Final = 512
 _SPARSE: Final = 8
 _SHORT: Final = 1 << 14
-"""Bytes of a row up to which MPI sends a message at once, without asking the receiver."""
+"""The largest row, in bytes, that MPI sends eagerly, without a handshake with the receiver."""
 _NOTHING: Final = np.empty(0, np.uint8)
 UNASKED: Final = 4032
-"""Bytes of a message that is sent without this: 4 KB, less MPI's envelope."""
+"""The largest message that is sent without :func:`compare_lengths`: 4 KB less MPI's envelope."""
 _LENGTH: Final = struct.Struct("<qB")
-"""A number of elements and the bytes of each: 9 bytes, which no row has."""
+"""The length header: element count and item size. No row is 9 bytes long, so the two cannot be confused."""
 
 
 class SegmentMixer:
-    """Mixes rows that are cut into segments of ``segment`` bytes, the same on all ranks.
+    """Mixes dense host rows in pipelined segments.
 
-    None: the more rows a rank hosts, ``most`` at most, the shorter the segments, so that those of all rows
-    stay in the cache. Holds at most ``BUDGET`` bytes of received segments, whatever the number of
-    sources and the length of the rows, and a segment of each row hosted here.
+    It holds one segment per hosted row and at most ``BUDGET`` bytes of received segments, whatever the number
+    of sources and the row length.
+
+    Args:
+        transport: The ranks.
+        most: The largest number of rows that any rank hosts.
+        segment: The segment size in bytes, equal on all ranks. None divides ``SEGMENT`` by ``most``, so that
+            one segment of every row stays in the cache.
     """
 
     def __init__(self, transport: Transport, most: int, segment: int | None = None) -> None:
         self._transport = transport
         self.segment = max(_SHORTEST, SEGMENT // max(1, most)) if segment is None else segment
-        self._slots = max(1, min(_MOST, BUDGET // self.segment))
+        self._slots = max(1, min(_MAX_SLOTS, BUDGET // self.segment))
         self._scratch = np.empty(0, np.uint8)
         self.short = min(_SHORT, self.segment)
-        """Bytes of a row, alone on its rank, up to which it travels in one message."""
+        """A rank's only row is sent as a single message up to this many bytes."""
 
     def mix(self, routes: Routes, rows: Floats, outgoing: Sequence[Floats | None], sound: list[bool]) -> None:
-        """Overwrites those of ``rows`` (B, n) that are ``sound`` by the mixed ones. Every rank must call it.
+        """Mix ``rows`` (B, n) in place, except those whose ``sound`` is False. Every rank must call this.
 
-        ``outgoing[b]``: what is sent as row b of the routes; None: an empty message, whose takers keep the
-        weight themselves.
+        ``outgoing[b]`` is the data sent as row b of the routes. None sends an empty message, whose receivers
+        add its weight to their self-weight.
         """
         if not rows.size:
             return
@@ -69,20 +74,22 @@ class SegmentMixer:
         else:
             _Mixing(self._transport, routes, rows, outgoing, sound, self._memory(rows, routes)).run()
 
-    def _mix_short(self, routes: Routes, row: Floats, outgoing: Sequence[Floats | None], sound: bool) -> None:
-        """Mixes one short row, which travels in one message."""
-        slots, beside = beside_neighbours(row, routes)
-        beside.ready()
+    def _mix_short(
+        self, routes: Routes, row: Floats, outgoing: Sequence[Floats | None], finite: bool
+    ) -> None:
+        """Mix a single short row, which is sent as one message."""
+        slots, kernel = beside_neighbours(row, routes)
+        kernel.ready()
         parts = [_NOTHING if part is None else part for part in outgoing]
         sends = [(parts[sent.row], rank) for sent in routes.sent for rank in sent.ranks]
         receives = [(slot, source.rank) for slot, source in zip(slots, routes.received, strict=True)]
         with kept_if_it_fails(slots, outgoing):
             exchange(self._transport, sends, receives, TAG, "empty")
-        if sound:
-            beside.mix()
+        if finite:
+            kernel.mix()
 
     def _memory(self, rows: Floats, routes: Routes) -> Floats:
-        """Memory kept between calls: segments that arrive, a mixed one for each row, one for products."""
+        """Return reusable scratch segments: the receive slots, one output per row, and one for products."""
         b, n = rows.shape
         width = min(n, self.segment // rows.itemsize)
         slots = min(self._slots, len(routes.received) * -(-n // width))
@@ -93,17 +100,17 @@ class SegmentMixer:
 
 
 def beside_neighbours(row: Floats, routes: Routes) -> tuple[Floats, ShortRow]:
-    """For the only ``row`` (n,) of a rank, n above 0: slots (sources, n) for what arrives, and what mixes."""
+    """Return receive buffers (sources, n) for a rank's only ``row`` (n > 0), and a kernel that mixes them."""
     slots = np.empty((len(routes.received), row.size), row.dtype)
     takes = [source.targets[0][1] for source in routes.received]
     return slots, short_row(row, slots, float(routes.weights[0, 0]), takes)
 
 
 class _Mixing:
-    """One mixing of ``rows`` (B, n), column of segments by column.
+    """One pipelined gossip step on ``rows`` (B, n), one column of segments at a time.
 
-    No rank can hang: it sends its part of a column before it receives any of it, and receives all of it
-    before it waits for what it sent.
+    It cannot deadlock: a rank posts its sends for a column before it waits for that column's receives, and
+    completes the receives before it waits for the sends.
     """
 
     def __init__(
@@ -112,33 +119,33 @@ class _Mixing:
         routes: Routes,
         rows: Floats,
         outgoing: Sequence[Floats | None],
-        sound: list[bool],
+        finite: list[bool],
         memory: Floats,
     ) -> None:
         self._transport, self._routes, self._rows, self._outgoing = transport, routes, rows, outgoing
         (b, n), width = rows.shape, memory.shape[1]
         self._slots, self._mixed, self._product = memory[: -b - 1], memory[-b - 1 : -1], memory[-1]
         self._columns = cut(n, -(-n // width))
-        self._good = np.flatnonzero(sound)
-        weights = _kept_by_takers(routes.weights, sound)
+        self._finite_rows = np.flatnonzero(finite)
+        weights = _without_non_finite(routes.weights, finite)
         self._weights = weights.astype(rows.dtype)
-        # Products of few rows at a time where most of the matrix is 0.
-        sparse = np.count_nonzero(weights) * _SPARSE < weights.size or len(self._good) < b
-        self._sources = [(row, np.flatnonzero(weights[row])) for row in self._good] if sparse else None
+        # Multiply only the non-zero weights if the matrix is sparse or some row is not finite.
+        sparse = np.count_nonzero(weights) * _SPARSE < weights.size or len(self._finite_rows) < b
+        self._sources = [(row, np.flatnonzero(weights[row])) for row in self._finite_rows] if sparse else None
         self._receives: deque[tuple[Floats, Request]] = deque()
         self._sends: deque[list[Request]] = deque()
         self._posted = 0
-        alone = len(rows) == len(routes.received) == len(self._good) == 1
+        alone = len(rows) == len(routes.received) == len(self._finite_rows) == 1
         self._mix = self._mix_one if alone else self._mix_several
 
     def run(self) -> None:
         sources = len(self._routes.received)
-        ahead = max(2, len(self._slots) // sources if sources else _MOST // max(self._routes.leaving, 1))
-        under_way = kept_if_it_fails(self._rows, self._slots, self._receives, self._sends)
-        # Results of a row that is left out may overflow: they are not used.
-        with under_way, np.errstate(over="ignore", invalid="ignore"):
+        ahead = max(2, len(self._slots) // sources if sources else _MAX_SLOTS // max(self._routes.leaving, 1))
+        keep_buffers_alive = kept_if_it_fails(self._rows, self._slots, self._receives, self._sends)
+        # The result for a non-finite row may overflow, but it is discarded.
+        with keep_buffers_alive, np.errstate(over="ignore", invalid="ignore"):
             for _ in self._slots:
-                self._expect()
+                self._post_receive()
             for column in self._columns[:ahead]:
                 self._send(column)
             for c, column in enumerate(self._columns):
@@ -146,13 +153,13 @@ class _Mixing:
                 if c + ahead < len(self._columns):
                     self._send(self._columns[c + ahead])
 
-    def _expect(self) -> None:
-        """Posts the next receive, if there is one, into the slot of the oldest."""
+    def _post_receive(self) -> None:
+        """Post the next receive, if any remains, into the oldest slot."""
         column, source = divmod(self._posted, len(self._routes.received))
         if column == len(self._columns):
             return
         slot = self._slots[self._posted % len(self._slots)][: length(self._columns[column])]
-        slot[0] = np.nan  # and still so after an empty message
+        slot[0] = np.nan  # an empty message leaves this marker in place
         request = self._transport.irecv(slot, self._routes.received[source].rank, TAG, "empty")
         self._receives.append((slot, request))
         self._posted += 1
@@ -166,16 +173,18 @@ class _Mixing:
         self._sends.append(sends)
 
     def _mix_one(self, column: slice) -> None:
-        """Mixes one row with that of its only source, in one pass and in place."""
+        """Mix a single row with its only source, in place and in one pass."""
         slot, request = self._receives[0]
         wait_all(request)
         wait_all(*self._sends[0])
         self._sends.popleft()
-        take = self._routes.received[0].targets[0][1]
-        around = short_row(self._rows[0, column], slot[np.newaxis], float(self._routes.weights[0, 0]), [take])
-        around.mix()
+        weight = self._routes.received[0].targets[0][1]
+        kernel = short_row(
+            self._rows[0, column], slot[np.newaxis], float(self._routes.weights[0, 0]), [weight]
+        )
+        kernel.mix()
         self._receives.popleft()
-        self._expect()
+        self._post_receive()
 
     def _mix_several(self, column: slice) -> None:
         block, mixed = self._rows[:, column], self._mixed[:, : length(column)]
@@ -188,16 +197,16 @@ class _Mixing:
                 np.multiply(slot if arrived else block[row], weight, out=product)
                 np.add(mixed[row], product, out=mixed[row])
             self._receives.popleft()
-            self._expect()
+            self._post_receive()
         wait_all(*self._sends[0])
         self._sends.popleft()
-        if len(self._good) == len(block):
+        if len(self._finite_rows) == len(block):
             block[:] = mixed
         else:
-            block[self._good] = mixed[self._good]
+            block[self._finite_rows] = mixed[self._finite_rows]
 
     def _mix_inside(self, block: Floats, out: Floats) -> None:
-        """out = weights @ block, for the good rows."""
+        """Compute out = weights @ block among the hosted rows that are finite."""
         if len(block) == 1:
             np.multiply(block, self._weights[0, 0], out=out)
         elif self._sources is None:
@@ -210,14 +219,15 @@ class _Mixing:
 def compare_lengths(
     transport: Transport, routes: Routes, n: int, itemsize: int, longest: int = UNASKED
 ) -> int:
-    """Tells the neighbours that this rank's rows have ``n`` elements, before long ones are on their way, and
-    returns the bytes sent. An error after the fact is not enough: Open MPI 5.0.11 writes a message of more
-    than 4 KB to its end, also where the buffer posted for it is shorter; and a rank could wait for more
-    pieces of a row than there are.
+    """Check that the neighbours' rows also have ``n`` elements of ``itemsize`` bytes. Return the bytes sent.
 
-    To be called by whoever has longer rows than are sent without it. ``longest``: the bytes of the longest
-    message with which a neighbour may begin that does not call it. Raises :class:`TransportError` where a
-    neighbour's rows are others.
+    Call this before sending rows longer than ``UNASKED``. Detecting a mismatch afterwards is too late: Open
+    MPI 5.0.11 writes a message of more than 4 KB in full even if the receive buffer is shorter, and a rank
+    could wait for segments that do not exist. ``longest`` is the largest first message, in bytes, that a
+    neighbour may send if it skips this check.
+
+    Raises:
+        TransportError: If a neighbour's rows have another length or item size.
     """
     mine = np.frombuffer(_LENGTH.pack(n, itemsize), np.uint8)
     theirs = {source.rank: np.zeros(max(UNASKED, longest), np.uint8) for source in routes.received}
@@ -233,11 +243,11 @@ def compare_lengths(
     return mine.nbytes * len(targets)
 
 
-def _kept_by_takers(weights: NDArray[np.float64], sound: list[bool]) -> NDArray[np.float64]:
-    """``weights`` (B, B) with those of rows that are not ``sound`` kept by their takers."""
-    if all(sound):
+def _without_non_finite(weights: NDArray[np.float64], finite: list[bool]) -> NDArray[np.float64]:
+    """Return ``weights`` (B, B) with the weight of each non-finite row moved to its receivers' diagonals."""
+    if all(finite):
         return weights
-    kept, bad = weights.copy(), np.flatnonzero(~np.array(sound))
-    kept[np.diag_indices(len(kept))] += kept[:, bad].sum(1)
-    kept[:, bad] = 0
-    return kept
+    adjusted, bad = weights.copy(), np.flatnonzero(~np.array(finite))
+    adjusted[np.diag_indices(len(adjusted))] += adjusted[:, bad].sum(1)
+    adjusted[:, bad] = 0
+    return adjusted

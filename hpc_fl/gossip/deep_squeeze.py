@@ -20,13 +20,14 @@ from hpc_fl.state import PartyStates
 
 
 class DeepSqueezeMixer(EncodedMixer):
-    """DeepSqueeze, for any codec, and for matrices that change from round to round.
+    """DeepSqueeze gossip, which works with any codec and with time-varying mixing matrices.
 
-    Rows come near to each other (to a tenth of a normal row's length with top-k 10% or signs), and no
-    further: what is lost is lost of the models, not of their differences, which :class:`ChocoMixer` sends.
+    The nodes reach only approximate consensus (about a tenth of a Gaussian row's norm with top-k 10% or
+    signs), because the models themselves are compressed. :class:`ChocoMixer` compresses differences instead.
+    The step size eta defaults to :func:`hpc_fl.gossip.steps.usual_eta`. The mixer holds one residual (n,) per
+    node, which stays unchanged when the node's row is not finite.
 
-    The step eta is by default :func:`hpc_fl.gossip.steps.usual_eta`. Keeps a residual (n,) for each node,
-    which stays as it is when the node is left out.
+    The arguments are those of :class:`EncodedMixer`.
     """
 
     name: ClassVar[str] = "squeeze"
@@ -43,11 +44,11 @@ class DeepSqueezeMixer(EncodedMixer):
         return detached(self._feedback.encode(node, round_, x), x)
 
     def state(self) -> PartyStates:
-        """The residual of each node hosted here, as :class:`ErrorFeedback` keeps it."""
+        """Return the error-feedback state of each hosted node."""
         return self._feedback.state()
 
     def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:
-        """See :meth:`Mixer.restore`. The tensors are copied."""
+        """Load copies of the hosted nodes' residuals from a result of :meth:`state`."""
         mine = {node: state[node] for node in self._nodes if node in state}
         self._feedback.restore(
             {node: {name: kept.clone() for name, kept in of.items()} for node, of in mine.items()}

@@ -1,4 +1,4 @@
-"""Gossip of rows as they are: x_i <- sum_j w_ij x_j.
+"""Uncompressed gossip: x_i <- sum_j w_ij x_j.
 
 Nedic, Ozdaglar: Distributed Subgradient Methods for Multi-Agent Optimization, IEEE TAC 2009; Lian et al.: Can
 Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017.
@@ -20,17 +20,22 @@ from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import MixingMatrix
 
-_MOST: Final = 8
-"""Messages, each way, up to which an exchange is prepared: each of them holds memory."""
+_MAX_PERSISTENT_MESSAGES: Final = 8
+"""The most messages in each direction for which a persistent exchange is set up. Each holds memory."""
 
 
 class DenseMixer(Mixer):
-    """4n bytes for each row and each other rank that hosts a taker of it; see :class:`Mixer`.
+    """Uncompressed gossip of float32 or float64 rows.
 
-    Rows of float32 or float64. ``segment``, and the memory held: see :class:`SegmentMixer`.
-    Rows on a GPU travel
-    by way of the host. Raises :class:`TransportError` on every rank where the lengths or the dtypes of rows
-    differ in the first call, naming them and the ranks.
+    Each row is sent once to every other rank that hosts one of its neighbours. GPU rows are staged through
+    host memory. If ranks differ in row length or dtype in the first call, every rank raises a
+    :class:`TransportError` that names them.
+
+    Args:
+        transport: The ranks. The mixer uses a duplicate.
+        ledger: Counts the bytes sent.
+        placement: The nodes that each rank hosts.
+        segment: The pipeline segment size in bytes. None selects it as :class:`SegmentMixer` describes.
     """
 
     name: ClassVar[str] = "dense"
@@ -41,7 +46,7 @@ class DenseMixer(Mixer):
     ) -> None:
         super().__init__(transport, ledger, placement)
         self._columns = SegmentMixer(self._transport, max(map(len, placement)), segment)
-        self._prepared: dict[int, _Prepared] = {}
+        self._prepared: dict[int, _PersistentGossip] = {}
 
     def mix(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> tuple[int, ...]:
         # No other matrix can have this id while the prepared exchange holds this one.
@@ -67,54 +72,54 @@ class DenseMixer(Mixer):
         """Mix host rows. ``persistent`` says that the next call may use the same memory."""
         array = rows.detach().numpy()
         nbytes = array.itemsize * array.shape[1]
-        as_agreed = self._agree_once({"dtype": rows.dtype, "elements of a row": rows.shape[1]})
-        unasked = as_agreed or nbytes <= UNASKED
-        if not unasked:
-            asked = (array.shape[1], array.itemsize, self._columns.segment)
-            self._ledger.add("headers", compare_lengths(self._transport, routes, *asked))
-        sound = [all_finite(row) for row in array]
-        outgoing = [row if good else None for row, good in zip(array, sound, strict=True)]
-        self._columns.mix(routes, array, outgoing, sound)
-        if persistent and unasked and len(array) == 1 and 0 < nbytes <= self._columns.short:
+        same_as_first_call = self._agree_once({"dtype": rows.dtype, "elements of a row": rows.shape[1]})
+        skip_length_check = same_as_first_call or nbytes <= UNASKED
+        if not skip_length_check:
+            lengths = (array.shape[1], array.itemsize, self._columns.segment)
+            self._ledger.add("headers", compare_lengths(self._transport, routes, *lengths))
+        finite = [all_finite(row) for row in array]
+        outgoing = [row if good else None for row, good in zip(array, finite, strict=True)]
+        self._columns.mix(routes, array, outgoing, finite)
+        if persistent and skip_length_check and len(array) == 1 and 0 < nbytes <= self._columns.short:
             self._prepare_next(array[0], routes)
-        self._ledger.add("gossip", sum(nbytes * len(sent.ranks) for sent in routes.sent if sound[sent.row]))
-        return self._left_out(sound)
+        self._ledger.add("gossip", sum(nbytes * len(sent.ranks) for sent in routes.sent if finite[sent.row]))
+        return self._left_out(finite)
 
     def _prepare_next(self, row: NDArray[Any], routes: Routes) -> None:
-        """Prepares the next call with this row and matrix, where few messages leave and arrive."""
-        if not 0 < max(routes.leaving, len(routes.received)) <= _MOST:
+        """Set up a persistent exchange for later calls with this row and matrix, if the degree is small."""
+        if not 0 < max(routes.leaving, len(routes.received)) <= _MAX_PERSISTENT_MESSAGES:
             return
         if len(self._prepared) >= REMEMBERED:
             self._forget_prepared()
         if old := self._prepared.pop(id(routes.matrix), None):
             old.close()
-        self._prepared[id(routes.matrix)] = _Prepared(self._transport, routes, row)
+        self._prepared[id(routes.matrix)] = _PersistentGossip(self._transport, routes, row)
 
     def _forget_prepared(self) -> None:
         while self._prepared:
             self._prepared.popitem()[1].close()
 
 
-class _Prepared:
-    """x <- w_ii x + w_ij x_j + ... for the only row of a rank, ``row`` (n,), which stays in its place.
+class _PersistentGossip:
+    """A persistent gossip exchange for a rank's only ``row`` (n,), at a fixed address.
 
-    An exchange of a few kilobytes takes as long as what is done around it, so that all that can be known
-    before is worked out once. On the wire it is what :class:`SegmentMixer` sends: a neighbour may do either.
+    For a few kilobytes the set-up costs as much as the messages, so it is done once. The messages are those
+    of :class:`SegmentMixer`, so neighbours may use either path.
     """
 
-    __slots__ = ("_address", "_elements", "_exchange", "_mix", "_ready", "_travel", "matrix", "nbytes")
+    __slots__ = ("_address", "_elements", "_exchange", "_mix", "_ready", "_transfer", "matrix", "nbytes")
 
     def __init__(self, transport: Transport, routes: Routes, row: NDArray[Any]) -> None:
-        slots, beside = beside_neighbours(row, routes)
+        slots, kernel = beside_neighbours(row, routes)
         self._exchange = transport.persistent(
             [(row, rank) for sent in routes.sent for rank in sent.ranks],
             [(slot, source.rank) for slot, source in zip(slots, routes.received, strict=True)],
             TAG,
             "empty",
         )
-        self._ready, self._travel, self._mix = beside.ready, self._exchange.run, beside.mix
+        self._ready, self._transfer, self._mix = kernel.ready, self._exchange.run, kernel.mix
         self.matrix, self.nbytes = routes.matrix, row.nbytes * routes.leaving
-        # The row's memory is held here, so that nothing else can come to lie at its address.
+        # The row's memory is held here, so no other tensor can be allocated at its address.
         self._address, self._elements = row.ctypes.data, row.size
 
     def holds(self, rows: Tensor) -> bool:
@@ -123,13 +128,13 @@ class _Prepared:
         return plain and rows.data_ptr() == self._address and rows.numel() == self._elements
 
     def run(self) -> bool:
-        """Mixes the row; returns False, with nothing sent, where the row is not finite."""
+        """Mix the row and return True, or return False without sending if the row is not finite."""
         if not self._ready():
             return False
-        self._travel()
+        self._transfer()
         self._mix()
         return True
 
     def close(self) -> None:
-        """Frees what the transport prepared."""
+        """Free the persistent requests."""
         self._exchange.close()

@@ -1,4 +1,4 @@
-"""Gossip of encoded rows: a payload a node, sent once to every rank that needs it.
+"""Compressed gossip: each node's payload is sent once to every rank that needs it.
 
 In difference form, x_i += sum_j w_ij (Q(x_j) - Q(x_i)): Carli, Fagnani, Frasca, Zampieri: Gossip Consensus
 Algorithms via Quantized Communication, Automatica 2010 (the form that keeps the mean); Aysal, Coates, Rabbat:
@@ -26,26 +26,34 @@ from hpc_fl.gossip.routes import Placement, Received, Routes
 from hpc_fl.telemetry.ledger import Ledger
 
 _POSTED: Final = 4
-"""Receives under way at once."""
+"""The number of receives in flight at a time."""
 
-Takers = tuple[tuple[int, float], ...]
-"""Rows here that take of a payload, and their weights."""
+Receivers = tuple[tuple[int, float], ...]
+"""The (row, weight) pairs of the hosted rows that receive a payload."""
 
 Step = float | Literal["codec"] | None
-"""How far a node goes towards its neighbours in a call, above 0, 1 at most; None: the mixer chooses it;
-"codec": by the codec, whatever the graph.
-"""
+"""The consensus step size, in (0, 1]. None lets the mixer choose; "codec" chooses by the codec alone."""
 
 
 class EncodedMixer(Mixer):
-    """A mixer of what rows decode to; see :class:`Mixer`.
+    """The base class of the mixers that send compressed rows.
 
-    ``codec.nbytes(n)`` bytes, or less, for each row and each other rank that hosts a taker of it. Holds a few
-    received payloads at a time, whatever the number of sources, and those of the rows hosted here.
+    Each row costs at most ``codec.nbytes(n)`` bytes for every other rank that hosts one of its neighbours.
+    The mixer holds the payloads of the hosted rows and a few received ones, whatever the number of sources.
 
-    Raises :class:`CodecError` for a codec or rows that cannot be encoded and for another step; on every rank
-    :class:`TransportError` where codecs or lengths of rows differ in the first call, naming them and the
-    ranks; on the rank that finds it :class:`WireError`, naming the sender of a message that cannot be read.
+    Mixing raises :class:`CodecError` if the rows cannot be encoded, and :class:`WireError`, naming the
+    sender, on a rank that receives an invalid message. If ranks differ in codec or row length in the first
+    call, every rank raises a :class:`TransportError` that names them.
+
+    Args:
+        transport: The ranks. The mixer uses a duplicate.
+        ledger: Counts the bytes sent.
+        placement: The nodes that each rank hosts.
+        codec: The compression of the rows.
+        step: The consensus step size. See :data:`Step`.
+
+    Raises:
+        CodecError: If ``step`` is outside (0, 1].
     """
 
     def __init__(
@@ -60,7 +68,7 @@ class EncodedMixer(Mixer):
         ranks = {sent.row: sent.ranks for sent in routes.sent}
         sends: list[Request] = []
         own: list[Payload | None] = []
-        # After this no payload can be longer than the memory for it.
+        # This check ensures that no payload exceeds its receive buffer.
         self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
         self._prepare(rows, routes, round_)
         with on_device(as_array(rows[0]) if rows.is_cuda and len(rows) else None), kept_if_it_fails(sends):
@@ -79,43 +87,47 @@ class EncodedMixer(Mixer):
         return self._left_out([payload is not None for payload in own])
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> None:
-        """Prepares for these rows; raises the errors that can be known before anything is sent."""
+        """Set up state for these rows, and raise any error that can be detected before sending."""
 
     @abstractmethod
     def _encode(self, node: int, x: Tensor, round_: int) -> Payload:
-        """The payload of a node's row, sharing no memory with it. Raises :class:`NotFiniteError`."""
+        """Encode a node's row into a payload with its own memory. Raise NotFiniteError on NaN or infinity."""
 
     def _apply(
         self, rows: Tensor, routes: Routes, own: list[Payload | None], arrivals: "IncomingPayloads"
     ) -> None:
-        """x_i += step * sum_j w_ij (C_j - C_i), where C_i is what the payload of node i decodes to.
+        """Apply x_i += step * sum_j w_ij (C_j - C_i), where C_i is the decoded payload of node i.
 
-        Computed as sum_j w_ij C_j - (1 - w_ii) C_i, which keeps the sum over the nodes where the columns of
-        the matrix sum to one, whether or not its rows do. For a node that is left out its takers use C_i.
+        The sum is computed as sum_j w_ij C_j - (1 - w_ii) C_i. This preserves the total over the nodes
+        whenever the matrix is column-stochastic. Receivers substitute their own C_i for a non-finite
+        neighbour.
         """
         arrays, step = [as_array(row) for row in rows], self.step or 0.0
         read = [p if p is None else self.codec.read(p, x) for p, x in zip(own, arrays, strict=True)]
 
-        def take(reading: Reading | None, takers: Takers) -> None:
-            for row, weight in takers:
+        def take(reading: Reading | None, receivers: Receivers) -> None:
+            for row, weight in receivers:
                 mine = read[row]
                 if mine is not None:
                     (reading or mine).add(step * weight, arrays[row])
 
-        # What is given away leaves first, so that no sum on the way is larger than the terms of the mean.
+        # Subtract the outgoing share first, so that no partial sum exceeds the terms of the mean.
         for row, mine in enumerate(read):
             if mine is not None:
                 mine.add(step * (routes.weights[row, row] - 1.0), arrays[row])
-        for reading, takers in zip(read, routes.inside, strict=True):
-            take(reading, takers)
-        for takers, reading in arrivals.readings():
-            take(reading, takers)
+        for reading, receivers in zip(read, routes.inside, strict=True):
+            take(reading, receivers)
+        for receivers, reading in arrivals.readings():
+            take(reading, receivers)
 
 
 class DirectMixer(EncodedMixer):
-    """Encodes the rows as they are now, for codecs that lose little or are right on average. Keeps nothing.
+    """Stateless compressed gossip, for codecs that are unbiased or nearly lossless.
 
-    Raises :class:`CodecError` for a codec that needs error feedback.
+    The arguments are those of :class:`EncodedMixer`, and the step size is 1.
+
+    Raises:
+        CodecError: If the codec needs error feedback.
     """
 
     name: ClassVar[str] = "direct"
@@ -123,7 +135,7 @@ class DirectMixer(EncodedMixer):
     def __init__(self, transport: Transport, ledger: Ledger, placement: Placement, codec: Codec) -> None:
         if codec.needs_feedback:
             raise CodecError(
-                f"direct gossip: {codec.name} loses too much without memory; use CHOCO or DeepSqueeze for it"
+                f"direct gossip: {codec.name} needs error feedback; use CHOCO or DeepSqueeze for it"
             )
         super().__init__(transport, ledger, placement, codec, 1.0)
 
@@ -132,7 +144,7 @@ class DirectMixer(EncodedMixer):
 
 
 class IncomingPayloads:
-    """The payloads on their way here, in the order of ``routes.received``."""
+    """The incoming payloads of one gossip step, received in the order of ``routes.received``."""
 
     def __init__(self, transport: Transport, codec: Codec, routes: Routes, rows: Tensor) -> None:
         self._transport, self.codec, self._rows, self._n = transport, codec, rows, rows.shape[1]
@@ -140,22 +152,25 @@ class IncomingPayloads:
         self._expected = deque(routes.received)
         self._posted: deque[tuple[Received, Arrival]] = deque()
         for _ in range(_POSTED):
-            self._expect()
+            self._post_receive()
 
-    def _expect(self) -> None:
+    def _post_receive(self) -> None:
         if self._expected:
             source = self._expected.popleft()
             arrival = Arrival.expect(self._transport, source.rank, self._n, self._nbytes)
             self._posted.append((source, arrival))
 
-    def readings(self) -> Iterator[tuple[Takers, Reading | None]]:
-        """Each payload when it has arrived, None for a row that was not finite. Raises WireError."""
+    def readings(self) -> Iterator[tuple[Receivers, Reading | None]]:
+        """Yield the receivers and the :class:`Reading` of each payload as it arrives.
+
+        The reading is None if the sender's row was not finite. An invalid payload raises :class:`WireError`.
+        """
         while self._posted:
             source, arrival = self._posted[0]
             wait_all(arrival)
             payload = arrival.payload()
             self._posted.popleft()
-            self._expect()
+            self._post_receive()
             if payload is None:
                 yield source.targets, None
                 continue

@@ -1,13 +1,13 @@
-"""Two levels of gossip: an allreduce inside each group of nodes, a mixer between the groups.
+"""Hierarchical gossip: an allreduce inside each group of nodes, and gossip between the groups.
 
-Of two groups over three ranks, the second on one rank alone::
+For example, with two groups on three ranks::
 
     rank 0   node 0 \\                                          / node 0
                      sum -> mean of group 0                    /
     rank 1   node 1 /            |   <- inner mixer ->  mixed  \\ node 1
     rank 2   nodes 2, 3 -> mean of group 1                     -> nodes 2, 3
 
-With G the weights between groups that is w_ij = G[g(i), g(j)] / size(g(j)); see
+If G holds the weights between groups, then w_ij = G[g(i), g(j)] / size(g(j)); see
 :mod:`hpc_fl.topology.hierarchy`.
 """
 
@@ -39,7 +39,7 @@ _CLOSE: Final = 1e-9
 
 @dataclass(frozen=True)
 class _Span:
-    """This rank's group that lies on several ``ranks``; ``collective`` adds its rows up over them."""
+    """This rank's group that spans several ``ranks``. ``collective`` sums the group's rows over them."""
 
     group: int
     ranks: Transport
@@ -48,15 +48,22 @@ class _Span:
 
 
 class HierarchicalMixer(Mixer):
-    """The two levels drawn above, for matrices that :func:`hpc_fl.topology.hierarchical` makes.
+    """Two-level gossip, for mixing matrices built by :func:`hpc_fl.topology.hierarchical`.
 
-    ``groups``: every node in one. A group may lie on one rank or on several. A rank may host any number of
-    the former, but nodes of only one of the latter: a :class:`TransportError` names it otherwise. ``inner``:
-    makes the mixer of the groups' means, each hosted where the group's first node is. ``inside``: makes the
-    allreduce of a group over its ranks.
+    A non-finite row is excluded from its group's mean. The ledger counts the sums as "allreduce" and the
+    results that leaders send back as "broadcast", in addition to the traffic of the inner mixer.
 
-    A row that is not finite is left out of its group's mean. The ledger counts the sums as "allreduce", what
-    a leader sends back as "broadcast", and what the inner mixer sends.
+    Args:
+        transport: The ranks. The mixer uses a duplicate.
+        ledger: Counts the bytes sent.
+        placement: The nodes that each rank hosts.
+        groups: A partition of the nodes. A rank may host any number of whole groups, but may take part in
+            only one group that spans several ranks.
+        inner: Builds the mixer of the group means. Each mean is hosted with its group's first node.
+        inside: Builds the allreduce of a group that spans several ranks.
+
+    Raises:
+        TransportError: If ``groups`` is not a partition, or a rank is in two groups that span ranks.
     """
 
     name: ClassVar[str] = "hierarchical"
@@ -93,7 +100,7 @@ class HierarchicalMixer(Mixer):
         leaders: Sequence[int],
         inside: Callable[[Transport, Ledger], Collective],
     ) -> _Span | None:
-        """The group over several ranks that this rank is part of. Every rank must call it."""
+        """Set up this rank's multi-rank group, or return None if it has none. Every rank must call this."""
         wide = [g for g, of in enumerate(ranks) if len(of) > 1]
         for rank in range(self._transport.size):
             several = [g for g in wide if rank in ranks[g]]
@@ -111,11 +118,11 @@ class HierarchicalMixer(Mixer):
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
         between, present = self._levels(routes.matrix)
-        sound = [all_finite(row) for row in rows.detach()]
-        takers = {
-            g: [b for b in of if sound[b] and self._nodes[b] in present[g]] for g, of in self._rows.items()
+        finite = [all_finite(row) for row in rows.detach()]
+        members = {
+            g: [b for b in of if finite[b] and self._nodes[b] in present[g]] for g, of in self._rows.items()
         }
-        sums = {g: self._sum(rows, takers[g], g) for g in self._here}
+        sums = {g: self._sum(rows, members[g], g) for g in self._here}
         means = layout_of(rows).empty(len(self._led), dtype=rows.dtype)
         for g, mean in zip(self._led, means, strict=True):
             # The mean of no rows is 0 / 0. It is not finite, so the inner mixer does not send it.
@@ -123,25 +130,27 @@ class HierarchicalMixer(Mixer):
         self._inner.mix(means, between, round_)
         mixed = dict(zip(self._led, means, strict=True))
         if self._span is not None:
-            mixed[self._span.group] = self._spread(mixed.get(self._span.group), sums[self._span.group][:-1])
+            mixed[self._span.group] = self._broadcast_mean(
+                mixed.get(self._span.group), sums[self._span.group][:-1]
+            )
         for g in self._here:
-            for b in takers[g]:
+            for b in members[g]:
                 rows[b].copy_(mixed[g])
-        return self._left_out(sound)
+        return self._left_out(finite)
 
-    def _sum(self, rows: Tensor, takers: Sequence[int], group: int) -> Tensor:
-        """Return the sum of the rows ``takers`` divided by the group size, then their count: (n + 1,)."""
+    def _sum(self, rows: Tensor, members: Sequence[int], group: int) -> Tensor:
+        """Return the sum of the rows ``members`` divided by the group size, then their count: (n + 1,)."""
         layout = layout_of(rows) + DeviceLayout.of([(1, parts_of(rows)[-1].device)])
         total = layout.zeros(dtype=rows.dtype)
-        for b in takers:
+        for b in members:
             total[:-1].add_(rows[b], alpha=1 / len(self._groups[group]))
-        total[-1].fill_(len(takers))
+        total[-1].fill_(len(members))
         if self._span is not None and self._span.group == group:
             self._span.collective.allreduce(total)
         return total
 
-    def _spread(self, mixed: Tensor | None, memory: Tensor) -> Tensor:
-        """On every rank of the group the ``mixed`` mean, which only the leader has; else None."""
+    def _broadcast_mean(self, mixed: Tensor | None, memory: Tensor) -> Tensor:
+        """Broadcast the leader's ``mixed`` mean (None on other ranks) into ``memory`` within the group."""
         assert self._span is not None
         if mixed is not None:
             memory.copy_(mixed)
@@ -150,11 +159,11 @@ class HierarchicalMixer(Mixer):
         return memory
 
     def agree(self, values: Tensor) -> None:
-        """See :meth:`Mixer.agree`: then all means are ``values`` too."""
+        """Tell the inner mixer that every group mean equals ``values``. See :meth:`Mixer.agree`."""
         self._inner.agree(values)
 
     def state(self) -> PartyStates:
-        """What the inner mixer keeps, under the first node of each group."""
+        """Return the inner mixer's state, keyed by the first node of each group."""
         return {self._groups[g][0]: kept for g, kept in self._inner.state().items()}
 
     def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:
@@ -172,9 +181,10 @@ class HierarchicalMixer(Mixer):
 
 
 def _levels(groups: Groups, matrix: MixingMatrix) -> tuple[MixingMatrix, Groups]:
-    """The matrix between ``groups`` that stands for a matrix of nodes, and the nodes present in each.
+    """Return the group-level matrix of a node-level ``matrix``, and the participating nodes of each group.
 
-    Raises :class:`TransportError` for a matrix that is not one of these groups.
+    Raises:
+        TransportError: If the matrix is not hierarchical over ``groups``.
     """
     present = tuple(tuple(i for i in group if dict(matrix.rows[i]) != {i: 1.0}) for group in groups)
     between = contracted(matrix, present)
@@ -182,7 +192,7 @@ def _levels(groups: Groups, matrix: MixingMatrix) -> tuple[MixingMatrix, Groups]
     for i, (given, made) in enumerate(zip(matrix.rows, rows, strict=True)):
         if any(abs(given.get(j, 0.0) - made.get(j, 0.0)) > _CLOSE for j in given.keys() | made.keys()):
             raise TransportError(
-                f"mixing matrix: node {i} does not take the same of all nodes of a group, as its own group "
-                "does; use hpc_fl.topology.hierarchical with these groups"
+                f"mixing matrix: the weights of node {i} are not uniform within each group, or differ from "
+                "those of its own group; use hpc_fl.topology.hierarchical with these groups"
             )
     return between, present

@@ -1,4 +1,4 @@
-"""Mixing with neighbours: rows of nodes -> the same rows, mixed by one step of a topology."""
+"""The base class of the gossip mixers."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -18,20 +18,25 @@ from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import MixingMatrix
 
 MixingHandle: TypeAlias = Running[tuple[int, ...]]
-"""A mixing under way; its result are the nodes hosted here that were left out."""
+"""The handle of a gossip step in flight. Its result is the hosted nodes whose rows were not finite."""
 
 
 class Mixer(ABC):
-    """Mixes one buffer of every node with those of its neighbours, encoded on the way or not.
+    """Averages one buffer of every node with its neighbours' buffers, according to a mixing matrix.
 
-    Every rank must make the same calls in the same order, with the same matrices, and make the mixer itself.
-    Only ranks that host neighbours exchange messages. The exceptions: in the first call of most mixers all
-    ranks check that they agree (16 bytes from each rank to each other one), and CHOCO measures its step. A
-    row that is not finite reaches nobody: its neighbours keep its weight themselves, and it stays as it was.
+    Every rank must construct the mixer and make the same calls, in the same order and with the same matrices.
+    Only ranks that host neighbours exchange messages, with two exceptions: most mixers check in the first
+    call that all ranks are consistent (16 bytes from each rank to every other), and CHOCO measures its step
+    size. A non-finite row is not sent and stays unchanged; its neighbours add its weight to their
+    self-weight.
 
-    The mixer works on a duplicate of ``transport``. The ledger counts rows and payloads as "gossip", what is
-    around payloads and all else as "headers". Raises :class:`TransportError` for an impossible placement, for
-    a matrix of other nodes, and for rows that are not contiguous (B, n) of one of the ``dtypes``.
+    Args:
+        transport: The ranks. The mixer uses a duplicate.
+        ledger: Counts rows and payloads as "gossip", and all other bytes as "headers".
+        placement: The nodes that each rank hosts.
+
+    Raises:
+        TransportError: If the placement is invalid.
     """
 
     name: ClassVar[str]
@@ -46,15 +51,29 @@ class Mixer(ABC):
         self._agreed: Mapping[str, object] | None = None
 
     def mix(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> tuple[int, ...]:
-        """Overwrites ``rows`` (B, n), one for each node hosted here in their order, by the mixed ones.
-        Returns the nodes hosted here that were left out as not finite. Every rank must call it.
+        """Run one gossip step in place. Every rank must call this.
+
+        Args:
+            rows: A contiguous (B, n) tensor with one row per hosted node, in node order.
+            matrix: The mixing matrix over all nodes.
+            round_: The round number, which seeds stochastic codecs.
+
+        Returns:
+            The hosted nodes that were excluded because their rows are not finite.
+
+        Raises:
+            TransportError: If ``rows`` has the wrong shape, layout or dtype, or ``matrix`` the wrong size.
         """
         routes = self._checked(rows, matrix)
         return self._lane.run(lambda: self._mix(rows, routes, round_))
 
     def start(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> MixingHandle:
-        """Starts :meth:`mix`; ``rows`` must not be touched before ``wait()`` has returned. Every rank must
-        call it. Raises :class:`TransportError` where MPI was started without MPI_THREAD_MULTIPLE.
+        """Start :meth:`mix` in the background and return its handle. Every rank must call this.
+
+        Do not touch ``rows`` until the handle's ``wait()`` has returned.
+
+        Raises:
+            TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
         """
         check_threads(self._transport, f"{self.name} gossip")
         routes = self._checked(rows, matrix)
@@ -73,11 +92,13 @@ class Mixer(ABC):
 
     @abstractmethod
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
-        """Overwrites the rows by the mixed ones; returns the nodes left out."""
+        """Mix the rows in place and return the hosted nodes that were excluded as non-finite."""
 
     def _agree_once(self, facts: Mapping[str, object]) -> bool:
-        """Raises :class:`TransportError` on every rank where ranks come to their first call with different
-        facts. Returns whether these are still the facts of that call.
+        """Return whether ``facts`` equal those of the first call.
+
+        The first call compares them across ranks, and raises :class:`TransportError` everywhere on a
+        mismatch.
         """
         if self._agreed is None:
             compare(self._transport, {"collective": f"{self.name} gossip", **facts})
@@ -85,24 +106,24 @@ class Mixer(ABC):
             self._agreed = facts
         return facts == self._agreed
 
-    def _left_out(self, sound: list[bool]) -> tuple[int, ...]:
-        """The nodes hosted here whose rows are not ``sound``."""
-        return tuple(node for node, good in zip(self._nodes, sound, strict=True) if not good)
+    def _left_out(self, finite: list[bool]) -> tuple[int, ...]:
+        """Return the hosted nodes whose rows are not finite."""
+        return tuple(node for node, good in zip(self._nodes, finite, strict=True) if not good)
 
-    def agree(self, values: Tensor) -> None:  # noqa: B027 - most keep nothing
-        """Says that all nodes hold ``values`` (n,) now, the same bits everywhere. Every rank must call it."""
+    def agree(self, values: Tensor) -> None:  # noqa: B027 - most are stateless
+        """Declare that all nodes now hold bitwise identical ``values`` (n,). Every rank must call this."""
 
     def state(self) -> PartyStates:
-        """What is kept for the nodes hosted here: the tensors themselves, which the next call may change."""
+        """Return the mixer's state for each hosted node. The next call may modify the returned tensors."""
         return {}
 
-    def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:  # noqa: B027 - most keep nothing
-        """The inverse of :meth:`state`, for the nodes hosted here now; other nodes' states are ignored."""
+    def restore(self, state: Mapping[int, Mapping[str, Tensor]]) -> None:  # noqa: B027 - most are stateless
+        """Load a result of :meth:`state`. States of nodes that this rank does not host are ignored."""
 
-    def reset(self) -> None:  # noqa: B027 - most keep nothing
-        """Forgets what was kept of neighbours, as every rank must when nodes come or go."""
+    def reset(self) -> None:  # noqa: B027 - most are stateless
+        """Discard all state about neighbours. Every rank must call this when nodes join or leave."""
 
     def close(self) -> None:
-        """Waits for what is under way and frees the transport (collective)."""
+        """Wait for steps in flight and free the transport. Every rank must call this."""
         self._lane.close()
         self._transport.close()

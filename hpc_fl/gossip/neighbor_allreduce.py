@@ -35,12 +35,16 @@ _NO_MATRIX = MixingMatrix(())
 
 
 class NeighborAllreduce:
-    """The sum above for many calls, dense or with buffers encoded by ``codec``. Making one is collective.
+    """A reusable weighted sum over neighbouring ranks, which are named in each call.
 
-    Works on a duplicate of ``comm``, a transport or a communicator. Holds as much as
-    :class:`SegmentMixer` does,
-    and a scaled copy (n,) for each weight other than 1 in ``dst_weights``. There is no error feedback: for
-    codecs that lose much, mixers are better. The ledger counts "gossip" and "headers".
+    Every rank must construct it. It holds the buffers of a :class:`SegmentMixer`, plus a scaled copy (n,) for
+    each distinct weight other than 1 in ``dst_weights``.
+
+    Args:
+        comm: The ranks, as a transport or a communicator. A duplicate is used.
+        codec: The compression of the messages, or None. There is no error feedback, so use
+            :func:`hpc_fl.gossip.mixing` for aggressive compression.
+        ledger: Counts the bytes sent as "gossip" and "headers".
     """
 
     def __init__(self, comm: Ranks, codec: Codec | None = None, *, ledger: Ledger | None = None) -> None:
@@ -58,18 +62,24 @@ class NeighborAllreduce:
         dst_weights: Destinations,
         check: bool = False,
     ) -> None:
-        """Overwrites ``buffer``, a contiguous torch tensor or NumPy array of float32 (or float64, without a
-        codec) of any shape, by the sum.
+        """Replace ``buffer`` by the weighted sum of itself and the buffers of its source ranks.
 
-        ``src_weights``: the weights of the ranks that send here; ``dst_weights``: the ranks that this one
-        sends to, with weights or as a list; ``self_weight``: None for 1 less the sum of ``src_weights``. Each
-        rank must name those that name it. Ranks without neighbours need not call, unless with ``check``:
-        then every rank must, and each raises a :class:`TransportError` that names the ranks where a message
-        has no receive, a receive no message, or where shapes, dtypes or codecs differ.
+        Sources and destinations must match across ranks. A rank without neighbours need not call this, unless
+        ``check`` is set. A non-finite buffer is not sent and stays unchanged; its receivers add its weight to
+        their self-weight.
 
-        A buffer that is not finite reaches nobody and stays as it is; its takers keep its weight themselves.
-        Raises :class:`TransportError` for other buffers and for ranks that are not other ranks;
-        :class:`CodecError`; :class:`WireError`, naming the sender.
+        Args:
+            buffer: A contiguous tensor or NumPy array of any shape: float32, or float64 without a codec.
+            self_weight: The weight of this rank's buffer. None means 1 minus the sum of ``src_weights``.
+            src_weights: The weight of each rank that sends to this one.
+            dst_weights: The ranks to send to, as a list or with a factor for each.
+            check: Whether to verify first that all sends and receives match, and that shapes, dtypes and
+                codecs are equal. Every rank must then call this.
+
+        Raises:
+            TransportError: If the buffer or a rank number is invalid, or, on every rank, if ``check`` fails.
+            CodecError: If the codec cannot encode the buffer.
+            WireError: If a received message is invalid. The error names the sender.
         """
         call = self._prepared(buffer, self_weight, src_weights, dst_weights)
         self._lane.run(lambda: self._run(buffer, call, check))
@@ -83,22 +93,24 @@ class NeighborAllreduce:
         dst_weights: Destinations,
         check: bool = False,
     ) -> Running[None]:
-        """Starts :meth:`allreduce`; ``buffer`` must not be touched before ``wait()`` has returned. Raises
-        :class:`TransportError` where MPI was started without MPI_THREAD_MULTIPLE.
+        """Start :meth:`allreduce` in the background. Do not touch ``buffer`` until ``wait()`` has returned.
+
+        Raises:
+            TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
         """
         check_threads(self._transport, "neighbor allreduce")
         call = self._prepared(buffer, self_weight, src_weights, dst_weights)
         return self._lane.submit(lambda: self._run(buffer, call, check))
 
     def close(self) -> None:
-        """Waits for what is under way and frees the transport (collective)."""
+        """Wait for calls in flight and free the transport. Every rank must call this."""
         self._lane.close()
         self._transport.close()
 
     def _prepared(
         self, buffer: Any, self_weight: float | None, sources: Mapping[int, float], targets: Destinations
     ) -> tuple[Routes, tuple[float, ...]]:
-        """The routes of one row, of which scaled copies are sent, and the factor of each copy."""
+        """Validate a call. Return its routes and the factor of each scaled copy that is sent."""
         rank, size = self._transport.rank, self._transport.size
         scales = dict(targets) if isinstance(targets, Mapping) else dict.fromkeys(targets, 1.0)
         check_neighbours("src_weights", sources, rank, size)
@@ -123,18 +135,18 @@ class NeighborAllreduce:
         longest = row.nbytes if self._codec is None else self._codec.nbytes(row.size) + ENVELOPE
         if not 0 < longest <= UNASKED:
             self._ledger.add("headers", compare_lengths(self._transport, routes, row.size, row.itemsize))
-        sound = all_finite(row)
-        copies = [(row if s == 1 else row * row.dtype.type(s)) if sound else None for s in scales]
+        finite = all_finite(row)
+        copies = [(row if s == 1 else row * row.dtype.type(s)) if finite else None for s in scales]
         if self._codec is None:
-            self._columns.mix(routes, row[None], copies, [sound])
-            self._ledger.add("gossip", row.nbytes * routes.leaving * sound)
+            self._columns.mix(routes, row[None], copies, [finite])
+            self._ledger.add("gossip", row.nbytes * routes.leaving * finite)
         else:
             self._run_encoded(self._codec, row, copies, routes)
         if isinstance(buffer, Tensor) and (not buffer.is_cpu or isinstance(buffer, MultiDeviceTensor)):
             buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
 
     def _run_encoded(self, codec: Codec, row: Floats, copies: list[Floats | None], routes: Routes) -> None:
-        number, rank, sound = next(self._calls), self._transport.rank, all_finite(row)
+        number, rank, finite = next(self._calls), self._transport.rank, all_finite(row)
         sends: list[Request] = []
         with kept_if_it_fails(sends):
             arrivals = IncomingPayloads(self._transport, codec, routes, torch.from_numpy(row)[None])
@@ -144,9 +156,9 @@ class NeighborAllreduce:
                     payload = None if copy is None else codec.at(number, rank).encode(copy)
                     sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
                 before, own = row.copy(), float(routes.weights[0, 0])
-                row *= row.dtype.type(own) if sound else 1
-                for takers, reading in arrivals.readings():
-                    for _, weight in takers if sound else ():
+                row *= row.dtype.type(own) if finite else 1
+                for receivers, reading in arrivals.readings():
+                    for _, weight in receivers if finite else ():
                         if reading is None:
                             row += row.dtype.type(weight) * before
                         else:
@@ -154,21 +166,21 @@ class NeighborAllreduce:
             wait_all(*sends)
 
     def _check(self, buffer: Any, routes: Routes) -> None:
-        """Raises :class:`TransportError` on all ranks where the calls do not fit (collective)."""
+        """Raise :class:`TransportError` on all ranks if their calls do not match (collective)."""
         what = "neighbor allreduce"
-        facts = {
+        metadata = {
             "collective": what,
             "codec": self._codec,
             "shape": tuple(buffer.shape),
             "dtype": str(buffer.dtype).removeprefix("torch."),
         }
-        compare(self._transport, facts)
+        compare(self._transport, metadata)
         targets = gather_neighbours(self._transport, what, [to for sent in routes.sent for to in sent.ranks])
         sources = gather_neighbours(self._transport, what, [source.rank for source in routes.received])
         sent = {(i, j) for i, of in enumerate(targets) for j in of}
-        due = {(i, j) for j, of in enumerate(sources) for i in of}
-        wrong = [f"rank {i} sends to {j}, which expects nothing" for i, j in sorted(sent - due)]
-        wrong += [f"rank {j} expects {i}, which sends nothing" for i, j in sorted(due - sent)]
+        expected = {(i, j) for j, of in enumerate(sources) for i in of}
+        wrong = [f"rank {i} sends to {j}, which expects nothing" for i, j in sorted(sent - expected)]
+        wrong += [f"rank {j} expects {i}, which sends nothing" for i, j in sorted(expected - sent)]
         if wrong:
             raise TransportError(
                 f"neighbor allreduce: {'; '.join(wrong[:8])}; src_weights of a rank must name those "
@@ -187,12 +199,28 @@ def neighbor_allreduce(
     check: bool = False,
     ledger: Ledger | None = None,
 ) -> None:
-    """One call of :meth:`NeighborAllreduce.allreduce`. Every rank must call it, also without neighbours."""
+    """Replace ``buffer`` by a weighted sum over neighbouring ranks, once.
+
+    Every rank must call this, even without neighbours. For repeated calls use :class:`NeighborAllreduce`.
+
+    Args:
+        buffer: A contiguous tensor or NumPy array: float32, or float64 without a codec.
+        comm: The ranks, as a transport or a communicator.
+        self_weight: The weight of this rank's buffer. None means 1 minus the sum of ``src_weights``.
+        src_weights: The weight of each rank that sends to this one.
+        dst_weights: The ranks to send to, as a list or with a factor for each.
+        codec: The compression of the messages, without error feedback.
+        check: Whether to verify first that the calls of all ranks match.
+        ledger: Counts the bytes sent.
+
+    Raises:
+        TransportError: If the buffer or a rank number is invalid, or ``check`` fails.
+    """
     once = NeighborAllreduce(comm, codec, ledger=ledger)
     once.allreduce(
         buffer, self_weight=self_weight, src_weights=src_weights, dst_weights=dst_weights, check=check
     )
-    once.close()  # not after an error, when other ranks may be elsewhere
+    once.close()  # skipped after an error, because other ranks may never reach this collective
 
 
 def neighbor_allgather(
@@ -203,11 +231,21 @@ def neighbor_allgather(
     *,
     ledger: Ledger | None = None,
 ) -> Any:
-    """The buffers of ``sources``, in that order: (number of sources, \\*shape of ``buffer``), of its kind.
+    """Gather the buffers of neighbouring ranks. Every rank must call this, even without neighbours.
 
-    ``targets``: the ranks that ``buffer`` goes to: contiguous, of one shape and dtype everywhere. Every rank
-    must call it, also without neighbours. Raises :class:`TransportError` for ranks that are not other ranks,
-    once each, and on every rank where shapes or dtypes differ.
+    Args:
+        buffer: A contiguous tensor or NumPy array, with the same shape and dtype on all ranks.
+        comm: The ranks, as a transport or a communicator.
+        sources: The ranks to receive from.
+        targets: The ranks to send to.
+        ledger: Counts the bytes sent.
+
+    Returns:
+        The buffers of ``sources``, stacked in that order, in the array type of ``buffer``.
+
+    Raises:
+        TransportError: If a rank number is repeated, out of range or this rank's own, or, on every rank, if
+            shapes or dtypes differ.
     """
     transport = _duplicate(comm)
     check_neighbours("sources", sources, transport.rank, transport.size)
@@ -220,7 +258,7 @@ def neighbor_allgather(
         exchange(transport, sends, receives, TAG, "no")
     if ledger is not None:
         ledger.add("gossip", buffer.nbytes * len(targets))
-    transport.close()  # not after an error, when other ranks may be elsewhere
+    transport.close()  # skipped after an error, because other ranks may never reach this collective
     return found
 
 
@@ -230,7 +268,7 @@ def _duplicate(comm: Ranks) -> Transport:
 
 
 def _check_buffer(buffer: Any, dtypes: Sequence[str]) -> None:
-    """Raises :class:`TransportError` unless it is contiguous and of one of the dtypes."""
+    """Raise :class:`TransportError` unless ``buffer`` is a contiguous array of one of ``dtypes``."""
     if not isinstance(buffer, Tensor | np.ndarray):
         raise unusable(buffer, "pass a NumPy array or a torch tensor")
     if str(buffer.dtype).removeprefix("torch.") not in dtypes:

@@ -1,27 +1,28 @@
-"""Averaging of two ranks at a time, in no common order.
+"""Asynchronous pairwise averaging between ranks, as in AD-PSGD.
 
 X. Lian, W. Zhang, C. Zhang, J. Liu: Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML
-2018 (AD-PSGD). There a rank that asks must not be asked meanwhile, or a ring of ranks waits for itself; the
-paper divides the graph in two halves, of which one asks. Here every rank may ask any neighbour, on any graph:
+2018. The paper avoids deadlock with a bipartite graph, in which only one side sends requests. Here any rank
+may send a request to any neighbour, on any undirected graph::
 
-    rank i asks                                  rank j, its service thread
+    rank i (requester)                           rank j (service thread)
     s = copy of x_i          ------ s ----->     d = (s - x_j) / 2
                                                  x_j <- x_j + d
     x_i <- x_i - d           <----- d ------
 
-A service thread never asks, and waits only for messages that are on their way; so no ring of ranks waits for
-itself. Both ends apply one d, with opposite signs: the sum of all x is preserved to rounding, whatever comes
-between. The price: x_i may move between its copy and the answer (by its own training, or by ranks that ask
-it), and d is then as old as one request. AD-PSGD allows for that staleness.
+A service thread never sends requests and waits only for messages in flight, so there is no deadlock. Both
+ends apply the same d with opposite signs, so the sum of all x is preserved up to rounding. x_i may change
+between the copy and the answer, through training or other ranks' requests. d is then stale by one request,
+which AD-PSGD tolerates.
 
-Requests that cross. Where i and j ask each other before either has answered, both know both copies, s_i and
-s_j, and make one average of them; nothing but that news is sent back:
+If i and j send each other requests before either has answered, the requests cross. Both ranks then know both
+copies and perform a single average, and the answers carry no values::
 
     x_i <- x_i + (s_j - s_i) / 2                 x_j <- x_j + (s_i - s_j) / 2
 
-So that both ends judge alike, a request says how many of the other's requests had been answered when the copy
-was made. A rank that is asked by a third one while its own request is under way moves half as far,
-d = (s - x_j) / 4: else a ring of an even number of ranks that all ask to the right would never agree.
+To let both ends detect a crossing consistently, a request carries the number of the peer's requests that had
+been answered when the copy was made. A rank that serves a third rank while its own request is in flight moves
+half as far, d = (s - x_j) / 4. Otherwise an even ring in which every rank asks its right neighbour would
+never converge.
 """
 
 from collections.abc import Sequence
@@ -51,10 +52,12 @@ from hpc_fl.telemetry.ledger import Ledger
 
 @dataclass(frozen=True)
 class Averaged:
-    """How a request went. ``peer``: the rank asked; None where there is no neighbour.
+    """The outcome of one pairwise averaging request.
 
-    ``not_finite``: the rank, this one or the peer, whose buffer held a NaN or an infinity: then both buffers
-    are as they were. None: the two were averaged.
+    Attributes:
+        peer: The rank that was asked, or None if this rank has no neighbours.
+        not_finite: The rank (this one or the peer) whose buffer held a NaN or an infinity, in which case both
+            buffers are unchanged. None if the buffers were averaged.
     """
 
     peer: int | None
@@ -62,16 +65,24 @@ class Averaged:
 
 
 class PairwiseAverager:
-    """Averages ``buffer`` (n,) float32 of this rank with those of neighbours, one at a time; see the module.
+    """Averages this rank's buffer asynchronously with one neighbour at a time.
 
-    A service thread answers the others from now until :meth:`close`, and so changes the buffer at any time:
-    touch it inside :meth:`locked` only, or through :meth:`add`. ``neighbours``: the ranks that may be asked,
-    and may ask; None: all others. Needs 8 (n + 1) bytes of scratch. ``seed``: of the choice of peers.
-    ``timeout`` (seconds) bounds the wait for a peer's answer; None waits for ever. After a timeout the sum
-    may not be preserved, and the job is fit only for ``abort``.
+    A service thread answers other ranks until :meth:`close`, and may change the buffer at any time. Access
+    the buffer only inside :meth:`locked` or through :meth:`add`. Every rank must construct the averager. It
+    needs 8 (n + 1) bytes of scratch memory.
 
-    Making one is collective. Raises :class:`TransportError`, on every rank alike, where n differs, or j is a
-    neighbour of i and i none of j; and where the transport does not take several threads.
+    Args:
+        transport: The ranks. A duplicate is used.
+        ledger: Counts the bytes sent.
+        buffer: The float32 tensor (n,) to average in place.
+        neighbours: The ranks with which this one may average. None means all others.
+        seed: Seeds the random choice of peers.
+        timeout: The seconds to wait for a peer's answer, or None for no limit. After a timeout the sum may
+            not be preserved, and the job must be aborted.
+
+    Raises:
+        TransportError: On every rank, if n differs between ranks, the neighbour relation is not symmetric, or
+            the transport is not thread-safe.
     """
 
     name: Final = "pairwise averaging"
@@ -98,9 +109,9 @@ class PairwiseAverager:
         compare(self._transport, {"collective": self.name, "shape": tuple(buffer.shape)})
         everyone = gather_neighbours(transport, f"{self.name}: neighbours", self.neighbours)
         for rank, theirs in enumerate(everyone):
-            if strangers := [other for other in theirs if rank not in everyone[other]]:
+            if one_way := [other for other in theirs if rank not in everyone[other]]:
                 raise TransportError(
-                    f"pairwise averaging: rank {strangers} is a neighbour of rank {rank}, but not the "
+                    f"pairwise averaging: rank {one_way} is a neighbour of rank {rank}, but not the "
                     "other way round; give an undirected graph"
                 )
         self._scratch = np.empty(buffer.numel() + 1, np.float32)
@@ -115,30 +126,37 @@ class PairwiseAverager:
         return self._service.answered
 
     def locked(self) -> AbstractContextManager[Tensor]:
-        """The buffer (n,), for reading and writing; nobody else changes it meanwhile. Be quick."""
+        """Return a context that gives exclusive access to the buffer. Peers wait meanwhile, so be brief."""
         return self._service.locked()
 
     def add(self, update: Tensor) -> None:
-        """Adds ``update`` (n,) to the buffer."""
+        """Add ``update`` (n,) to the buffer, under its lock."""
         with self._service.locked() as buffer:
             buffer.add_(update)
 
     def average_with(self, peer: int | None = None) -> Averaged:
-        """Averages with ``peer``, and waits; None: a neighbour drawn at random, all alike.
+        """Average the buffer with one peer's and wait for the result. The peer need not call anything.
 
-        The peer need not call anything. Raises :class:`TransportTimeout` naming a peer that does not answer,
-        :class:`TransportError` for a peer that is no neighbour and inside :meth:`locked`.
+        Args:
+            peer: The neighbour's rank. None draws a neighbour uniformly at random.
+
+        Returns:
+            The peer, and whether a non-finite buffer prevented the average.
+
+        Raises:
+            TransportTimeout: If the peer does not answer in time.
+            TransportError: If ``peer`` is not a neighbour, or the caller is inside :meth:`locked`.
         """
         self._service.lock.refuse_holder()
-        chosen = self._chosen(peer)
-        return self._lane.run(lambda: self._ask(chosen))
+        chosen = self._choose_peer(peer)
+        return self._lane.run(lambda: self._request_average(chosen))
 
     def start(self, peer: int | None = None) -> Running[Averaged]:
-        """Starts :meth:`average_with`; the training goes on meanwhile. Several follow one another."""
-        chosen = self._chosen(peer)
-        return self._lane.submit(lambda: self._ask(chosen))
+        """Start :meth:`average_with` in the background. Several requests run one after another."""
+        chosen = self._choose_peer(peer)
+        return self._lane.submit(lambda: self._request_average(chosen))
 
-    def _chosen(self, peer: int | None) -> int | None:
+    def _choose_peer(self, peer: int | None) -> int | None:
         self._service.check()
         if not self._open:
             raise TransportError("pairwise averaging: closed; make a new one")
@@ -156,7 +174,7 @@ class PairwiseAverager:
             )
         return peer
 
-    def _ask(self, peer: int | None) -> Averaged:
+    def _request_average(self, peer: int | None) -> Averaged:
         if peer is None:
             return Averaged(None)
         values = self._scratch[1:]
@@ -164,11 +182,11 @@ class PairwiseAverager:
             torch.from_numpy(values).copy_(buffer)
             if not all_finite(values):
                 return Averaged(peer, self._transport.rank)
-            own, header = self._service.set_off(peer, values)
+            own, header = self._service.begin_request(peer, values)
         try:
             self._exchange(peer, header)
             answer = self._scratch[0]
-            if answer == CROSSED:  # the peer's request moves the buffer, when the service has it
+            if answer == CROSSED:  # the service thread updates the buffer when it handles the peer's request
                 wait_until(lambda: self._service.is_over(own), self._timeout, f"request of rank {peer}")
                 return Averaged(peer)
             with self._service.locked() as buffer:
@@ -180,23 +198,28 @@ class PairwiseAverager:
         return Averaged(peer, peer if answer == REFUSED else None)
 
     def _exchange(self, peer: int, header: NDArray[np.uint8]) -> None:
-        """Sends the copy in the scratch memory; the answer takes its place."""
-        under_way: list[Request] = []
+        """Send the copy in the scratch buffer to ``peer``, and receive the answer into the same buffer."""
+        requests: list[Request] = []
         what = f"rank {self._transport.rank}: averaging with rank {peer}"
-        with kept_if_it_fails(self._scratch, header, under_way):
-            under_way.append(self._transport.isend(header, peer, HEADER))
-            under_way.append(self._transport.isend(self._scratch[1:], peer, VALUES))
-            wait_until(Several(under_way).done, self._timeout, what)
+        with kept_if_it_fails(self._scratch, header, requests):
+            requests.append(self._transport.isend(header, peer, HEADER))
+            requests.append(self._transport.isend(self._scratch[1:], peer, VALUES))
+            wait_until(Several(requests).done, self._timeout, what)
             self._ledger.add("gossip", self._scratch[1:].nbytes)
             self._ledger.add("headers", header.nbytes)
-            under_way.append(self._transport.irecv(self._scratch, peer, ANSWER))
-            wait_until(Several(under_way).done, self._timeout, what)
+            requests.append(self._transport.irecv(self._scratch, peer, ANSWER))
+            wait_until(Several(requests).done, self._timeout, what)
 
     def close(self, timeout: float | None = None) -> None:
-        """Answers until every neighbour has called it too, then frees what it holds (collective).
+        """Keep answering until every neighbour has also closed, then free all resources.
 
-        ``timeout`` in seconds: raises :class:`TransportTimeout` naming those that have not; None: no limit.
-        Calling it again does nothing.
+        Every rank must call this. A second call does nothing.
+
+        Args:
+            timeout: The seconds to wait for the neighbours, or None for no limit.
+
+        Raises:
+            TransportTimeout: If some neighbours have not closed in time. The error names them.
         """
         if not self._open:
             return
@@ -207,13 +230,21 @@ class PairwiseAverager:
 
 
 class PairwiseMixer(Mixer):
-    """Rounds of pairwise averaging: in each call every rank averages with one neighbour, drawn at random.
+    """A mixer in which each rank averages with one random neighbour per call.
 
-    The weights of the matrix do not count, only who is whose neighbour in the first call, which must be
-    mutual. The sum of all rows is preserved to rounding. ``timeout`` in seconds: of one average. Memory: 16 n
-    bytes. Sends 4n bytes for the request, and as many for each answer, unless two requests cross. Raises
-    :class:`TransportError` unless each rank hosts one node, and where MPI was started without
-    MPI_THREAD_MULTIPLE.
+    Only the graph of the first call's matrix is used, and it must be undirected; the weights are ignored. The
+    sum of all rows is preserved up to rounding. A request sends 4n bytes, and so does an answer unless two
+    requests cross. The mixer holds 16n bytes, and needs MPI_THREAD_MULTIPLE.
+
+    Args:
+        transport: The ranks. The mixer uses a duplicate.
+        ledger: Counts the bytes sent.
+        placement: The node that each rank hosts.
+        seed: Seeds the random choice of peers.
+        timeout: The time limit of one average in seconds, or None.
+
+    Raises:
+        TransportError: If some rank does not host exactly one node.
     """
 
     name: ClassVar[str] = "pairwise"
@@ -239,7 +270,7 @@ class PairwiseMixer(Mixer):
         self._averager: PairwiseAverager | None = None
 
     def _mix(self, rows: Tensor, routes: Routes, round_: int) -> tuple[int, ...]:
-        if self._averager is None:  # nobody knows n, and who is whose neighbour, before the first call
+        if self._averager is None:  # n and the graph are not known before the first call
             self._averager = PairwiseAverager(
                 self._transport,
                 self._ledger,
@@ -251,9 +282,9 @@ class PairwiseMixer(Mixer):
         averager = self._averager
         with averager.locked() as buffer:
             buffer.copy_(rows[0])
-        self._transport.barrier()  # nobody is asked for a model of the round before
+        self._transport.barrier()  # no request may reach a buffer of the previous round
         averaged = averager.average_with()
-        self._transport.barrier()  # all who ask have been answered
+        self._transport.barrier()  # every request has been answered
         own = averaged.not_finite == self._transport.rank
         with averager.locked() as buffer:
             rows[0].copy_(buffer)

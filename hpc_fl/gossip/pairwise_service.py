@@ -1,4 +1,4 @@
-"""The side of pairwise averaging that answers; see :mod:`hpc_fl.gossip.pairwise`."""
+"""The service thread that answers pairwise averaging requests. See :mod:`hpc_fl.gossip.pairwise`."""
 
 import threading
 import time
@@ -28,35 +28,39 @@ ANSWER: Final = 0x7E03
 
 DONE: Final = 255
 """The header that says that no more requests will come."""
-_COUNTED: Final = 128
-"""Other headers are a number of requests, modulo this."""
+_COUNT_MODULUS: Final = 128
+"""Every other header is a request count modulo this number."""
 
 REFUSED, DIFFERENCE, CROSSED = 0.0, 1.0, 2.0
-"""How an answer begins; the n differences to subtract follow :data:`DIFFERENCE` alone."""
+"""The first value of an answer. Only :data:`DIFFERENCE` is followed by n values to subtract."""
 
 _LONGEST_NAP: Final = 200e-6
-"""Seconds between looks for requests."""
+"""The longest sleep between polls for requests, in seconds."""
 
 
 @dataclass(eq=False)
 class OwnRequest:
-    """This rank's request to ``peer``, the ``number``-th, with the copy ``values`` (n,) of the buffer."""
+    """This rank's ``number``-th request to ``peer``, with the copy ``values`` (n,) of the buffer."""
 
     peer: int
     values: NDArray[np.float32]
     number: int
     over: threading.Event = field(default_factory=threading.Event)
-    """Set when the buffer has been moved by it, or never will be."""
+    """Set when the request has been applied to the buffer or has failed."""
 
 
 class Service:
-    """A thread that averages ``buffer`` (n,) float32 with those of ``peers`` who ask, until they and
-    :meth:`finish` have said that no more requests will come. Other threads may use the buffer inside
-    :meth:`locked` only.
+    """A thread that answers the averaging requests of ``peers`` on the float32 ``buffer`` (n,).
 
-    A request is a header, the number of the receiver's requests that the sender had answered, and n values.
-    The answer: ``DIFFERENCE`` and its n values; ``CROSSED``; ``REFUSED``, where this rank's buffer is not
-    finite. ``own``, of the lock too: this rank's request while it is under way.
+    It runs until every peer has announced that it will send no more requests. Other threads may use the
+    buffer only inside :meth:`locked`.
+
+    A request is a header (the number of the receiver's requests that the sender had answered) and n values.
+    The answer is ``DIFFERENCE`` with n values, ``CROSSED``, or ``REFUSED`` if this rank's buffer is not
+    finite.
+
+    Attributes:
+        own: This rank's request in flight, if any. It is protected by the buffer's lock.
     """
 
     def __init__(
@@ -67,7 +71,7 @@ class Service:
         self._gpus = {part.device for part in parts_of(buffer) if part.is_cuda}
         self.own: OwnRequest | None = None
         self.answered = self.crossed = 0
-        self._asked, self._heard = dict.fromkeys(peers, 0), dict.fromkeys(peers, 0)
+        self._asked, self._served = dict.fromkeys(peers, 0), dict.fromkeys(peers, 0)
         self._peers = peers
         self._headers = {peer: np.zeros(1, np.uint8) for peer in peers}
         self._requests: dict[int, Request] = {peer: self._listen(peer) for peer in peers}
@@ -85,27 +89,28 @@ class Service:
             for device in self._gpus:
                 torch.cuda.current_stream(device).synchronize()
 
-    def set_off(self, peer: int, values: NDArray[np.float32]) -> tuple[OwnRequest, NDArray[np.uint8]]:
-        """Notes this rank's request with ``values``, a copy made inside the same :meth:`locked`, and returns
-        it with its header.
+    def begin_request(self, peer: int, values: NDArray[np.float32]) -> tuple[OwnRequest, NDArray[np.uint8]]:
+        """Register this rank's request to ``peer``, and return the request and its header.
+
+        Call this inside the :meth:`locked` block in which ``values`` was copied from the buffer.
         """
         self._asked[peer] += 1
-        self.own = OwnRequest(peer, values, self._asked[peer] % _COUNTED)
-        return self.own, np.array([self._heard[peer] % _COUNTED], np.uint8)
+        self.own = OwnRequest(peer, values, self._asked[peer] % _COUNT_MODULUS)
+        return self.own, np.array([self._served[peer] % _COUNT_MODULUS], np.uint8)
 
     def is_over(self, own: OwnRequest) -> bool:
-        """Whether this rank's request is. Raises :class:`TransportError` where the thread has failed."""
+        """Return whether the request has completed. Raise :class:`TransportError` if the thread failed."""
         self.check()
         return own.over.is_set()
 
     def check(self) -> None:
-        """Raises :class:`TransportError` where the thread has failed."""
+        """Raise :class:`TransportError` if the service thread has failed."""
         if self._failure is not None:
             what = f"pairwise averaging: the service thread failed: {self._failure}"
             raise TransportError(what) from self._failure
 
     def finish(self, timeout: float | None) -> None:
-        """Says to the peers that no more requests will come, and answers until all of them have said so."""
+        """Tell the peers that this rank is done, and keep answering until all of them are done too."""
         done = np.array([DONE], np.uint8)
         requests = [self._transport.isend(done, peer, HEADER) for peer in self._peers]
         self._thread.join(timeout)
@@ -151,7 +156,7 @@ class Service:
             wait_until(receive.done, self._limit, what)
         own = self.own
         if own is not None and own.peer == peer and own.number == self._headers[peer][0]:
-            # The peer had answered this rank's request when it made its own: so that answer comes first.
+            # The peer answered this rank's request before making its own, so apply that answer first.
             wait_until(own.over.is_set, self._limit, what)
         kind = self._scratch[0] = self._meet_half_way(torch.from_numpy(values), peer)
         message = self._scratch if kind == DIFFERENCE else self._scratch[:1]
@@ -164,11 +169,12 @@ class Service:
         self.crossed += kind == CROSSED
 
     def _meet_half_way(self, theirs: Tensor, peer: int) -> float:
-        """Moves the buffer by its share of the difference, which replaces the values of ``theirs``, and
-        returns the kind of the answer. Where the buffer is not finite it stays as it is.
+        """Move the buffer towards ``theirs`` and return the kind of answer.
+
+        ``theirs`` is overwritten with the move. A non-finite buffer stays unchanged.
         """
         with self.locked() as buffer:
-            self._heard[peer] += 1
+            self._served[peer] += 1
             own = self.own
             crossed = own if own is not None and own.peer == peer else None
             mine = buffer.cpu() if crossed is None else torch.from_numpy(crossed.values)

@@ -1,4 +1,4 @@
-"""Which rows travel between ranks in one step of a topology, and what is made of them where they arrive."""
+"""The messages that a rank sends and receives in one gossip step, derived from the mixing matrix."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -13,17 +13,17 @@ from hpc_fl.errors import TransportError
 from hpc_fl.topology import MixingMatrix
 
 Placement = tuple[Sequence[int], ...]
-"""The nodes that each rank hosts, ascending; together every node once. A rank may host none."""
+"""The nodes that each rank hosts, in ascending order. Every node appears once, and a rank may host none."""
 
 REMEMBERED: Final = 64
-"""Matrices of a schedule: more than the rounds after which the usual ones repeat."""
+"""The number of matrices whose routes are cached. It exceeds the period of the usual schedules."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Sent:
-    """Row ``row`` here goes to each of ``ranks`` once."""
+    """An outgoing row: hosted row ``row`` is sent once to each of ``ranks``."""
 
     row: int
     ranks: tuple[int, ...]
@@ -31,7 +31,7 @@ class Sent:
 
 @dataclass(frozen=True)
 class Received:
-    """A row comes from ``rank``; each of ``targets`` is a row here that takes of it, and its weight."""
+    """An incoming row from ``rank``, with the (row, weight) pairs of the hosted rows that use it."""
 
     rank: int
     targets: tuple[tuple[int, float], ...]
@@ -39,10 +39,14 @@ class Received:
 
 @dataclass(frozen=True)
 class Routes:
-    """One step as one rank sees it. Messages between two ranks travel in ascending order of their node.
+    """One rank's communication plan for a gossip step. Messages between two ranks are ordered by node.
 
-    ``weights`` (B, B) float64: w_ij among the nodes hosted here, in the order of their rows. ``inside``: for
-    each row here, the other rows here that take of it, and their weights.
+    Attributes:
+        matrix: The mixing matrix.
+        sent: The outgoing rows.
+        received: The incoming rows.
+        weights: The weights w_ij among the hosted nodes, (B, B) float64, in row order.
+        inside: For each hosted row, the (row, weight) pairs of the other hosted rows that use it.
     """
 
     matrix: MixingMatrix
@@ -58,7 +62,7 @@ class Routes:
 
     @classmethod
     def of(cls, matrix: MixingMatrix, placement: Placement, rank: int) -> Self:
-        """The routes of ``rank``. Raises :class:`TransportError` where the matrix is for other nodes."""
+        """Compute the routes of ``rank``. Raise :class:`TransportError` if the matrix has the wrong size."""
         nodes = placement[rank]
         host = {node: r for r, of in enumerate(placement) for node in of}
         if matrix.size != len(host):
@@ -75,7 +79,7 @@ class Routes:
                     weights[b, row[source]] = weight
                 else:
                     taken.setdefault(source, []).append((b, weight))
-        # A rank begins with its neighbour, or all would send to rank 0 first.
+        # Each rank starts with the next rank, so that they do not all send to rank 0 first.
         size = len(placement)
         sources = sorted(taken, key=lambda node: ((rank - host[node]) % size, node))
         sent = []
@@ -93,7 +97,7 @@ class Routes:
 
 
 class PerMatrix(Generic[T]):
-    """``make(matrix)``, computed once for each of the matrices used last."""
+    """A bounded cache of ``make(matrix)``, keyed by the identity of the matrix."""
 
     def __init__(self, make: Callable[[MixingMatrix], T]) -> None:
         self._make = make
@@ -109,12 +113,19 @@ class PerMatrix(Generic[T]):
 
 
 def gossip_bytes(matrix: MixingMatrix, placement: Placement, rank: int, nbytes: int) -> int:
-    """Bytes that ``rank`` sends in a step: a row of ``nbytes`` goes once to each rank that needs it."""
+    """Return the bytes that one rank sends in a gossip step, without headers.
+
+    Args:
+        matrix: The mixing matrix.
+        placement: The nodes that each rank hosts.
+        rank: The sending rank.
+        nbytes: The size of one encoded row, which is sent once to each rank that needs it.
+    """
     return nbytes * Routes.of(matrix, placement, rank).leaving
 
 
 def check_placement(placement: Sequence[Sequence[int]], size: int) -> None:
-    """Raises :class:`TransportError` unless ``size`` ranks host the nodes 0, 1, ... once each, ascending."""
+    """Raise :class:`TransportError` unless ``size`` ranks host the nodes 0, 1, ... once each, ascending."""
     nodes = [node for of in placement for node in of]
     if len(placement) != size:
         raise TransportError(f"placement: nodes of {len(placement)} ranks given, there are {size}")
@@ -125,7 +136,7 @@ def check_placement(placement: Sequence[Sequence[int]], size: int) -> None:
 
 
 def check_neighbours(what: str, ranks: Iterable[int], rank: int, size: int) -> None:
-    """Raises :class:`TransportError` unless ``ranks``, named by ``rank``, are other ranks, once each."""
+    """Raise :class:`TransportError` unless ``ranks`` are distinct, below ``size`` and other than ``rank``."""
     given = list(ranks)
     if len(set(given)) < len(given) or rank in given or not all(0 <= one < size for one in given):
         raise TransportError(
@@ -135,8 +146,9 @@ def check_neighbours(what: str, ranks: Iterable[int], rank: int, size: int) -> N
 
 
 def gather_neighbours(transport: Transport, what: str, ranks: Sequence[int]) -> list[list[int]]:
-    """The ``ranks`` that each rank names, by rank. Every rank must call it, and every rank raises the
-    :class:`TransportError` of :func:`check_neighbours`.
+    """Allgather every rank's neighbour list. Every rank must call this.
+
+    If any list fails :func:`check_neighbours`, every rank raises its :class:`TransportError`.
     """
     everyone = allgather_json(transport, list(ranks))
     for rank, theirs in enumerate(everyone):

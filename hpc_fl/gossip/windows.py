@@ -1,4 +1,4 @@
-"""One-sided gossip: a rank writes into its neighbours' windows, and each looks into its own when it likes.
+"""One-sided gossip: a rank writes into its neighbours' MPI windows, and reads its own at any time.
 
 The names are BlueFog's (Ying et al.: BlueFog: Make Decentralized Algorithms Practical for Optimization and
 Deep Learning, arXiv:2111.04287); push-sum is of Kempe, Dobra, Gehrke: Gossip-Based Computation of Aggregate
@@ -25,7 +25,7 @@ from hpc_fl.telemetry.ledger import Ledger
 
 
 class _Slots:
-    """This rank's window of slots for messages, and host memory for one: n values and their weight."""
+    """An MPI window of message slots, and a host buffer for one message of n values and their weight."""
 
     name: ClassVar[str]
 
@@ -36,18 +36,18 @@ class _Slots:
         self._message: Floats = np.zeros(n + 1, np.float32)
 
     def close(self) -> None:
-        """Frees the window (collective). What is still in it is lost."""
+        """Free the window and discard any unread messages. Every rank must call this."""
         self._window.close()
         self._transport.close()
 
     def _scaled(self, buffer: Tensor, weight: float, factor: float) -> Floats:
-        """The message of ``factor`` times the buffer and its weight."""
+        """Fill the message buffer with ``factor`` times (``buffer``, ``weight``) and return it."""
         torch.from_numpy(self._message)[:-1].copy_(buffer.detach())
         self._message[-1] = weight
         return np.multiply(self._message, np.float32(factor), out=self._message)
 
     def _finite(self, buffer: Tensor, factor: float) -> bool:
-        """Whether ``factor`` times the buffer holds neither NaN nor infinity."""
+        """Return whether ``factor`` times the buffer is finite."""
         with np.errstate(over="ignore"):
             return all_finite(self._scaled(buffer, 1.0, factor))
 
@@ -64,15 +64,23 @@ class _Slots:
 
 
 class PushSumWindow(_Slots):
-    """Push-sum in no common order: a rank gives shares of its buffer and weight away, and collects others'.
+    """Asynchronous push-sum over a one-sided MPI window.
 
-    Rank i holds a numerator x_i (n,), in the caller's buffer, and a ``weight`` w_i, 1 at first. Over buffers
-    and windows together, sum x_i and sum w_i never change but for rounding, whatever the order of the calls.
-    So x_i / w_i goes to the mean of the ranks on every strongly connected graph, also directed or changing.
+    Rank i holds a numerator x_i (n,) in the caller's buffer, and a ``weight`` w_i that starts at 1. The sums
+    of x_i and of w_i over all buffers and windows are preserved up to rounding, in any order of calls. x_i /
+    w_i therefore converges to the mean on every strongly connected graph, even a directed or time-varying
+    one.
 
-    One slot receives from all: 4 (n + 1) bytes, whatever the degree; as much again for the message. Sends
-    4n bytes to each target, and 4 for the weight. One thread of a rank at a time. Making one is collective.
-    Raises :class:`TransportError` where n differs between ranks or ``transport.concurrent`` is False.
+    The window and the message buffer take 4 (n + 1) bytes each, whatever the degree, and a message has the
+    same size. Every rank must construct the window, and may use it from one thread at a time.
+
+    Args:
+        transport: The ranks. A duplicate is used.
+        ledger: Counts the bytes sent.
+        n: The number of elements in the buffer.
+
+    Raises:
+        TransportError: If n differs between ranks, or ``transport.concurrent`` is False.
     """
 
     name: ClassVar[str] = "push-sum window"
@@ -87,12 +95,20 @@ class PushSumWindow(_Slots):
         return float(self._weight)
 
     def win_accumulate(self, buffer: Tensor, dst_weights: Mapping[int, float]) -> bool:
-        """Gives the share ``dst_weights[j]`` of buffer (n,) and weight to each rank j, and keeps the rest.
+        """Push shares of the buffer and the weight to other ranks, and keep the remainder.
 
-        Returns when it is in the windows. Other ranks need not call anything. Returns False, with everything
-        as it was, where the buffer is not finite or would not be when multiplied by the number of ranks,
-        whose shares may all meet in one window. Raises :class:`TransportError` unless shares are above 0 and
-        sum to less than 1.
+        The call returns when the shares are in the targets' windows. The targets need not call anything.
+
+        Args:
+            buffer: This rank's numerator (n,), which is scaled in place.
+            dst_weights: The share for each target rank.
+
+        Returns:
+            True, or False with nothing changed if the buffer times the number of ranks is not finite. The
+            shares of all ranks may add up in one window.
+
+        Raises:
+            TransportError: Unless the shares are positive, sum to less than 1 and go to other ranks.
         """
         self._check(buffer)
         rest = 1.0 - math.fsum(dst_weights.values())
@@ -112,7 +128,7 @@ class PushSumWindow(_Slots):
         return True
 
     def win_update(self, buffer: Tensor) -> float:
-        """Adds to buffer (n,) and weight what has arrived, and empties the slot. Returns the new weight."""
+        """Move the received shares from the window into ``buffer`` (n,), and return the new weight."""
         self._check(buffer)
         with self._window.locked() as slot:
             np.copyto(self._message, slot)
@@ -122,24 +138,32 @@ class PushSumWindow(_Slots):
         return self.weight
 
     def debiased(self, buffer: Tensor) -> Tensor:
-        """x / w: this rank's estimate of the mean (n,), in new memory."""
+        """Return x / w, this rank's estimate of the mean, as a new tensor."""
         return buffer / self.weight
 
     def drain(self, buffer: Tensor) -> float:
-        """:meth:`win_update` when every rank has called this: then nothing is under way (collective)."""
+        """Run :meth:`win_update` between barriers, leaving nothing in flight. Every rank must call this."""
         self._transport.barrier()
         weight = self.win_update(buffer)
-        self._transport.barrier()  # what a rank gives away from here on is not part of it
+        self._transport.barrier()  # later pushes must not reach a rank that is still draining
         return weight
 
 
 class NeighborWindow(_Slots):
-    """The latest buffer of each neighbour, in a slot of its own, which the neighbour writes when it likes.
+    """A one-sided MPI window with one slot for the latest buffer of each neighbour.
 
-    ``sources``: the ranks that may write here. This rank's window is 4 (n + 1) bytes for each of them, and
-    4 (n + 1) for the message. Sends 4n bytes to each target, and 4 for the weight. One thread of a rank at a
-    time. Making one is collective. Raises :class:`TransportError` where n differs between ranks, for sources
-    that are not other ranks, once each, and where ``transport.concurrent`` is False.
+    Each slot and the message buffer take 4 (n + 1) bytes, and a message has the same size. Every rank must
+    construct the window, and may use it from one thread at a time.
+
+    Args:
+        transport: The ranks. A duplicate is used.
+        ledger: Counts the bytes sent.
+        n: The number of elements in the buffer.
+        sources: The ranks that may write to this one.
+
+    Raises:
+        TransportError: If n differs between ranks, ``sources`` are not distinct other ranks, or
+            ``transport.concurrent`` is False.
     """
 
     name: ClassVar[str] = "neighbor window"
@@ -160,16 +184,23 @@ class NeighborWindow(_Slots):
         return tuple(self._slots)
 
     def win_put(self, buffer: Tensor, dst_weights: Mapping[int, float] | None = None) -> bool:
-        """Writes ``dst_weights[j]`` times the buffer (n,) and times the weight 1 into this rank's slot at j.
+        """Overwrite this rank's slot at each target with the scaled buffer, and wait for completion.
 
-        Overwrites what was there, and returns when it is done. None: 1 for all :attr:`targets`. Returns False
-        where the buffer is not finite, and then reaches nobody. Raises :class:`TransportError` for a rank
-        without a slot.
+        Args:
+            buffer: The float32 values (n,).
+            dst_weights: The factor for each target, which is also stored as the slot's weight. None means 1
+                for all :attr:`targets`.
+
+        Returns:
+            True, or False with nothing sent if the scaled buffer is not finite.
+
+        Raises:
+            TransportError: If a target has no slot for this rank, or a factor is not positive and finite.
         """
         weights = dict.fromkeys(self._slots, 1.0) if dst_weights is None else dst_weights
         self._check(buffer)
-        if strangers := sorted(weights.keys() - self._slots.keys()):
-            raise TransportError(f"win_put: rank {strangers} has no slot for rank {self._transport.rank}")
+        if unknown := sorted(weights.keys() - self._slots.keys()):
+            raise TransportError(f"win_put: rank {unknown} has no slot for rank {self._transport.rank}")
         if not all(0 < weight < math.inf for weight in weights.values()):
             raise TransportError(f"win_put: weights {dict(weights)}; finite and above 0 expected")
         if not self._finite(buffer, max(weights.values(), default=1.0)):
@@ -183,18 +214,28 @@ class NeighborWindow(_Slots):
     def win_update(
         self, buffer: Tensor, self_weight: float | None = None, src_weights: Mapping[int, float] | None = None
     ) -> tuple[int, ...]:
-        """Overwrites buffer x (n,) by (s x + sum_j a_j v_j) / (s + sum_j a_j w_j); s is ``self_weight``, a_j
-        ``src_weights[j]``, and v_j, w_j are the values and the weight in the slot of j.
+        """Replace ``buffer`` by the weighted mean of itself and the neighbours' latest buffers.
 
-        Where all have put with weight 1, and s and a_j sum to 1, that is s x + sum_j a_j v_j. A neighbour
-        that has put nothing yet is left out, and the others count for more. Slots stay as they are. None: 1
-        for this rank, and for each of :attr:`sources`. Returns the ranks that had put something.
+        The result is (s x + sum_j a_j v_j) / (s + sum_j a_j w_j), where v_j and w_j are the values and the
+        weight in slot j. A neighbour that has not written yet is excluded from both sums. The slots stay
+        unchanged.
+
+        Args:
+            buffer: The float32 values x (n,).
+            self_weight: The weight s. None means 1.
+            src_weights: The weights a_j. None means 1 for each of :attr:`sources`.
+
+        Returns:
+            The source ranks that have written so far.
+
+        Raises:
+            TransportError: If a rank in ``src_weights`` is not a source, or the denominator is not positive.
         """
         own = 1.0 if self_weight is None else self_weight
         weights = dict.fromkeys(self.sources, 1.0) if src_weights is None else src_weights
         self._check(buffer)
-        if strangers := sorted(weights.keys() - set(self.sources)):
-            raise TransportError(f"win_update: rank {strangers} is none of the sources {self.sources}")
+        if unknown := sorted(weights.keys() - set(self.sources)):
+            raise TransportError(f"win_update: rank {unknown} is none of the sources {self.sources}")
         with self._window.locked() as memory:
             slots = memory.reshape(len(self.sources), -1) if self.sources else memory.reshape(0, 1)
             heard = {rank: slot for rank, slot in zip(self.sources, slots, strict=True) if slot[-1] != 0}
@@ -202,7 +243,7 @@ class NeighborWindow(_Slots):
             total = own + sum(weight * float(heard[rank][-1]) for rank, weight in taken.items())
             if not total > 0:
                 raise TransportError(f"win_update: the weights sum to {total}; give some above 0")
-            # Divided before they are added up: the mean of large values is finite, their sum need not be.
+            # Divide before adding, because the sum of large values can overflow when their mean does not.
             mean = self._scaled(buffer, 1.0, own / total)
             for rank, weight in taken.items():
                 mean += np.float32(weight / total) * heard[rank]

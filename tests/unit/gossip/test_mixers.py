@@ -178,7 +178,7 @@ def test_groups_that_cannot_be_are_refused() -> None:
         with pytest.raises(TransportError, match=r"rank 0 hosts nodes of groups \[0, 1\]"):
             HierarchicalMixer(transport, Ledger(), placement, ((0, 2), (1, 3)), DenseMixer)
         mixer = HierarchicalMixer(transport, Ledger(), placement, ((0, 1), (2, 3)), DenseMixer)
-        with pytest.raises(TransportError, match="does not take the same of all nodes of a group"):
+        with pytest.raises(TransportError, match="are not uniform within each group"):
             mixer.mix(torch.zeros(2, 4), MixingMatrix.from_dense(ring(4)), 0)
 
     run_ranks(2, refuse)
@@ -212,7 +212,7 @@ def test_copies_between_groups_are_kept_by_their_first_nodes() -> None:
 @pytest.mark.parametrize(
     ("make", "what"),
     [
-        (lambda t, ledger, p: DirectMixer(t, ledger, p, TopK(ratio=0.1)), "topk loses too much"),
+        (lambda t, ledger, p: DirectMixer(t, ledger, p, TopK(ratio=0.1)), "topk needs error feedback"),
         (lambda t, ledger, p: ChocoMixer(t, ledger, p, TopK(ratio=0.1), step=0.0), r"step = 0\.0 given"),
         (
             lambda t, ledger, p: DeepSqueezeMixer(t, ledger, p, TopK(ratio=0.1), step=1.5),
@@ -222,7 +222,7 @@ def test_copies_between_groups_are_kept_by_their_first_nodes() -> None:
             lambda t, ledger, p: ChocoMixer(t, ledger, p, FP16(), step=0.5).mix(
                 torch.zeros(1, 4), MixingMatrix.from_dense(np.eye(1)), 0
             ),
-            "fp16 gives no share of 4 elements for sure",
+            "fp16 is not contractive on 4 elements",
         ),
     ],
 )
@@ -247,7 +247,7 @@ def test_another_matrix_needs_a_reset() -> None:
     rows = everyones(5, 3)
     mixer.mix(rows, MixingMatrix.from_dense(ring(3)), 0)
     mixer.mix(rows, MixingMatrix.from_dense(ring(3)), 1)  # the same, made again
-    with pytest.raises(TransportError, match=r"another mixing matrix than before.*reset\(\)"):
+    with pytest.raises(TransportError, match=r"the mixing matrix has changed.*reset\(\)"):
         mixer.mix(rows, MixingMatrix.from_dense(one_peer(3)), 2)
     with pytest.raises(CodecError, match="rows of 6 elements, node 0 had 5"):
         mixer.mix(everyones(6, 3), MixingMatrix.from_dense(ring(3)), 2)
