@@ -1,11 +1,23 @@
-"""Optimisers whose step is a collective, for data-parallel training step by step: one file each."""
+"""Distributed optimisers for data-parallel training loops that communicate in ``step()``."""
 
-from hpc_fl.optimizers.asynchronous import AsynchronousOptimizer as AsynchronousOptimizer
-from hpc_fl.optimizers.decentralised import DecentralisedOptimizer as DecentralisedOptimizer
-from hpc_fl.optimizers.diloco import DiLoCo as DiLoCo
-from hpc_fl.optimizers.moments import Moments as Moments
-from hpc_fl.optimizers.onebit_adam import OneBitAdam as OneBitAdam
-from hpc_fl.optimizers.onebit_lamb import OneBitLamb as OneBitLamb
-from hpc_fl.optimizers.synchronous import SynchronousOptimizer as SynchronousOptimizer
-from hpc_fl.optimizers.zero_one_adam import ZeroOneAdam as ZeroOneAdam
-from hpc_fl.training.optim import Combined as Combined
+from hpc_fl.optimizers.asynchronous import AsynchronousOptimizer
+from hpc_fl.optimizers.decentralised import DecentralisedOptimizer
+from hpc_fl.optimizers.diloco import DiLoCo
+from hpc_fl.optimizers.moments import Moments
+from hpc_fl.optimizers.onebit_adam import OneBitAdam
+from hpc_fl.optimizers.onebit_lamb import OneBitLamb
+from hpc_fl.optimizers.synchronous import SynchronousOptimizer
+from hpc_fl.optimizers.zero_one_adam import ZeroOneAdam
+from hpc_fl.training.optim import Combined
+
+__all__ = [
+    "AsynchronousOptimizer",
+    "Combined",
+    "DecentralisedOptimizer",
+    "DiLoCo",
+    "Moments",
+    "OneBitAdam",
+    "OneBitLamb",
+    "SynchronousOptimizer",
+    "ZeroOneAdam",
+]

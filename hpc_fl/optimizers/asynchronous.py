@@ -1,7 +1,8 @@
-"""Any optimiser of torch on every rank, averaged with one neighbour at a time while it steps.
+"""Asynchronous decentralised SGD (AD-PSGD) around any torch optimiser.
 
 Algorithm 1 of Lian, Zhang, Zhang, Liu: Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML
-2018. The gradient is of the model as the step found it; the step is added to what averages made of it since.
+2018. The gradient is taken at a snapshot of the model, and the update is added to the model as pairwise
+averaging has changed it since.
 """
 
 from dataclasses import KW_ONLY, dataclass
@@ -18,14 +19,21 @@ from hpc_fl.topology import Schedule, Topology
 
 @dataclass(eq=False)
 class AsynchronousOptimizer(LocalOptimizer):
-    """``optimizer``, over ``model.parameters``, steps along this rank's own gradient; at the same time the
-    rank averages with neighbours drawn at random, one after the other, and is averaged with.
+    """Wraps a torch optimiser for AD-PSGD: local steps, with pairwise averaging in the background.
 
-    No rank waits for another's steps: fast ones make more of them. ``topology``: undirected and static, over
-    the ranks. ``timeout`` in seconds: of one average. Averaged buffers (BatchNorm) stay each rank's own until
-    :meth:`consensus`. Memory: 20 n bytes. Making one is collective. Raises :class:`ConfigError` for another
-    topology, and where ranks begin with different parameters; :class:`TransportError` where MPI was started
-    without MPI_THREAD_MULTIPLE.
+    No rank waits for another's steps, so fast ranks make more of them. Averaged buffers (BatchNorm
+    statistics) stay local until :meth:`consensus`. The wrapper holds 20n bytes. Every rank must construct it.
+    :class:`LocalOptimizer` describes the fields ``model``, ``optimizer``, ``comm``, ``transforms`` and
+    ``ledger``.
+
+    Attributes:
+        topology: An undirected, static topology with one node per rank.
+        seed: Seeds the random choice of neighbours.
+        timeout: The time limit of one average in seconds, or None.
+
+    Raises:
+        ConfigError: If the topology is unsuitable, or ranks start with different parameters.
+        TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
     """
 
     topology: Topology
@@ -51,39 +59,45 @@ class AsynchronousOptimizer(LocalOptimizer):
             seed=self.seed,
             timeout=self.timeout,
         )
-        self._begun = model.params.clone()
-        self._under_way: Running[Averaged] | None = None
+        self._snapshot = model.params.clone()
+        self._in_flight: Running[Averaged] | None = None
         self.averages = 0
 
     @torch.no_grad()
     def step(self) -> bool:
-        """Moves the parameters by the gradients of this rank's last backward pass; starts the next average
-        where the last one is complete. Not collective: ranks may make different numbers of steps.
+        """Take a local step, and start the next pairwise average if the previous one has completed.
 
-        False: the gradient was not finite, and made no step. Raises :class:`TransportTimeout`.
+        This is not a collective call: ranks may make different numbers of steps.
+
+        Returns:
+            False if the gradient was not finite and the local step was skipped.
+
+        Raises:
+            TransportTimeout: If a neighbour did not answer in time.
         """
         gradient = self._own_gradient()
-        sound = all_finite(as_array(gradient))
-        if sound:
+        finite = all_finite(as_array(gradient))
+        if finite:
             self._advance()
-            self._averager.add(self.model.params - self._begun)
+            self._averager.add(self.model.params - self._snapshot)
         self.steps += 1
-        if self._under_way is None or self._under_way.done():
+        if self._in_flight is None or self._in_flight.done():
             self._wait()
-            self._under_way = self._averager.start()
+            self._in_flight = self._averager.start()
         with self._averager.locked() as buffer:
             self.model.params.copy_(buffer)
-        self._begun.copy_(self.model.params)
-        return sound
+        self._snapshot.copy_(self.model.params)
+        return finite
 
     def _wait(self) -> None:
-        if self._under_way is not None:
-            self.averages += self._under_way.wait().not_finite is None
-            self._under_way = None
+        if self._in_flight is not None:
+            self.averages += self._in_flight.wait().not_finite is None
+            self._in_flight = None
 
     def finish(self) -> None:
-        """Answers until all ranks have called it; the model is then this rank's last. Every rank must call
-        it, after its last step and before :meth:`consensus`.
+        """Keep answering neighbours until all have finished, then load the final averages into the model.
+
+        Every rank must call this after its last step and before :meth:`consensus`.
         """
         self._wait()
         self._averager.close()

@@ -1,4 +1,4 @@
-"""The gradients of some parameters in one flat buffer, and which of them there are."""
+"""A gradient bucket: the gradients of several parameters in one flat buffer."""
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -9,18 +9,19 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, SparseAdam
 
 SPARSE, DENSE, NONE = "012"
-"""Kinds of gradients: of what ranks have for one parameter, the smallest is what all get."""
+"""The kinds of gradient. If ranks differ for a parameter, all of them get the smallest kind."""
 
 
 class Bucket:
-    """The gradients of ``parameters``, in their order, of one device and dtype: on their way in ``flat``
-    (n,), and as they come back in ``result`` (n,), the same memory unless :meth:`collect_in` gave another.
+    """A flat buffer for the gradients of ``parameters``, which share one device and dtype.
 
-    They are multiplied by ``factor`` on their way in, which saves a pass over memory. In 16 bits that would
-    round once more: there ``factor`` is 1.
-
-    ``share``: for encodings, which bring something also for a parameter that has no gradient on any rank. So
-    much of it is added to the next gradient on each rank, as error feedback has counted it as sent.
+    Attributes:
+        flat: The buffer (n,) into which local gradients are copied.
+        result: The buffer (n,) of reduced gradients. It is ``flat`` unless :meth:`collect_in` was called.
+        factor: Multiplies gradients during the copy, which saves a pass over memory. It is 1 for 16-bit
+            buffers, where scaling would round a second time.
+        share: A codec can decode non-zero values for a parameter that has no gradient on any rank. Error
+            feedback has counted them as sent, so each rank adds this share of them to its next gradient.
     """
 
     share = 0.0
@@ -31,23 +32,23 @@ class Bucket:
         self.number, self.parameters = number, tuple(parameters)
         n, first = sum(parameter.numel() for parameter in parameters), parameters[0]
         self.result = torch.zeros(n, dtype=dtype or first.dtype, device=first.device)
-        self.flat, self._given = self.result, self._parts(self.result)
-        self._taken, self._uses = self._given, _uses(self.result)
+        self.flat, self._result_views = self.result, self._parts(self.result)
+        self._input_views, self._storage_uses = self._result_views, _storage_uses(self.result)
         self.factor = 1.0 if self.flat.itemsize < 4 else factor
         self._kinds = dict.fromkeys(self.parameters, NONE)
-        self._kept: dict[nn.Parameter, Tensor] = {}
+        self._carry: dict[nn.Parameter, Tensor] = {}
         self.begin()
 
     def begin(self) -> None:
-        """No gradient of the next step is there yet."""
+        """Start a new step by marking every gradient as missing."""
         self._missing = set(self.parameters)
 
     def collect_in(self, flat: Tensor) -> None:
-        """Takes gradients into this memory from now on."""
-        self.flat, self._taken = flat, self._parts(flat)
+        """Copy local gradients into ``flat`` from now on, instead of into ``result``."""
+        self.flat, self._input_views = flat, self._parts(flat)
 
     def _parts(self, flat: Tensor) -> dict[nn.Parameter, Tensor]:
-        """Each parameter's part of ``flat``, laid out as the parameter is: fused optimisers count on that."""
+        """Return each parameter's view of ``flat``, with the parameter's strides as fused optimisers need."""
         parts = torch.split(flat, [parameter.numel() for parameter in self.parameters])
         return {
             parameter: part.as_strided(parameter.shape, strides_of(parameter), part.storage_offset())
@@ -56,7 +57,7 @@ class Bucket:
 
     @property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
-        """Of the parameters, their dimensions in the order of their memory."""
+        """The shape of each parameter, with its dimensions in memory order."""
         found = []
         for parameter in self.parameters:
             order = np.argsort([-stride for stride in strides_of(parameter)], kind="stable")
@@ -65,19 +66,19 @@ class Bucket:
 
     @property
     def kinds(self) -> str:
-        """What gradients this rank has, a letter for each parameter, once all are taken."""
+        """One character per parameter: ``SPARSE``, ``DENSE`` or ``NONE``. Valid once the bucket is full."""
         return "".join(self._kinds.values())
 
     def has(self, parameter: nn.Parameter) -> bool:
-        """Whether its gradient of this step has been taken."""
+        """Return whether the parameter's gradient of this step has been copied into the bucket."""
         return parameter not in self._missing
 
     def take(self, parameter: nn.Parameter) -> bool:
-        """Takes in its gradient, zeros where there is none; whether all are there now."""
+        """Copy the parameter's gradient (zeros if it has none) into the bucket. Return whether it is full."""
         gradient = parameter.grad
-        if len(self._missing) == len(self.parameters) and gradient is not self._given[parameter]:
-            self._leave_to_holders()
-        view = self._taken[parameter]
+        if len(self._missing) == len(self.parameters) and gradient is not self._result_views[parameter]:
+            self._reallocate_if_referenced()
+        view = self._input_views[parameter]
         if not has_gradient(parameter):
             gradient = None
         if gradient is None:
@@ -88,73 +89,80 @@ class Bucket:
             torch.mul(gradient.detach(), self.factor, out=view)
         elif gradient.data_ptr() != view.data_ptr():
             view.copy_(gradient)
-        if parameter in self._kept:
-            view.add_(self._kept[parameter])
+        if parameter in self._carry:
+            view.add_(self._carry[parameter])
         self._kinds[parameter] = NONE if gradient is None else SPARSE if gradient.is_sparse else DENSE
         self._missing.discard(parameter)
         return not self._missing
 
-    def _leave_to_holders(self) -> None:
-        """Takes other memory for the results where somebody still has gradients of an earlier step."""
-        # One reference is the table's, one the loop's, one the argument's.
-        held = any(sys.getrefcount(view) > 3 for view in self._given.values())
-        if not held and _uses(self.result) <= self._uses:
+    def _reallocate_if_referenced(self) -> None:
+        """Allocate a new result buffer if the caller still references gradients of an earlier step."""
+        # The dict, the loop variable and getrefcount's argument account for three references.
+        held = any(sys.getrefcount(view) > 3 for view in self._result_views.values())
+        if not held and _storage_uses(self.result) <= self._storage_uses:
             return
         collects = self.flat is not self.result
         self.result = torch.empty_like(self.result)
-        self._given = self._parts(self.result)
+        self._result_views = self._parts(self.result)
         if not collects:
-            self.flat, self._taken = self.result, self._given
+            self.flat, self._input_views = self.result, self._result_views
 
     def fill(self) -> None:
-        """Takes what has not been taken."""
+        """Copy in every gradient that is still missing."""
         for parameter in tuple(self._missing):
             self.take(parameter)
 
     def give(self, everyone: Iterable[str]) -> None:
-        """Makes every ``grad`` what has come back, without a copy where the dtype is the same; None where no
-        rank has one. ``everyone``: the :attr:`kinds` of the ranks.
+        """Set each parameter's ``grad`` to its reduced gradient, or to None if no rank had a gradient.
+
+        ``everyone`` holds the :attr:`kinds` of all ranks. ``grad`` is a view of the result if the dtypes
+        match.
         """
-        for (parameter, view), kinds in zip(self._given.items(), zip(*everyone, strict=True), strict=True):
+        for (parameter, view), kinds in zip(
+            self._result_views.items(), zip(*everyone, strict=True), strict=True
+        ):
             kind = min(kinds)
             if kind == NONE:
                 parameter.grad = None
                 if self.share and view.isfinite().all():
-                    self._kept[parameter] = view * self.share
+                    self._carry[parameter] = view * self.share
                 continue
-            self._kept.pop(parameter, None)
+            self._carry.pop(parameter, None)
             gradient = view if view.dtype == parameter.dtype else view.to(parameter.dtype)
             parameter.grad = gradient.to_sparse(1) if kind == SPARSE else gradient
 
     def state(self) -> dict[str, Tensor]:
         """Return the carry-over of parameters without a gradient (see ``share``), named by their index."""
-        return {str(index): self._kept[p] for index, p in enumerate(self.parameters) if p in self._kept}
+        return {str(index): self._carry[p] for index, p in enumerate(self.parameters) if p in self._carry}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Load a result of :meth:`state` from any device."""
-        self._kept = {self.parameters[int(i)]: tensor.to(self.flat, copy=True) for i, tensor in state.items()}
+        self._carry = {
+            self.parameters[int(i)]: tensor.to(self.flat, copy=True) for i, tensor in state.items()
+        }
 
 
 def strides_of(parameter: Tensor) -> tuple[int, ...]:
-    """Those of its gradient: the parameter's own, unless its memory has gaps."""
+    """Return the strides of a parameter's gradient: its own strides, unless its memory is not dense."""
     return torch.empty_like(parameter, device="meta").stride()
 
 
 def layout_of(parameter: Tensor) -> tuple[object, ...]:
-    """What of it must be alike on all ranks."""
+    """Return a parameter's dtype, shape and any non-contiguous strides, which must match on all ranks."""
     order = () if parameter.is_contiguous() else ("strides", *strides_of(parameter))
     return str(parameter.dtype), *parameter.shape, *order
 
 
 def has_gradient(parameter: Tensor) -> bool:
-    """Whether it has one: neither None nor what :func:`give_placeholders` has given."""
+    """Return whether ``parameter.grad`` is neither None nor an untouched :func:`give_placeholders` tensor."""
     gradient = parameter.grad
     return gradient is not None and (not hasattr(gradient, "is_placeholder") or bool(gradient.any()))
 
 
 def give_placeholders(optimizer: Optimizer) -> None:
-    """Gives zeros to parameters without a gradient, for scripts that read them before the first backward
-    pass. Where nothing is added to them, the next step finds None.
+    """Give zero gradients to parameters without one, for scripts that read ``grad`` before any backward pass.
+
+    Placeholders that are still zero are reset to None just before the optimiser's next step.
     """
     parameters = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
     bare = [] if isinstance(optimizer, SparseAdam) else [p for p in parameters if p.grad is None]
@@ -171,7 +179,7 @@ def give_placeholders(optimizer: Optimizer) -> None:
     hook = optimizer.register_step_pre_hook(forget)
 
 
-def _uses(tensor: Tensor) -> int:
-    """How many tensors lie in the same memory, views among them."""
+def _storage_uses(tensor: Tensor) -> int:
+    """Return the number of tensors, including views, that share this tensor's storage."""
     found: int = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
     return found

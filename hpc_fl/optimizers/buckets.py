@@ -1,8 +1,8 @@
-"""Gradients in flat buffers that leave, one after the other, while the backward pass still computes.
+"""Gradient bucketing, which overlaps communication with the backward pass.
 
 ::
 
-    backward   layer 4   layer 3   layer 2   layer 1      the last layer's gradients are there first
+    backward   layer 4   layer 3   layer 2   layer 1      the last layer's gradients are ready first
     bucket 0   [4 3] ------------> exchange
     bucket 1                       [2 1] ------------> exchange
 
@@ -26,26 +26,31 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.optimizers.bucket import Bucket
 
 BUCKET_BYTES: Final = 8 << 20
-"""A bucket is closed when it has so many: it moves at full speed, and little is left for the end."""
+"""The default bucket size: large enough for full bandwidth, small enough to leave little after backward."""
 Leaving: TypeAlias = Callable[[], Iterable[str]]
-"""A bucket under way; returns when it holds the result: the :attr:`Bucket.kinds` of all ranks."""
+"""Waits for a bucket in flight to hold its result, and returns the :attr:`Bucket.kinds` of all ranks."""
 _SIZES: Final = (8 << 20, 32 << 20, 128 << 20, 2 << 20)
 _STEPS: Final = 10
-"""Steps with each size that :class:`Tuning` tries; the first of them also makes the buckets."""
+"""The steps that :class:`Tuning` runs with each size. The first of them also builds the buckets."""
 
 
 class Buckets:
-    """The gradients of ``parameters``, each given to ``send`` with its bucket when that is full.
+    """Autograd hooks that fill gradient buckets and send each bucket when it is full.
 
-    Buckets leave in one order on all ranks, which is that of their numbers: a later one waits until those
-    before it are full. ``passes``: backward passes that a gradient is the sum of. ``early``: whether buckets
-    may leave during the last of them; ``finish`` is called at its end then, and is to call :meth:`exchange`.
+    All ranks send buckets in the order of their numbers, so a full bucket waits for the earlier ones.
+
+    Args:
+        parameters: The parameters to hook.
+        send: Starts the reduction of a bucket and returns a function that waits for it.
+        passes: The number of backward passes that are accumulated per step.
+        early: Returns whether buckets may be sent during the last backward pass.
+        finish: Runs at the end of that pass if ``early()`` is true. It must call :meth:`exchange`.
     """
 
     exchanged = False
-    """Whether the gradients are those of all ranks, and no step has been made along them."""
+    """Whether the gradients have been reduced over all ranks and not yet used in a step."""
     added = False
-    """Whether the gradients are the sum of those of all ranks, from an earlier exchange, and of own ones."""
+    """Whether local gradients have been accumulated on top of gradients that were already reduced."""
 
     def __init__(
         self,
@@ -59,38 +64,38 @@ class Buckets:
         self._send, self._early, self._finish = send, early, finish
         self.laid_out: Sequence[Bucket] = ()
         self._full: set[int] = set()
-        self._leaving: list[Leaving] = []
-        self._home: dict[nn.Parameter, Bucket] = {}
+        self._in_flight: list[Leaving] = []
+        self._bucket_of: dict[nn.Parameter, Bucket] = {}
         self._order: dict[nn.Parameter, None] = {}
         self._passed = self._task = 0
-        self._now: set[nn.Parameter] = set()
+        self._seen_this_pass: set[nn.Parameter] = set()
         self._repeated: set[nn.Parameter] = set()
-        self._given: dict[nn.Parameter, Tensor | None] = {}
+        self._reduced_grads: dict[nn.Parameter, Tensor | None] = {}
         self._hooks: list[Any] = [
-            one.register_post_accumulate_grad_hook(self._arrived)  # type: ignore[no-untyped-call]
+            one.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
             for one in self.parameters
         ]
 
     @property
     def arrived(self) -> list[int]:
-        """The numbers of the parameters that have a gradient of this step, in the order in which it came."""
+        """The indices of the parameters that received a gradient in this step, in order of arrival."""
         places = {parameter: number for number, parameter in enumerate(self.parameters)}
         return [places[parameter] for parameter in self._order]
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
-        """Uses these from now on; called between two steps, with the same ones on all ranks."""
+        """Replace the bucket layout. Call this between steps, with the same layout on all ranks."""
         self.laid_out = buckets
         self._full.clear()
-        self._leaving.clear()
-        self._home = {parameter: bucket for bucket in buckets for parameter in bucket.parameters}
+        self._in_flight.clear()
+        self._bucket_of = {parameter: bucket for bucket in buckets for parameter in bucket.parameters}
 
-    def _arrived(self, parameter: Tensor) -> None:
-        """Torch's hook: a backward pass has added to the gradient."""
+    def _on_gradient(self, parameter: Tensor) -> None:
+        """Handle a newly accumulated gradient. This is the post-accumulate-grad hook."""
         assert isinstance(parameter, nn.Parameter)
         if self.exchanged:
-            added = any(one.grad is given for one, given in self._given.items() if given is not None)
+            added = any(one.grad is given for one, given in self._reduced_grads.items() if given is not None)
             self.forget()
-            self.added = added  # else they were thrown away
+            self.added = added  # False if the reduced gradients were discarded
         self._order.pop(parameter, None)
         self._order[parameter] = None
         if not self._early():
@@ -98,23 +103,25 @@ class Buckets:
         current = torch._C._current_graph_task_id()
         if current != self._task:
             self._task = current
-            torch.autograd.Variable._execution_engine.queue_callback(self._ended)
-        if parameter in self._now:
+            torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
+        if parameter in self._seen_this_pass:
             self._repeated.add(parameter)
-        self._now.add(parameter)
-        bucket = self._home.get(parameter)
+        self._seen_this_pass.add(parameter)
+        bucket = self._bucket_of.get(parameter)
         if bucket is not None and self._passed + 1 >= self.passes:
-            self._leave_early(parameter, bucket)
+            self._send_early(parameter, bucket)
 
-    def _leave_early(self, parameter: nn.Parameter, bucket: Bucket) -> None:
-        """Takes the gradient, and sends what is full; not of a layer that has come twice in one pass: each
-        use of it in a reentrant checkpoint adds to the gradient, and nobody knows the last one.
+    def _send_early(self, parameter: nn.Parameter, bucket: Bucket) -> None:
+        """Copy a gradient into its bucket and send the buckets that are ready.
+
+        A parameter that has received several gradients in one pass is skipped: each use in a reentrant
+        activation checkpoint adds to its gradient, and the last use cannot be recognised.
         """
         if parameter not in self._repeated:
             if bucket.take(parameter):
                 self._full.add(bucket.number)
-                while len(self._leaving) in self._full:
-                    self._leave()
+                while len(self._in_flight) in self._full:
+                    self._send_next()
         elif bucket.has(parameter):
             raise AssertionError(
                 f"a parameter of shape {tuple(parameter.shape)} got gradients more than once in a backward "
@@ -123,36 +130,38 @@ class Buckets:
                 "that stay as they are)"
             )
 
-    def _ended(self) -> None:
-        """Torch's callback: a backward pass has ended, of which a checkpointed part may only be a part."""
+    def _on_backward_end(self) -> None:
+        """Count a finished backward pass, unless it is the nested pass of a reentrant checkpoint."""
         self._task = 0
-        if self._now and (len(self._now) == len(self.parameters) or not _within_another()):
-            self._now.clear()
+        if self._seen_this_pass and (
+            len(self._seen_this_pass) == len(self.parameters) or not _in_nested_backward()
+        ):
+            self._seen_this_pass.clear()
             self._passed += 1
             if self._passed >= self.passes:
                 self._finish()
 
-    def _leave(self) -> None:
-        self._leaving.append(self._send(self.laid_out[len(self._leaving)]))
+    def _send_next(self) -> None:
+        self._in_flight.append(self._send(self.laid_out[len(self._in_flight)]))
 
     def exchange(self) -> None:
-        """Sends what has not left yet, and waits for all; then gradients are the result."""
-        while len(self._leaving) < len(self.laid_out):
-            self.laid_out[len(self._leaving)].fill()
-            self._leave()
-        leaving, self._leaving = self._leaving, []
+        """Send the remaining buckets, wait for all of them, and set each ``grad`` to the reduced gradient."""
+        while len(self._in_flight) < len(self.laid_out):
+            self.laid_out[len(self._in_flight)].fill()
+            self._send_next()
+        leaving, self._in_flight = self._in_flight, []
         for bucket, wait in zip(self.laid_out, leaving, strict=True):
             bucket.give(wait())
 
     def settle(self) -> None:
-        """Notes that the gradients are those of all ranks now."""
+        """Record that the current gradients have been reduced over all ranks."""
         self.forget()
         self.exchanged = True
-        self._given = {parameter: parameter.grad for parameter in self.parameters}
+        self._reduced_grads = {parameter: parameter.grad for parameter in self.parameters}
 
     def forget(self) -> None:
-        """Begins a step anew. What a backward pass that failed has sent is waited for: all ranks have."""
-        leaving, self._leaving = self._leaving, []
+        """Reset for a new step, after waiting for any buckets that a failed backward pass has sent."""
+        leaving, self._in_flight = self._in_flight, []
         for wait in leaving:
             wait()
         for bucket in self.laid_out:
@@ -160,20 +169,23 @@ class Buckets:
         self.exchanged = self.added = False
         self._passed = 0
         self._order.clear()
-        self._now.clear()
-        self._given.clear()
+        self._seen_this_pass.clear()
+        self._reduced_grads.clear()
         self._full.clear()
 
     def close(self) -> None:
-        """Leaves the parameters alone from now on."""
+        """Remove the gradient hooks from the parameters."""
         for hook in self._hooks:
             hook.remove()
 
 
 class Tuning:
-    """Finds the best size of buckets by trying some: large ones move at full speed, small ones leave earlier.
+    """Autotunes the bucket size by timing a few steps with each candidate.
 
-    ``size``: what is tried now and, when all were, what had the shortest steps.
+    Large buckets reach full bandwidth, and small ones are sent earlier.
+
+    Attributes:
+        size: The size under trial, or the fastest size once all have been tried.
     """
 
     def __init__(self) -> None:
@@ -182,29 +194,29 @@ class Tuning:
         self._ends: list[float] = []
 
     def stepped(self) -> bool:
-        """Notes the end of a step; whether :meth:`go_on` is to be called now, on all ranks alike."""
+        """Record the end of a step, and return whether :meth:`go_on` is due, equally on all ranks."""
         if len(self._tried) == len(_SIZES):
             return False
         self._ends.append(time.perf_counter())
         return len(self._ends) == _STEPS
 
     def go_on(self, transport: Transport) -> None:
-        """Turns to the next size (collective). Steps count as long as they took the slowest rank."""
+        """Score the current size by the slowest rank and select the next. Every rank must call this."""
         seconds = float(median(np.diff(self._ends[1:]))) if self._ends else 0.0
         self._tried[self.size], self._ends = slowest(transport, seconds), []
         left = [size for size in _SIZES if size not in self._tried]
         self.size = left[0] if left else min(self._tried, key=self._tried.__getitem__)
 
 
-def _within_another() -> bool:
-    """Whether a function's backward pass is under way around this one: a reentrant checkpoint's."""
+def _in_nested_backward() -> bool:
+    """Return whether this backward pass is nested in another one, as under a reentrant checkpoint."""
     return any(frame.f_code is BackwardCFunction.apply.__code__ for frame, _ in walk_stack(sys._getframe()))
 
 
 def grouped(
     parameters: Sequence[nn.Parameter], groups: Sequence[Sequence[nn.Parameter]]
 ) -> list[list[nn.Parameter]]:
-    """Those of a group together, as far as dtype and device are the same; others alone."""
+    """Partition ``parameters`` by their group, dtype and device. A parameter in no group stands alone."""
     mine = {parameter: number for number, group in enumerate(groups) for parameter in group}
     together: dict[object, list[nn.Parameter]] = {}
     for parameter in parameters:
@@ -216,10 +228,10 @@ def grouped(
 def cut(
     parts: Sequence[Sequence[nn.Parameter]], most: int, dtype: torch.dtype | None, factor: float
 ) -> list[Bucket]:
-    """Buckets of neighbouring ``parts`` that have one dtype and device, closed when they have ``most`` bytes.
+    """Pack consecutive ``parts`` of one dtype and device into buckets of about ``most`` bytes.
 
-    The first one is smaller, so that the exchange begins early. ``dtype``: of the buckets, None: the
-    parameters'. ``factor``: see :class:`Bucket`.
+    The first bucket is smaller, so that communication starts early. ``dtype`` is that of the buckets, or None
+    for the parameters' own. ``factor`` is passed to :class:`Bucket`.
     """
     groups: list[list[nn.Parameter]] = []
     size, kind = 0, None

@@ -1,6 +1,6 @@
-"""Any optimiser of torch on every rank, whose parameters are mixed with those of its neighbours.
+"""Decentralised (gossip) training around any torch optimiser.
 
-Algorithms of :mod:`hpc_fl.strategies`, with ranks for parties and ``every`` steps for a round.
+It runs the algorithms of :mod:`hpc_fl.strategies` with one party per rank and ``every`` steps per round.
 """
 
 from collections.abc import Mapping
@@ -23,18 +23,32 @@ _COUNTS: Final = "counts"
 
 @dataclass(eq=False)
 class DecentralisedOptimizer(LocalOptimizer):
-    """``optimizer``, over ``model.parameters``, steps along this rank's own gradient; after every ``every``
-    steps the models of neighbours are mixed.
+    """Wraps a torch optimiser: each rank steps on its own gradient and gossips its model with neighbours.
 
-    Ranks begin with the same parameters and go on with their own: :meth:`consensus` makes them one.
-    ``topology``: over the ranks, the same on all. ``strategy``: the algorithm (D-PSGD). ``codec``: how models
-    travel; None: float32. One that loses much travels as CHOCO's differences, over a changing topology as
-    DeepSqueeze's; ``consensus_step``: how far either goes to the neighbours, None: by the codec. Averaged
-    buffers (BatchNorm) are mixed too.
+    Ranks start with the same parameters and then diverge; :meth:`consensus` returns their mean. Averaged
+    buffers (BatchNorm statistics) are mixed too. The wrapper holds n floats plus the state of the strategy
+    and the codec. Every rank must construct it. :class:`LocalOptimizer` describes the fields ``model``,
+    ``optimizer``, ``comm``, ``transforms`` and ``ledger``.
 
-    Memory: n float32 besides the model, and what the strategy and the codec keep. Making one is collective.
-    Raises :class:`ConfigError` for a topology of another size, and where ranks begin with different
-    parameters; :class:`TopologyError` for one that cannot serve, :class:`CodecError` for a codec that cannot.
+    Attributes:
+        topology: The graph, with one node per rank. It must be the same on all ranks.
+        strategy: The gossip algorithm, by default D-PSGD.
+        codec: The compression of the models, or None for float32. A codec that needs error feedback uses
+            CHOCO, or DeepSqueeze on a time-varying topology.
+        consensus_step: The step size of CHOCO or DeepSqueeze. None chooses it from the codec and the graph.
+        every: The number of local steps between gossip steps.
+
+    Raises:
+        ConfigError: If the topology has the wrong size, or ranks start with different parameters.
+        TopologyError: If the topology does not suit the strategy.
+        CodecError: If the codec does not support gossip.
+
+    Example:
+        ```python
+        model = FlatModel(module)
+        sgd = torch.optim.SGD(model.parameters, lr=0.1)
+        optimizer = DecentralisedOptimizer(model, sgd, world, ring(world.size))
+        ```
     """
 
     topology: Topology
@@ -46,7 +60,7 @@ class DecentralisedOptimizer(LocalOptimizer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.strategy is None:  # as the first release's default
+        if self.strategy is None:  # None was the default of the first release
             self.strategy = DPSGD()
         topology, model, ledger = self.topology, self.model, self.ledger
         if topology.size != self._transport.size or self.every < 1:
@@ -56,7 +70,7 @@ class DecentralisedOptimizer(LocalOptimizer):
             )
         if self.strategy.pairwise:
             raise ConfigError(
-                f"{type(self).__name__}: {type(self.strategy).__name__} averages in no order; use "
+                f"{type(self).__name__}: {type(self.strategy).__name__} is asynchronous; use "
                 "AsynchronousOptimizer for it"
             )
         self._neighbours = Neighbours(
@@ -77,42 +91,49 @@ class DecentralisedOptimizer(LocalOptimizer):
 
     @torch.no_grad()
     def step(self) -> bool:
-        """Moves the parameters by the gradients of this rank's last backward pass, and mixes after every
-        ``every`` steps. Every rank must call it. False: the gradient was not finite, and made no step. A
-        model that is not finite when it is to be mixed goes back to what it was after the last mixing.
+        """Take a local step, and gossip after every ``every`` steps. Every rank must call this.
 
-        Raises :class:`TransportError` when a neighbour is lost, :class:`WireError` naming the sender of a
-        message that cannot be read.
+        A model that is not finite when it is due to be mixed is rolled back to the previous gossip step.
+
+        Returns:
+            False if the gradient was not finite and the local step was skipped.
+
+        Raises:
+            TransportError: If a neighbour is lost.
+            WireError: If a received message is invalid. The error names the sender.
         """
         model, gradient = self.model, self._own_gradient()
-        sound = all_finite(as_array(gradient))
-        if sound:
+        finite = all_finite(as_array(gradient))
+        if finite:
             self._neighbours.correct(model.params, gradient)
             self._advance()
             self._neighbours.stepped(float(self.optimizer.param_groups[0]["lr"]))
         self.steps += 1
         if self.steps % self.every == 0:
             self._neighbours.mix(model.params, self.steps // self.every - 1, self._statistics)
-        return sound
+        return finite
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Copies of what is kept between steps beside parameters and optimiser; waits for the mixing."""
-        mine = self._neighbours
-        counts = torch.tensor([self.steps, mine.rate, mine.sound], dtype=torch.float64)
-        return {name: tensor.detach().clone() for name, tensor in {_COUNTS: counts, **mine.state()}.items()}
+        """Wait for gossip in flight, and return copies of this rank's state without model and optimiser."""
+        neighbours = self._neighbours
+        counts = torch.tensor([self.steps, neighbours.rate, neighbours.sound], dtype=torch.float64)
+        return {
+            name: tensor.detach().clone() for name, tensor in {_COUNTS: counts, **neighbours.state()}.items()
+        }
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Takes over :meth:`state_dict` of this rank. Every rank must call it, with states of the same step.
+        """Load this rank's :meth:`state_dict`. Every rank must call this, with states of the same step.
 
-        Raises :class:`CheckpointError`, with nothing changed, for entries that do not fit.
+        Raises:
+            CheckpointError: If an entry is missing or has the wrong shape. Nothing is changed then.
         """
-        mine, counts = self._neighbours, torch.empty(3, dtype=torch.float64)
-        mine.wait()
-        self._fill({_COUNTS: counts, **mine.tensors()}, state)
-        steps, mine.rate, sound = counts.tolist()
-        self.steps, mine.sound = int(steps), bool(sound)
-        mine.restore(state)
+        neighbours, counts = self._neighbours, torch.empty(3, dtype=torch.float64)
+        neighbours.wait()
+        self._fill({_COUNTS: counts, **neighbours.tensors()}, state)
+        steps, neighbours.rate, sound = counts.tolist()
+        self.steps, neighbours.sound = int(steps), bool(sound)
+        neighbours.restore(state)
 
     def close(self) -> None:
-        """Waits for what is under way, and frees what it holds (collective)."""
+        """Wait for gossip in flight and free the mixers. Every rank must call this."""
         self._neighbours.close()

@@ -1,6 +1,4 @@
-"""Long rounds for scripts with a loop of their own: after many local steps the models of all ranks meet,
-whole or in fragments (:mod:`hpc_fl.strategies.streams`).
-"""
+"""DiLoCo and Streaming DiLoCo (:mod:`hpc_fl.strategies.streams`) for custom training loops."""
 
 from __future__ import annotations
 
@@ -31,21 +29,43 @@ _KEPT: Final = "kept"
 
 @dataclass(eq=False)
 class DiLoCo:
-    """``optimizer.step(); outer.step()``: any optimiser of ``model``'s parameters steps along this rank's own
-    gradients, and after ``every`` steps all ranks' models meet by the step of
-    :mod:`hpc_fl.strategies.diloco`.
+    """The outer optimiser of DiLoCo. Call its :meth:`step` after each step of your own (inner) optimiser.
 
-    ``comm``: None for all ranks that were launched together. ``codec``: how updates travel, with the error
-    feedback that it needs; None: float32. ``local``: what a rank does not send stays in its own model, for
-    codecs that choose elements; take ``lr=1, momentum=0`` then. ``fragments``: the model travels in so
-    many parts, whole parameters each, one after the other. ``delay``: so many steps after it was sent a
-    fragment is taken up; meanwhile the training goes on. ``blend``: the share of a rank's own values in what
-    it goes on with then.
+    Each rank trains on its own gradients. Every ``every`` steps, the mean change of the ranks' models updates
+    the global model by SGD with momentum (:mod:`hpc_fl.strategies.diloco`). Ranks must start with the same
+    parameters, and :meth:`finish` makes them equal again. Averaged buffers (BatchNorm statistics) stay local
+    until then. The optimiser holds 3n floats plus the codec's state. Every rank must construct it.
 
-    Ranks begin with the same parameters, and go on with their own: :meth:`finish` makes them one. Averaged
-    buffers (BatchNorm) stay each rank's own until then. Memory: 3n float32, and what the codec keeps. Making
-    one is collective. Raises :class:`ConfigError` for numbers that do not go together, for a model with
-    tensors of half precision, and where ranks begin with different parameters.
+    Attributes:
+        model: The float32 model, on one device.
+        comm: The ranks. None means all ranks of the job.
+        every: The number of inner steps per outer step.
+        lr: The outer learning rate.
+        momentum: The outer momentum.
+        nesterov: Whether the outer momentum is Nesterov's.
+        codec: The compression of the updates, with error feedback if needed. None sends float32.
+        local: Whether the elements that a sparsifying codec does not send stay in the rank's own model. Use
+            it with ``lr=1, momentum=0``.
+        fragments: The number of model parts, of whole parameters each, that are synchronised in turn.
+        delay: The number of inner steps between sending a fragment and applying the result.
+        blend: The weight of a rank's own values when it applies the result.
+        ledger: Counts the bytes sent.
+        steps: The number of inner steps so far.
+
+    Raises:
+        ConfigError: If the options are inconsistent, the model has half-precision tensors, or ranks start
+            with different parameters.
+
+    Example:
+        ```python
+        outer = DiLoCo(model, every=30)
+        for batch in batches:
+            loss(model, batch).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            outer.step()
+        outer.finish()
+        ```
     """
 
     model: FlatModel | nn.Module
@@ -88,11 +108,11 @@ class DiLoCo:
                 "it in float32, and train it under torch.autocast"
             )
         require_one_start(self._flat, transport, "DiLoCo")
-        places = [slice(part[0].start, part[-1].stop) for part in cut(self._flat.segments, self.fragments)]
-        fragments = [Fragment(place, self._exchange(place.stop - place.start)) for place in places]
+        ranges = [slice(part[0].start, part[-1].stop) for part in cut(self._flat.segments, self.fragments)]
+        fragments = [Fragment(span, self._exchange(span.stop - span.start)) for span in ranges]
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
-        agreed = self._flat.params.clone()
-        self._streams = Streams(OuterStep(**options), self.every, agreed, fragments, local=self.local)
+        global_params = self._flat.params.clone()
+        self._streams = Streams(OuterStep(**options), self.every, global_params, fragments, local=self.local)
         self._own = {transport.rank: PartyModel(self._flat.params)}
 
     def _exchange(self, n: int) -> Exchange:
@@ -111,17 +131,20 @@ class DiLoCo:
 
     @torch.no_grad()
     def step(self) -> bool:
-        """After each step of the local optimiser; every rank must call it. Whether something has arrived.
+        """Count one inner step, and send or apply any fragment that is due. Every rank must call this.
 
-        A rank whose model is not finite is left out of the mean, and goes on with what the others agree on.
-        Raises what :class:`Exchange` raises.
+        A rank whose model is not finite is excluded from the mean and continues from the global model. Errors
+        of the :class:`Exchange` propagate.
+
+        Returns:
+            Whether an outer update was applied in this step.
         """
         self.steps += 1
         return self._streams.meet(self.steps, self._own, self.steps, self._transport.size)
 
     @torch.no_grad()
     def consensus(self) -> Tensor:
-        """What all ranks agree on, and the mean of their averaged buffers, (n,). Every rank must call it."""
+        """Return the global parameters and the ranks' mean buffers, (n,). Every rank must call this."""
         values = self._flat.values.clone()
         statistics = values[self._flat.trainable :]
         if len(statistics):
@@ -132,31 +155,32 @@ class DiLoCo:
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Ends a training: what is under way is taken up, what has changed since travels, and every rank has
-        the agreed model. Every rank must call it.
+        """Apply the fragments in flight, synchronise the remaining changes, and load the global model.
+
+        Every rank must call this at the end of training.
         """
         self._streams.finish(self.steps, self._own, self.steps + 1, self._transport.size)
         self.steps = 0
         self._flat.load(self.consensus())
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Copies of all that this rank keeps between steps besides the model and the local optimiser. Waits
-        for what is under way.
-        """
+        """Wait for fragments in flight, and return copies of the state without model and inner optimiser."""
         shared, kept = self._streams.state()
         own = {f"{_KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
         found = {_STEPS: torch.tensor(self.steps), "params": self._streams.agreed, **shared, **own}
         return {name: tensor.detach().clone() for name, tensor in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Takes over :meth:`state_dict` of this rank. Every rank must call it, with states of the same step.
-        Raises :class:`CheckpointError` for the state of another model or other fragments.
+        """Load this rank's :meth:`state_dict`. Every rank must call this, with states of the same step.
+
+        Raises:
+            CheckpointError: If the state belongs to another model or another division into fragments.
         """
         self._streams.restore(state, {self._transport.rank: substate(state, _KEPT)})
         self.steps = int(state[_STEPS])
 
     def close(self) -> None:
-        """Frees what it holds (collective)."""
+        """Free the communication resources. Every rank must call this."""
         for fragment in self._streams.fragments:
             if isinstance(fragment.exchange, ReducedExchange):
                 fragment.exchange.reductions["update"].close()

@@ -1,6 +1,7 @@
-"""Elements that get their first gradient when the variance takes in none any more, such as a rare word's row.
+"""Handling of late elements, which get their first gradient after Adam's variance has been frozen.
 
-Without a variance there is no step for them: they are given that of their neighbours.
+The embedding row of a rare word is an example. Such an element cannot step without a variance, so it is given
+the mean variance of its parameter.
 """
 
 import warnings
@@ -17,7 +18,10 @@ from hpc_fl.flat import Segment
 
 
 def noted(reduced: Reduced, parameters: int) -> NDArray[np.int64]:
-    """Such elements of any rank that entered: what follows the flags of so many parameters in its note."""
+    """Return the sorted indices of the late elements that any contributing rank has reported.
+
+    Each rank's note holds ``parameters`` flag bytes, followed by these indices as int64.
+    """
     notes = [note for rank, note in enumerate(reduced.notes) if rank not in reduced.left_out]
     return np.unique(np.concatenate([np.frombuffer(note[parameters:], np.int64) for note in notes]))
 
@@ -25,10 +29,11 @@ def noted(reduced: Reduced, parameters: int) -> NDArray[np.int64]:
 def mean_variances(
     variance: Tensor, segments: Sequence[Segment], late: NDArray[np.int64]
 ) -> list[tuple[str, Tensor, float]]:
-    """By parameter, the indices of its ``late`` elements, and the mean of ``variance`` (trainable,) over its
-    other ones that have some; where none has, over those of the model.
+    """Return (name, late indices, substitute variance) for each parameter that has ``late`` elements.
+
+    The substitute is the mean of the parameter's positive variances, or of the model's if it has none.
     """
-    known = variance.cpu().numpy()  # whose sums do not depend on the number of threads, as torch's do
+    known = variance.cpu().numpy()  # unlike torch's, NumPy's sums do not depend on the thread count
     found = []
     for segment in segments:
         mine = late[(late >= segment.start) & (late < segment.stop)]
@@ -40,7 +45,7 @@ def mean_variances(
 
 
 def say_late(optimizer: str, names: Sequence[str], elements: int) -> None:
-    """Warns of what a longer warm-up would do better."""
+    """Warn that elements of the named parameters got their first gradient after the warm-up."""
     warnings.warn(
         f"{optimizer}: {elements} elements of {few(names)} got their first gradient after the variance was "
         "frozen; such elements take the mean variance of their parameter, and a longer warm-up would measure "

@@ -1,4 +1,4 @@
-"""What per-step optimisers share: this rank's gradient, and an optimiser of torch that steps along one."""
+"""Base classes and start-up checks of the per-step optimisers."""
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
@@ -19,14 +19,14 @@ from hpc_fl.flat import FlatModel
 from hpc_fl.telemetry.ledger import Ledger
 
 GRADIENT: Final = "gradient"
-"""The name by which transforms know a rank's gradient, and the ranks' mean of it."""
+"""The name under which transforms receive a rank's gradient and the mean gradient."""
 
 
 class PerStep:
-    """An optimiser whose step begins with this rank's own gradient of ``model``.
+    """The base class of optimisers whose step starts from this rank's local gradient of ``model``.
 
-    ``transforms`` change that gradient before anything of it is exchanged, and the mean after it; to them it
-    is the update of party ``rank`` in round ``steps``.
+    ``transforms`` are applied to the local gradient before the exchange, and to the mean after it. They see
+    the gradient as the update of party ``rank`` in round ``steps``.
     """
 
     def __init__(self, model: FlatModel, transforms: Transforms | None, rank: int) -> None:
@@ -35,22 +35,22 @@ class PerStep:
         self.steps = 0
 
     def zero_grad(self) -> None:
-        """Forgets the module's gradients; a step does so too."""
+        """Clear the model's gradients. ``step()`` also clears them."""
         self.model.clear_grads()
 
     def _own_gradient(self) -> Tensor:
-        """The gradient of the last backward passes here, transformed: ``model.grads`` (trainable,)."""
+        """Collect the local gradient into ``model.grads`` (trainable,), transform it and return it."""
         gradient = self.model.collect_grads()
         self._transforms.per_party({GRADIENT: gradient.unsqueeze(0)}, [self._rank], self.steps)
         return gradient
 
     def _note(self) -> bytes:
-        """Which parameters have a gradient here, for the other ranks: a byte for each, or none if all do."""
+        """Return one has-gradient flag byte per parameter for the other ranks. Empty if all are set."""
         has = self.model.has_grad
         return b"" if all(has) else bytes(has)
 
-    def _hear(self, reduced: Reduced) -> None:
-        """Takes for ``model.has_grad`` what holds for the ranks that entered together."""
+    def _merge_has_grad(self, reduced: Reduced) -> None:
+        """Set ``model.has_grad`` to whether any contributing rank has a gradient for each parameter."""
         notes = [note for rank, note in enumerate(reduced.notes) if rank not in reduced.left_out]
         parameters = len(self.model.segments)
         everyone = [note[:parameters] or bytes([1]) * parameters for note in notes]
@@ -58,9 +58,10 @@ class PerStep:
             self.model.has_grad = [any(has) for has in zip(*everyone, strict=True)]
 
     def _fill(self, tensors: Mapping[str, Tensor], state: Mapping[str, Tensor]) -> None:
-        """Copies what has the same name in ``state`` into ``tensors``.
+        """Copy the entries of ``state`` into the ``tensors`` of the same names.
 
-        Raises :class:`CheckpointError`, with nothing changed, for entries that are missing or do not fit.
+        Raises:
+            CheckpointError: If an entry is missing or has the wrong shape. Nothing is changed then.
         """
         for name, tensor in tensors.items():
             if name not in state or state[name].shape != tensor.shape:
@@ -74,7 +75,7 @@ class PerStep:
 
 
 def ranks_with_other(values: Tensor, transport: Transport) -> list[int]:
-    """The ranks whose ``values`` have other bits than those of rank 0. Every rank must call it."""
+    """Return the ranks whose ``values`` differ from rank 0's, by checksum. Every rank must call this."""
     digests = allgather_integers(transport, crc32(values.cpu().numpy().data))
     return np.flatnonzero(digests != digests[0]).tolist()
 
@@ -89,7 +90,7 @@ def require_one_device(model: FlatModel, who: str) -> None:
 
 
 def require_one_start(model: FlatModel, transport: Transport, who: str) -> None:
-    """Every rank must call it. Raises :class:`ConfigError` where ranks have different values."""
+    """Raise :class:`ConfigError` unless all ranks have identical models. Every rank must call this."""
     if others := ranks_with_other(model.values, transport):
         raise ConfigError(
             f"{who}: rank {few(others)} begins with other parameters than rank 0; seed torch alike before "
@@ -99,11 +100,18 @@ def require_one_start(model: FlatModel, transport: Transport, who: str) -> None:
 
 @dataclass(eq=False)
 class LocalOptimizer(PerStep):
-    """``optimizer`` must hold ``model.parameters``, all of them and no others. ``ledger`` counts the bytes
-    sent. Making one is collective.
+    """The base class of the wrappers around a torch optimiser. Every rank must construct it.
 
-    Raises :class:`ConfigError` where it does not, where ranks begin with different parameters, and for a
-    model of half precision, whose float32 values torch's optimisers do not know.
+    Attributes:
+        model: The float32 model, with identical values on all ranks.
+        optimizer: A torch optimiser over exactly ``model.parameters``.
+        comm: The ranks, as a transport or a communicator.
+        transforms: Applied to the gradients, for example clipping.
+        ledger: Counts the bytes sent.
+
+    Raises:
+        ConfigError: If the optimiser holds other parameters, ranks start with different values, or the model
+            has half-precision tensors, whose float32 master copies a torch optimiser would not update.
     """
 
     model: FlatModel
@@ -114,7 +122,7 @@ class LocalOptimizer(PerStep):
     ledger: Ledger = field(default_factory=Ledger)
 
     def __post_init__(self) -> None:
-        if self.ledger is None:  # as the first release's default
+        if self.ledger is None:  # None was the default of the first release
             self.ledger = Ledger()
         self._transport = transport_of(self.comm)
         super().__init__(self.model, self.transforms, self._transport.rank)
@@ -144,7 +152,7 @@ class LocalOptimizer(PerStep):
         return mean.div_(self._transport.size).to(self.model.device)
 
     def _advance(self) -> None:
-        """One step along ``model.grads``; parameters without a gradient stay as they are."""
+        """Step the wrapped optimiser on ``model.grads``. Parameters without a gradient stay unchanged."""
         for parameter, gradient in zip(self.model.parameters, self.model.grads_by_parameter(), strict=True):
             parameter.grad = gradient
         self.optimizer.step()

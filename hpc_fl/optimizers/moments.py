@@ -1,4 +1,4 @@
-"""What the optimisers share: momentum and variance of the ranks' mean gradient, and how momentum travels.
+"""The base class of the 1-bit optimisers: Adam's moments, and the compressed exchange of momentum.
 
 Kingma, Ba: Adam, ICLR 2015; Loshchilov, Hutter: Decoupled Weight Decay Regularization, ICLR 2019. With g the
 mean gradient and t the number of the step, from 1:
@@ -30,25 +30,31 @@ _STEPS: Final = "steps"
 
 @dataclass(eq=False)
 class Moments(PerStep):
-    """An optimiser of the parameters of ``model``, which begin with the same bits on every rank.
+    """The base class of 1-bit Adam, 1-bit LAMB and 0/1 Adam. Construction is not a collective call.
 
-    ``dense`` and ``compressed`` are means over the ranks (:func:`hpc_fl.collectives.reduction`), of
-    this optimiser alone; whoever made them closes them. In place of 1 bit any codec will do that contracts,
-    with its error feedback. ``lr`` may be set between steps, alike on every rank. ``weight_decay`` is
-    decoupled. Averaged buffers (BatchNorm) stay each rank's own.
+    The state consists of ``momentum``, ``variance`` and ``denominator`` (Adam's sqrt(v) + eps, called d),
+    each (trainable,) float32. A parameter without a gradient on any rank keeps its values and its state. Bias
+    correction is therefore per parameter: ``ages`` (parameters, 2) counts its steps and its variance updates.
+    Averaged buffers (BatchNorm statistics) stay local.
 
-    ``preconditioned``: momentum travels as m / d, so that the error of an element is in proportion to the
-    steps that it makes. As m, which is how the papers write it, an element with a small variance gets the
-    error of the large ones, enlarged by 1 / d.
+    Attributes:
+        model: The model, with bitwise identical parameters on all ranks.
+        dense: An uncompressed mean (:func:`hpc_fl.collectives.reduction`) used only by this optimiser. The
+            caller closes it.
+        compressed: A second such mean, with 1-bit or any other contractive codec and error feedback.
+        lr: The learning rate. It may be changed between steps, equally on all ranks.
+        betas: The decay rates of momentum and variance.
+        eps: The term added to the denominator.
+        weight_decay: The decoupled weight decay, as in AdamW.
+        preconditioned: Whether momentum is sent as m / d, so that each element's compression error is
+            proportional to its steps. The papers send m, which gives low-variance elements the error of the
+            large ones, amplified by 1 / d.
+        transforms: Applied to each rank's gradient, and then to the mean ``gradient`` of a dense step or the
+            mean ``momentum`` of a compressed step.
+        rank: This process's rank. It is required with ``transforms``.
 
-    ``transforms`` change each rank's gradient before it goes into momentum. After a dense step they are given
-    the mean ``gradient``, after a compressed one the mean ``momentum``. They need ``rank``, this process's.
-
-    A parameter of which no rank has a gradient stays as it is, and so does its state. t above is its own:
-    ``ages`` (parameters, 2) int64 has the steps and the gradients in its variance.
-
-    State: ``momentum``, ``variance`` and ``denominator`` (d above), (trainable,) float32 each. Making one is
-    local. Raises :class:`ConfigError` for options out of range.
+    Raises:
+        ConfigError: If an option is out of range.
     """
 
     model: FlatModel
@@ -62,44 +68,49 @@ class Moments(PerStep):
     preconditioned: bool = True
     transforms: Transforms | None = None
     rank: int | None = None
-    _said = False
+    _warned_late = False
 
     def __post_init__(self) -> None:
         super().__init__(self.model, self.transforms, self.rank or 0)
-        self._expect("lr", 0 < self.lr < inf, "a finite number above 0")
+        self._check_option("lr", 0 < self.lr < inf, "a finite number above 0")
         in_range = len(self.betas) == 2 and all(0 <= beta < 1 for beta in self.betas)
-        self._expect("betas", in_range, "two numbers, 0 or more and below 1,")
-        self._expect("eps", 0 < self.eps < inf, "a finite number above 0")
-        self._expect("weight_decay", 0 <= self.weight_decay < inf, "a finite number, 0 or more,")
+        self._check_option("betas", in_range, "two numbers, 0 or more and below 1,")
+        self._check_option("eps", 0 < self.eps < inf, "a finite number above 0")
+        self._check_option("weight_decay", 0 <= self.weight_decay < inf, "a finite number, 0 or more,")
         known = self.rank is not None or self.transforms is None
-        self._expect("rank", known, "with transforms, this process's rank")
+        self._check_option("rank", known, "with transforms, this process's rank")
         self.refreshes = 0
-        """How often the variance took in a gradient."""
+        """The number of variance updates so far."""
         zeros = torch.zeros_like(self.model.params)
         self.momentum, self.variance, self.denominator = zeros, zeros.clone(), zeros.clone()
         self._idle: Tensor | None = None
         self.ages = torch.zeros(len(self.model.segments), 2, dtype=torch.int64)
-        self._held: list[tuple[Tensor, Tensor]] = []
+        self._saved: list[tuple[Tensor, Tensor]] = []
         self._late = np.empty(0, np.int64)
 
-    def _expect(self, option: str, holds: bool, expected: str) -> None:
+    def _check_option(self, option: str, holds: bool, expected: str) -> None:
         if not holds:
             given = f"{option} = {getattr(self, option)}"
             raise ConfigError(f"{type(self).__name__}: {given} given; {expected} expected")
 
     @torch.no_grad()
     def step(self, weight: float = 1.0) -> Reduced:
-        """Moves the parameters by the gradients of the last backward passes of all ranks.
+        """Update the parameters from the gradients of all ranks. Every rank must call this.
 
-        Every rank must call it. ``weight``: of this rank in the mean, as its number of samples where batches
-        differ. A rank whose gradient is not finite is left out, and named in the result; where nobody's is
-        finite, nothing moves and the step is not counted. Raises what :class:`Compressed` raises.
+        A rank with a non-finite gradient is excluded. If all ranks are excluded, nothing changes and the step
+        is not counted. Errors of the reductions propagate.
+
+        Args:
+            weight: This rank's weight in the mean, such as its batch size.
+
+        Returns:
+            The total weight and the excluded ranks.
         """
         self._own_gradient()
-        self._held = []
+        self._saved = []
         reduced = self._advance(weight)
         if reduced.weight > 0:
-            self._release()
+            self._restore_unused()
             self.steps += 1
             self.ages[:, 0] += torch.tensor(self.model.has_grad)
             self.model.publish()
@@ -107,51 +118,52 @@ class Moments(PerStep):
 
     @abstractmethod
     def _advance(self, weight: float) -> Reduced:
-        """One step with this rank's gradient in ``model.grads``, which may be overwritten; leaves everything
-        as it is where the reduction has no weight.
+        """Take one step from the local gradient in ``model.grads``, which may be overwritten.
+
+        Nothing may change if the total weight of the reduction is 0.
         """
 
     def _refresh(self, weight: float) -> Reduced:
-        """Both moments, from the dense mean gradient."""
+        """Average the gradient without compression, and update both moments from it."""
         gradient = self.model.grads
         reduced = self.dense.allreduce(gradient, weight, self.steps, self._note())
         if reduced.weight > 0:
-            self._hear(reduced)
-            self._hold(self.momentum)
+            self._merge_has_grad(reduced)
+            self._save_unused(self.momentum)
             self._transforms.aggregate({GRADIENT: gradient})
             self.momentum.lerp_(gradient, 1 - self.betas[0])
-            self._take_in(gradient)
-            self._release()
+            self._update_variance(gradient)
+            self._restore_unused()
             self._idle = None
-            self._spread(self.denominator)
+            self._compute_denominator(self.denominator)
         return reduced
 
-    def _take_in(self, gradient: Tensor) -> None:
-        """One gradient more in the variance."""
+    def _update_variance(self, gradient: Tensor) -> None:
+        """Update the variance with one gradient."""
         self.variance.mul_(self.betas[1]).addcmul_(gradient, gradient, value=1 - self.betas[1])
         self.refreshes += 1
         self.ages[:, 1] += torch.tensor(self.model.has_grad)
 
-    def _hold(self, *more: Tensor) -> None:
-        """Remembers, of the parameters without a gradient, what this step is not to change."""
+    def _save_unused(self, *more: Tensor) -> None:
+        """Save the values, variance and ``more`` of parameters without a gradient, which must not change."""
         absent = [s for s, has in zip(self.model.segments, self.model.has_grad, strict=True) if not has]
         parts = [s.of(x) for s in absent for x in (self.model.params, self.variance, *more)]
-        self._held = [(part, part.clone()) for part in parts]
+        self._saved = [(part, part.clone()) for part in parts]
 
-    def _release(self) -> None:
-        """Puts back what :meth:`_hold` has remembered."""
-        for part, before in self._held:
+    def _restore_unused(self) -> None:
+        """Restore the tensors that :meth:`_save_unused` saved."""
+        for part, before in self._saved:
             part.copy_(before)
 
     def _by_age(self, x: Tensor, column: int) -> list[tuple[Tensor, int]]:
-        """Parts of ``x`` (trainable,) whose parameters have the same entry in that column of ``ages``."""
+        """Split ``x`` into (view, count) pairs by a column of ``ages``. Equal counts give a single pair."""
         ages = self.ages[:, column].tolist()
         if len(set(ages)) == 1:
             return [(x, ages[0])]
         return [(segment.of(x), age) for segment, age in zip(self.model.segments, ages, strict=True)]
 
-    def _spread(self, out: Tensor) -> Tensor:
-        """d of the variance as it is, in ``out``."""
+    def _compute_denominator(self, out: Tensor) -> Tensor:
+        """Write the bias-corrected denominator d of the current variance to ``out`` and return it."""
         torch.sqrt(self.variance, out=out)
         for part, age in self._by_age(out, 1):
             part.div_(sqrt(1 - self.betas[1] ** max(1, age)))
@@ -159,76 +171,78 @@ class Moments(PerStep):
 
     @property
     def _rate(self) -> float:
-        """What m / d is multiplied by in this step."""
+        """The bias-corrected learning rate of this step."""
         return self.lr / (1 - self.betas[0] ** (self.steps + 1))
 
     @property
-    def _kept(self) -> float:
-        """What weight decay leaves of the parameters in this step."""
+    def _decay_factor(self) -> float:
+        """The factor by which weight decay multiplies the parameters in this step."""
         return 1 - self.lr * self.weight_decay
 
-    def _walk(self) -> None:
-        """Moves the parameters by this step, along m / d."""
+    def _apply_update(self) -> None:
+        """Apply weight decay and the Adam update m / d to the parameters."""
         tensors = self.model.params, self.momentum, self.denominator
         for (params, age), (m, _), (d, _) in zip(*(self._by_age(x, 0) for x in tensors), strict=True):
-            params.mul_(self._kept).addcdiv_(m, d, value=-self.lr / (1 - self.betas[0] ** (age + 1)))
+            params.mul_(self._decay_factor).addcdiv_(m, d, value=-self.lr / (1 - self.betas[0] ** (age + 1)))
 
     @property
     def idle(self) -> Tensor:
-        """The indices of the elements that no gradient has reached (int64): they stay where they are.
+        """The int64 indices of the elements with zero variance, which no gradient has reached.
 
-        Without a variance there is no step for them, and an encoding without a zero (1 bit) would give them
-        one. Their ``denominator`` is infinite.
+        These elements must not move, but a codec that cannot represent zero (1-bit) would move them. Their
+        ``denominator`` is therefore set to infinity.
         """
         if self._idle is None:
             self._idle = (self.variance == 0).nonzero().squeeze(1)
             self.denominator.index_fill_(0, self._idle, inf)
         return self._idle
 
-    def _mixed(self) -> Tensor:
-        """This rank's momentum with its gradient in it, in place of the gradient (trainable,)."""
+    def _local_momentum(self) -> Tensor:
+        """Overwrite the gradient with the local momentum, beta1 m + (1 - beta1) g, and return it."""
         return self.model.grads.mul_(1 - self.betas[0]).add_(self.momentum, alpha=self.betas[0])
 
     def _exchange(self, momentum: Tensor, weight: float, *, frozen: bool = True) -> Reduced:
-        """Overwrites a rank's ``momentum`` (trainable,) by the mean, encoded on the way; 0 where idle.
-        ``frozen``: whether the variance takes in no gradients any more.
+        """Replace the local ``momentum`` by its compressed mean over the ranks, with idle elements set to 0.
+
+        ``frozen`` says whether the variance is no longer updated.
         """
         idle = self.idle
         if frozen:
-            self._notice(momentum)
+            self._record_late(momentum)
         self._scale_units(momentum, Tensor.div_)
         reduced = self.compressed.allreduce(momentum, weight, self.steps, self._note())
         self._scale_units(momentum, Tensor.mul_)
         if reduced.weight > 0:
-            self._hear(reduced)
-            self._hold()
+            self._merge_has_grad(reduced)
+            self._save_unused()
             self._transforms.aggregate({"momentum": momentum})
         momentum.index_fill_(0, idle, 0.0)
         if reduced.weight > 0:
-            self._admit(reduced)
+            self._activate_late(reduced)
         return reduced
 
-    def _stay(self, momentum: Tensor) -> None:
-        """Where no rank has a gradient, puts this rank's momentum into the mean ``momentum``; what the
-        encoding has brought beside it stays in it, as error feedback has counted it as sent.
+    def _preserve_unused(self, momentum: Tensor) -> None:
+        """Undo the momentum decay, in the mean ``momentum``, of parameters that have no gradient on any rank.
+
+        The codec's output for them is kept, because error feedback has counted it as sent.
         """
         for segment, has in zip(self.model.segments, self.model.has_grad, strict=True):
             if not has:
                 segment.of(momentum).add_(segment.of(self.momentum), alpha=1 - self.betas[0])
 
     def _note(self) -> bytes:
-        """Also the elements that have got their first gradient since the variance is frozen."""
+        """Return the gradient flags, followed by the indices of this rank's late elements."""
         has = self.model.has_grad
         return bytes(has) + self._late.tobytes() if len(self._late) else super()._note()
 
-    def _notice(self, x: Tensor) -> None:
-        """Notes the idle elements for which ``x`` (trainable,) has something."""
+    def _record_late(self, x: Tensor) -> None:
+        """Record the idle elements at which ``x`` (trainable,) is non-zero as late elements."""
         late = self.idle[x[self.idle] != 0]
         if len(late):
             self._late = np.union1d(self._late, late.cpu().numpy())
 
-    def _admit(self, reduced: Reduced) -> None:
-        """Lets the elements train that some rank has noted, from the next step on."""
+    def _activate_late(self, reduced: Reduced) -> None:
+        """Give a variance to the late elements that any rank reported, so they train from the next step."""
         segments = self.model.segments
         self._late = np.empty(0, np.int64)
         late = noted(reduced, len(segments))
@@ -241,27 +255,32 @@ class Moments(PerStep):
             self.denominator[places] = sqrt(mean / (1 - self.betas[1] ** max(1, ages[name]))) + self.eps
         self._idle = self.denominator.isinf().nonzero().squeeze(1)
         rank = getattr(getattr(self.compressed, "transport", None), "rank", self.rank or 0)
-        if found and rank == 0 and not self._said:
-            self._said = True
+        if found and rank == 0 and not self._warned_late:
+            self._warned_late = True
             say_late(type(self).__name__, [name for name, _, _ in found], len(late))
 
     def _scale_units(self, momentum: Tensor, scale: Callable[[Tensor, Tensor], Tensor]) -> None:
-        """Divides ``momentum`` by the units in which it travels, or multiplies it by them, in place."""
+        """Apply ``scale`` (in-place division or multiplication) to convert momentum to or from wire units."""
         if self.preconditioned:
             scale(momentum, self.denominator)
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Copies of what is kept between steps, also by the reductions for this rank; not the parameters."""
+        """Return copies of the optimiser's state and this rank's error-feedback state, without the model."""
         kept = {_STEPS: torch.tensor([self.steps, self.refreshes])} | self._state()
         kept |= flatten_state({"dense": self.dense.state(), "compressed": self.compressed.state()})
         return {name: tensor.detach().clone() for name, tensor in kept.items()}
 
     def load_state_dict(self, first: Mapping[str, Tensor], *others: Mapping[str, Tensor]) -> None:
-        """Takes over :meth:`state_dict` of this rank, or, in a smaller world, of several ranks: what is the
-        same on all comes from the first, what the reductions kept is added up.
+        """Load saved states, possibly from a run with another number of ranks.
 
-        In a larger world, new ranks load one without the entries ``compressed.*`` and ``dense.*``. Raises
-        :class:`CheckpointError` for entries that are missing or of another shape; nothing is changed then.
+        Args:
+            first: This rank's :meth:`state_dict`. When there are more ranks than before, a new rank loads any
+                state without its ``compressed.*`` and ``dense.*`` entries.
+            *others: When there are fewer ranks than before, the states of dropped ranks. Their error-feedback
+                residuals are added to this rank's.
+
+        Raises:
+            CheckpointError: If an entry is missing or has the wrong shape. Nothing is changed then.
         """
         own = self._state()
         counts = torch.zeros(2, dtype=torch.int64)
@@ -269,12 +288,12 @@ class Moments(PerStep):
             first = {"ages": first[_STEPS].expand_as(self.ages), **first}
         self._fill({_STEPS: counts, **own}, first)
         self.steps, self.refreshes = counts.tolist()
-        endless = self.denominator.isinf()
-        self._idle = endless.nonzero().squeeze(1) if bool(endless.any()) else None
+        infinite = self.denominator.isinf()
+        self._idle = infinite.nonzero().squeeze(1) if bool(infinite.any()) else None
         self.dense.restore(*(substate(state, "dense") for state in (first, *others)))
         self.compressed.restore(*(substate(state, "compressed") for state in (first, *others)))
 
     def _state(self) -> dict[str, Tensor]:
-        """What is kept beside the reductions: the tensors themselves."""
+        """Return the state tensors by reference, without the state of the reductions."""
         moments = {"momentum": self.momentum, "variance": self.variance, "denominator": self.denominator}
         return moments | {"ages": self.ages}

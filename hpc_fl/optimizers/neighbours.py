@@ -1,6 +1,7 @@
-"""A rank's model among those of its neighbours: what all per-step optimisers with gossip are made of.
+"""The gossip state of one rank, shared by the per-step optimisers that gossip.
 
-Algorithms of :mod:`hpc_fl.strategies`, with ranks for parties and the steps between two mixings for rounds.
+It runs the algorithms of :mod:`hpc_fl.strategies` with one party per rank. A round is the local steps between
+two gossip steps.
 """
 
 from collections.abc import Mapping
@@ -26,11 +27,23 @@ _MIXER: Final = "mixer"
 
 
 class Neighbours:
-    """Mixes a rank's parameters (n,) with those of the ranks next to it, as ``strategy`` says.
+    """Mixes a rank's parameters with those of its neighbours, according to a decentralised strategy.
 
-    ``params`` and ``statistics`` are what the rank begins with, the same on all. ``codec``, ``step``: as of
-    :func:`hpc_fl.gossip.mixing`. Memory: n float32, and what the strategy and the codec keep. Making one is
-    collective. Raises :class:`TopologyError` or :class:`CodecError` for what cannot serve.
+    Every rank must construct it. It holds n floats plus the state of the strategy and the codec.
+
+    Args:
+        transport: The ranks.
+        params: The initial parameters (n,), equal on all ranks.
+        topology: The graph, with one node per rank.
+        strategy: The gossip algorithm.
+        codec: The compression of the models, or None.
+        statistics: The initial averaged buffers (BatchNorm statistics), equal on all ranks.
+        step: The consensus step size, as in :func:`hpc_fl.gossip.mixing`.
+        ledger: Counts the bytes sent.
+
+    Raises:
+        TopologyError: If the topology does not suit the strategy.
+        CodecError: If the codec does not support gossip.
     """
 
     def __init__(
@@ -70,31 +83,32 @@ class Neighbours:
         self._exchange.agree({MODEL: params})
         self._hook = self.strategy.hook({self._rank: self._own.kept})
         self.rate, self.sound = 0.0, False
-        """Of the steps since the last mixing: the sum of their learning rates, and whether there was any."""
-        self._under_way: Mixing | None = None
+        """The sum of the learning rates since the last gossip step, and whether any local step was taken."""
+        self._in_flight: Mixing | None = None
         self._copies = self._rows
         self._start(0)
 
     def correct(self, params: Tensor, gradient: Tensor) -> None:
-        """What the algorithm does to a local ``gradient`` (n,) at ``params`` before the step along it."""
+        """Apply the strategy's correction, such as gradient tracking, to a local ``gradient`` in place."""
         if self._hook is not None:
             self._hook.gradient((self._rank,), params[None], gradient[None], self._own.model[None])
 
     def stepped(self, rate: float) -> None:
-        """Notes a local step at this learning rate."""
+        """Record a local step taken with the learning rate ``rate``."""
         self.rate += rate
         self.sound = True
 
     def mix(self, params: Tensor, number: int, statistics: Tensor | None = None) -> None:
-        """Ends the local steps before mixing ``number`` (0, 1, ...): changes ``params`` and ``statistics`` in
-        place. What is not finite goes back to what it was after the last mixing. Every rank must call it.
+        """Run gossip step ``number`` on ``params`` and ``statistics``, in place. Every rank must call this.
+
+        A non-finite tensor is first rolled back to its value after the previous gossip step.
         """
         own = self._own
-        update, sound = torch.sub(params, own.model), self.sound
+        update, valid = torch.sub(params, own.model), self.sound
         if not all_finite(as_array(update)):
-            update, sound = update.zero_(), False
+            update, valid = update.zero_(), False
         mass = self.strategy.mass(own)
-        self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, sound))
+        self.strategy.before_mixing(own, LocalWorkResult(update, self.rate, valid))
         if self.strategy.overlap:
             self.wait()
         else:
@@ -107,7 +121,7 @@ class Neighbours:
         self._start(number + 1)
 
     def _mix_statistics(self, now: Tensor, mass: float, number: int) -> None:
-        """Averages them as float32, whatever the codec; ``mass``: of this rank before the mixing."""
+        """Gossip the buffers ``now`` uncompressed. ``mass`` is the push-sum weight before the step."""
         if now.isfinite().all():
             self._statistics.copy_(now)
         row = self._statistics[None]
@@ -115,19 +129,19 @@ class Neighbours:
         now.copy_(row.div_(self.strategy.mass(self._own))[0])
 
     def _start(self, number: int) -> None:
-        """Starts to mix what the next steps begin with, where the algorithm overlaps."""
+        """Start gossip step ``number`` in the background, if the strategy overlaps it with training."""
         if self.strategy.overlap:
             self._copies = {name: rows.clone() for name, rows in self._rows.items()}
-            self._under_way = self._exchange.start(self._copies, number)
+            self._in_flight = self._exchange.start(self._copies, number)
 
     def wait(self) -> None:
-        """Returns when nothing is under way."""
-        if self._under_way is not None:
-            self._under_way.wait()
-            self._under_way = None
+        """Wait for the background gossip step, if there is one."""
+        if self._in_flight is not None:
+            self._in_flight.wait()
+            self._in_flight = None
 
     def tensors(self) -> dict[str, Tensor]:
-        """What is kept between steps beside the mixers: the tensors themselves."""
+        """Return the strategy's state tensors by reference, without the mixers' state."""
         mixed = self._copies if self.strategy.overlap else {}
         return flatten_state(
             {
@@ -138,15 +152,15 @@ class Neighbours:
         )
 
     def state(self) -> dict[str, Tensor]:
-        """The same with what the mixers keep, for a checkpoint; waits for the mixing under way."""
+        """Wait for gossip in flight, and return :meth:`tensors` and the mixers' state for a checkpoint."""
         self.wait()
         return {**self.tensors(), **flatten_state({_MIXER: self._exchange.state().get(self._rank, {})})}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """Takes over what the mixers of :meth:`state` kept. Every rank must call it."""
+        """Load the mixers' part of a result of :meth:`state`. Every rank must call this."""
         self._exchange.restore({self._rank: substate(state, _MIXER)})
 
     def close(self) -> None:
-        """Waits for what is under way, and frees what it holds (collective)."""
+        """Wait for gossip in flight and free the mixers. Every rank must call this."""
         self.wait()
         self._exchange.close()

@@ -1,15 +1,15 @@
-"""1-bit LAMB: LAMB, then momentum exchanged with 1 bit an element, and layers scaled by what is left of v.
+"""1-bit LAMB: a LAMB warm-up, then 1-bit compressed momentum with adaptive layer-wise scaling.
 
 You et al.: Large Batch Optimization for Deep Learning: Training BERT in 76 minutes, ICLR 2020; Li, Awan,
 Tang, Rajbhandari, He: 1-bit LAMB: Communication Efficient Large-Scale Large-Batch Training with LAMB's
 Convergence Speed, HiPC 2022. With u = m / ((1 - beta1^t) d), by layer:
 
-    warm-up   c = |x| / |u + decay x|, held in 0.01..10        a <- beta3 a + (1 - beta3) c
+    warm-up   c = |x| / |u + decay x|, clipped to 0.01..10        a <- beta3 a + (1 - beta3) c
               x <- x - lr * c * (u + decay x)
     then      m as in 1-bit Adam; the gradient it stands for, (m - beta1 m_before) / (1 - beta1), goes into v
               r = max over the layer of (d at the end of the warm-up / d of v now)
               with decay, s = min(1, |u| / |u + decay x|) and r <- s r + 1 - s
-              r held in 0.5..4, and within a tenth of the r before
+              r clipped to 0.5..4, and within a tenth of the r before
               x <- x - lr * r * a * (u + decay x)
 """
 
@@ -28,17 +28,21 @@ FACTORS: Final = (0.5, 4.0)
 CHANGE: Final = 0.1
 """The bounds of c and of r, and how much r may change in a step; all as in the paper."""
 _ROW: Final = 4096
-"""Elements that one thread adds up. Few enough: torch shares out a single sum from 32,768 elements on."""
+"""The elements per partial norm. torch splits one reduction across threads only from 32,768 elements."""
 
 
 @dataclass(eq=False)
 class OneBitLamb(Moments):
-    """``warmup``: how many dense steps of LAMB come first, 1 or more. Layers are the model's parameters.
+    """1-bit LAMB: dense LAMB steps, then compressed momentum. Each parameter tensor is one layer.
 
-    ``beta3``: how slowly the average a of the ratios follows them. Momentum that is not ``preconditioned``
-    travels divided by the root mean square that it had in its layer when the warm-up ended, as in the paper.
+    Unless ``preconditioned`` is set, momentum is divided before compression by its layer's root mean square
+    at the end of the warm-up, as in the paper. The per-layer float64 state is ``ratios`` (the averaged trust
+    ratios), ``factors`` (their corrections) and ``magnitudes`` (the root mean squares). :class:`Moments`
+    describes the other fields.
 
-    State by layer, (layers,) float64: ``ratios`` (a), ``factors`` (r), ``magnitudes`` (root mean squares).
+    Attributes:
+        warmup: The number of dense LAMB steps, at least 1.
+        beta3: The decay rate of the moving average of the trust ratios.
     """
 
     _: KW_ONLY
@@ -47,8 +51,8 @@ class OneBitLamb(Moments):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._expect("warmup", self.warmup >= 1, "1 or more (steps that measure variance and ratios)")
-        self._expect("beta3", 0 <= self.beta3 < 1, "0 or more and below 1")
+        self._check_option("warmup", self.warmup >= 1, "1 or more (steps that measure variance and ratios)")
+        self._check_option("beta3", 0 <= self.beta3 < 1, "0 or more and below 1")
         self._layers = [slice(s.start, s.stop) for s in self.model.segments if s.stop > s.start]
         self.ratios, self.factors, self.magnitudes = (
             torch.full((len(self._layers),), first, dtype=torch.float64, device=self.model.device)
@@ -72,30 +76,30 @@ class OneBitLamb(Moments):
             self.model.params.add_(direction, alpha=-self.lr)
         return reduced
 
-    def _hold(self, *more: Tensor) -> None:
-        super()._hold(*more)
+    def _save_unused(self, *more: Tensor) -> None:
+        super()._save_unused(*more)
         absent = {s.start for s, has in zip(self.model.segments, self.model.has_grad, strict=True) if not has}
         for number, layer in enumerate(self._layers):
             if layer.start in absent:
                 parts = self.ratios[number : number + 1], self.factors[number : number + 1]
-                self._held += [(part, part.clone()) for part in parts]
+                self._saved += [(part, part.clone()) for part in parts]
 
     def _compressed_step(self, weight: float) -> Reduced:
-        """Momentum, and the variance by the gradient that its change stands for."""
+        """Exchange compressed momentum, and update the variance with the gradient that its change implies."""
         if self.steps == self.warmup:
             sizes = torch.tensor([layer.stop - layer.start for layer in self._layers])
             magnitudes = self._norms(self.momentum) / sizes.sqrt().to(self.magnitudes)
             self.magnitudes.copy_(torch.where(magnitudes > 0, magnitudes, 1.0))
-        momentum, beta1 = self._mixed(), self.betas[0]
+        momentum, beta1 = self._local_momentum(), self.betas[0]
         reduced = self._exchange(momentum, weight)
         if reduced.weight > 0:
-            self._stay(momentum)
-            self._take_in(self.momentum.mul_(-beta1).add_(momentum).div_(1 - beta1))
+            self._preserve_unused(momentum)
+            self._update_variance(self.momentum.mul_(-beta1).add_(momentum).div_(1 - beta1))
             self.momentum.copy_(momentum)
         return reduced
 
     def _ratio(self, norms: Tensor) -> Tensor:
-        """c by layer; 1, and not in the average, where a norm is 0."""
+        """Return each layer's trust ratio and update its average. A zero norm gives 1 and no update."""
         sizes = self._norms(self.model.params)
         known = (sizes > 0) & (norms > 0)
         ratio = torch.where(known, (sizes / norms).clamp(*RATIOS), 1.0)
@@ -104,13 +108,15 @@ class OneBitLamb(Moments):
         return ratio
 
     def _growth(self) -> Tensor:
-        """By layer, by how much d was larger at the end of the warm-up than it is by v now, at most."""
-        growth = torch.div(self.denominator, self._spread(self.model.grads), out=self.model.grads)
+        """Return each layer's largest ratio of the frozen denominator to the current one."""
+        growth = torch.div(
+            self.denominator, self._compute_denominator(self.model.grads), out=self.model.grads
+        )
         growth.index_fill_(0, self.idle, 0.0)
         return torch.stack([growth[layer].amax() for layer in self._layers]).double()
 
     def _scale(self, growth: Tensor, before: Tensor, after: Tensor) -> Tensor:
-        """r * a by layer, given the norms of the direction before and after weight decay is added."""
+        """Update r and return r * a per layer, given the update's norms before and after weight decay."""
         share = torch.where(after > 0, before / after, 1.0).clamp(max=1.0)
         factor = (share * growth + (1 - share)).clamp(*FACTORS)
         self.factors.copy_(factor.clamp(self.factors * (1 - CHANGE), self.factors * (1 + CHANGE)))
@@ -131,11 +137,11 @@ class OneBitLamb(Moments):
 
 
 def norm(x: Tensor) -> Tensor:
-    """The norm of ``x`` (n,) float32, as float64 (): the same bits whatever the number of threads."""
+    """Return the L2 norm of float32 ``x`` as a float64 scalar, bitwise identical for any thread count."""
     whole = x.numel() // _ROW * _ROW
     parts = [torch.linalg.vector_norm(x[whole:]).reshape(1)]
     if whole:
-        # Rows are shared out among threads, a row is not.
+        # torch distributes the rows over threads, but never splits a row.
         parts.append(torch.linalg.vector_norm(x[:whole].view(-1, _ROW), dim=1))
     joined = torch.cat(parts)
     return norm(joined).double() if joined.numel() > _ROW else torch.linalg.vector_norm(joined.double())

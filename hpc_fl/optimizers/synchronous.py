@@ -1,4 +1,4 @@
-"""Any optimiser of torch over the ranks' mean gradient: synchronous data-parallel training.
+"""Synchronous data-parallel training around any torch optimiser.
 
 Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed Synchronous SGD, 2016.
 """
@@ -19,11 +19,20 @@ from hpc_fl.state import flatten_state, substate
 
 @dataclass(eq=False)
 class SynchronousOptimizer(LocalOptimizer):
-    """``optimizer``, over ``model.parameters``, steps along the mean of all ranks' gradients.
+    """Wraps a torch optimiser so that it steps on the mean gradient of all ranks.
 
-    The parameters begin with the same bits on every rank, and keep them where the optimiser is a function of
-    the gradients. ``codec``: how gradients travel, with the error feedback that it needs; None: float32.
-    Averaged buffers (BatchNorm) stay each rank's own.
+    Parameters stay bitwise identical on all ranks if the wrapped optimiser is deterministic. Averaged buffers
+    (BatchNorm statistics) stay local. Every rank must construct the wrapper. :class:`LocalOptimizer`
+    describes the fields ``model``, ``optimizer``, ``comm``, ``transforms`` and ``ledger``.
+
+    Attributes:
+        codec: The compression of the gradients, with error feedback if needed. None sends float32.
+
+    Example:
+        ```python
+        model = FlatModel(module)
+        optimizer = SynchronousOptimizer(model, torch.optim.SGD(model.parameters, lr=0.1), world)
+        ```
     """
 
     codec: Codec | None = field(default=None, kw_only=True)
@@ -36,10 +45,16 @@ class SynchronousOptimizer(LocalOptimizer):
 
     @torch.no_grad()
     def step(self, weight: float = 1.0) -> Reduced:
-        """Moves the parameters by the gradients of the last backward passes of all ranks.
+        """Average the gradients over all ranks and step the wrapped optimiser. Every rank must call this.
 
-        Every rank must call it. ``weight``: of this rank in the mean. A rank whose gradient is not finite is
-        left out, and named in the result; where nobody's is, nothing moves. Errors: see :class:`Compressed`.
+        A rank with a non-finite gradient is excluded. If all ranks are excluded, the parameters stay
+        unchanged. Errors of the reduction propagate.
+
+        Args:
+            weight: This rank's weight in the mean, such as its batch size.
+
+        Returns:
+            The total weight and the excluded ranks.
         """
         self.model.require_joined()
         bucket = self._bucket
@@ -81,5 +96,5 @@ class SynchronousOptimizer(LocalOptimizer):
         self._bucket.restore(substate(state, "carry"))
 
     def close(self) -> None:
-        """Frees what it holds (collective)."""
+        """Free the communication resources. Every rank must call this."""
         self._reduction.close()

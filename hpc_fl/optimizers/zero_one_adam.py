@@ -1,4 +1,4 @@
-"""0/1 Adam: the variance is measured more and more rarely, then ranks step by themselves between exchanges.
+"""0/1 Adam: increasingly rare variance updates (refreshes), then local steps between 1-bit exchanges.
 
 Lu, Li, Zhang, De Sa, He: Maximizing Communication Efficiency for Large-scale Training via 0/1 Adam, ICLR
 2023. With rho = lr / (1 - beta1^t), on rank i:
@@ -24,34 +24,39 @@ from torch import Tensor
 from hpc_fl.collectives.collective import Reduced
 from hpc_fl.optimizers.moments import Moments
 
-_JUST_NOW: Final = (0.0, 0.0, 1.0, 0.0)
-"""Since the last exchange: how many local steps, sum of rho, product of 1 - lr * decay, sum of weights."""
+_AFTER_EXCHANGE: Final = (0.0, 0.0, 1.0, 0.0)
+"""The counters just after an exchange: local steps, sum of rho, product of 1 - lr * decay, sum of weights."""
 
 
 def refreshes(step: int, kappa: int) -> bool:
-    """Whether the variance takes in the gradient of ``step`` (from 0)."""
+    """Return whether the variance is updated in ``step``. The interval doubles every kappa updates."""
     level = (step // kappa + 1).bit_length() - 1
-    # kappa refreshes a level, 2^level steps apart; a level begins where those before it end.
+    # Each level has kappa refreshes, 2^level steps apart, and starts where the previous level ends.
     return (step - kappa * ((1 << level) - 1)) % (1 << level) == 0
 
 
 def exchanges(since: int, doubling: int, longest: int) -> bool:
-    """Whether ranks exchange in step ``since`` (from 0) of those that may be local."""
+    """Return whether the ranks synchronise in step ``since``, counted from 0 at the variance freeze."""
     level = min(since // doubling, longest.bit_length())
     return (since + 1) % min(1 << level, longest) == 0
 
 
 @dataclass(eq=False)
 class ZeroOneAdam(Moments):
-    """``kappa``: after so many refreshes they become half as frequent. ``freeze``: how many steps come before
-    the variance stays and steps may be local, 1 or more; None: variance goes on, no step is local.
-    ``doubling``, ``longest``: as above; with ``longest`` 1 no step is local.
+    """0/1 Adam: compressed momentum with a rarely updated variance, and optional local steps.
 
-    Ranks have the same parameters where ``local_steps`` is 0. Between exchanges those of a rank are its own,
-    as are its ``momentum`` and its checkpoint: save where ranks agree. State, (trainable,) float32: also
-    ``anchor``, the parameters that they last agreed on, and ``gathered`` (u).
+    Between exchanges each rank has its own parameters and momentum, so evaluate and save only when
+    ``local_steps`` is 0. The additional state is ``anchor`` (the parameters at the last exchange) and
+    ``gathered`` (the accumulated update). :meth:`step` raises :class:`ConfigError` if ``lr`` is 0 outside a
+    variance update, because momentum is recovered by dividing by it. :class:`Moments` describes the other
+    fields.
 
-    :meth:`step` raises :class:`ConfigError` for an lr of 0 but in refreshes: m is found by a division by it.
+    Attributes:
+        kappa: The number of variance updates after which their interval doubles.
+        freeze: The step (at least 1) at which the variance is frozen and local steps begin. None keeps
+            updating the variance and takes no local steps.
+        doubling: The number of steps after which the interval between exchanges doubles.
+        longest: The maximum interval between exchanges. 1 disables local steps.
     """
 
     _: KW_ONLY
@@ -62,25 +67,25 @@ class ZeroOneAdam(Moments):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._expect("kappa", self.kappa >= 1, "1 or more")
-        self._expect("freeze", self.freeze is None or self.freeze >= 1, "1 or more, or None,")
-        self._expect("doubling", self.doubling >= 1, "1 or more")
-        self._expect("longest", self.longest >= 1, "1 or more")
-        roomy = 0 if self.freeze is None or self.longest == 1 else self.momentum.numel()
-        self.anchor, self.gathered = (torch.zeros(roomy, device=self.model.device) for _ in range(2))
-        self._since = torch.tensor(_JUST_NOW, dtype=torch.float64)
-        self._had = [False] * len(self.model.segments)
+        self._check_option("kappa", self.kappa >= 1, "1 or more")
+        self._check_option("freeze", self.freeze is None or self.freeze >= 1, "1 or more, or None,")
+        self._check_option("doubling", self.doubling >= 1, "1 or more")
+        self._check_option("longest", self.longest >= 1, "1 or more")
+        size = 0 if self.freeze is None or self.longest == 1 else self.momentum.numel()
+        self.anchor, self.gathered = (torch.zeros(size, device=self.model.device) for _ in range(2))
+        self._since = torch.tensor(_AFTER_EXCHANGE, dtype=torch.float64)
+        self._had_grad = [False] * len(self.model.segments)
 
     @property
     def local_steps(self) -> int:
-        """How many steps this rank has made by itself since the last exchange; the same on all ranks."""
+        """The number of local steps since the last exchange. It is the same on all ranks."""
         return int(self._since[0])
 
     def _advance(self, weight: float) -> Reduced:
         frozen = self.freeze is not None and self.steps >= self.freeze
         if not frozen and refreshes(self.steps, self.kappa):
             return self._adam_step(weight)
-        self._expect("lr", self.lr > 0, "above 0 (m is found by a division by it)")
+        self._check_option("lr", self.lr > 0, "above 0 (m is found by a division by it)")
         if not frozen or exchanges(self.steps - (self.freeze or 0), self.doubling, self.longest):
             return self._exchange_step(weight, frozen)
         return self._local_step(weight)
@@ -88,30 +93,30 @@ class ZeroOneAdam(Moments):
     def _adam_step(self, weight: float) -> Reduced:
         reduced = self._refresh(weight)
         if reduced.weight > 0:
-            self._walk()
+            self._apply_update()
         return reduced
 
     def _exchange_step(self, weight: float, frozen: bool) -> Reduced:
         params, rate = self.model.params, self._rate
         local_steps, rates, product, weights = self._since.tolist()
-        gathered = self._mixed().mul_(rate)
+        gathered = self._local_momentum().mul_(rate)
         if local_steps:
             gathered.add_(self.gathered)
-        self.model.has_grad = [a or b for a, b in zip(self._had, self.model.has_grad, strict=True)]
+        self.model.has_grad = [a or b for a, b in zip(self._had_grad, self.model.has_grad, strict=True)]
         reduced = self._exchange(gathered, weight + weights, frozen=frozen)
         if reduced.weight > 0:
-            self._had = [False] * len(self._had)
+            self._had_grad = [False] * len(self._had_grad)
             if local_steps:
                 params.copy_(self.anchor)
-                self._hold()
-            self._stay(gathered)
-            params.mul_(product * self._kept).addcdiv_(gathered, self.denominator, value=-1)
+                self._save_unused()
+            self._preserve_unused(gathered)
+            params.mul_(product * self._decay_factor).addcdiv_(gathered, self.denominator, value=-1)
             torch.div(gathered, rates + rate, out=self.momentum)
-            self._since.copy_(torch.tensor(_JUST_NOW))
+            self._since.copy_(torch.tensor(_AFTER_EXCHANGE))
         return reduced
 
-    def _stay(self, momentum: Tensor) -> None:
-        """The same for u: m as it was at the last exchange, since which no rank has had a gradient."""
+    def _preserve_unused(self, momentum: Tensor) -> None:
+        """Adjust the summed update so that parameters without gradients keep their last synchronised m."""
         local_steps, rates, _, _ = self._since.tolist()
         decayed = self.betas[0] ** local_steps or 1.0  # without beta1 there is no m
         for segment, has in zip(self.model.segments, self.model.has_grad, strict=True):
@@ -122,28 +127,30 @@ class ZeroOneAdam(Moments):
                     gathered.sub_(segment.of(self.gathered))
 
     def _local_step(self, weight: float) -> Reduced:
-        """A step of this rank alone, which counts whatever its weight: all ranks count alike. Whether a
-        parameter has a gradient is known at the next exchange.
+        """Take a step without communication.
+
+        The step is counted whatever its weight, so that all ranks count alike. Which parameters had a
+        gradient on any rank becomes known only at the next exchange.
         """
-        rate, had = self._rate, zip(self._had, self.model.has_grad, strict=True)
-        self._had = [before or now for before, now in had]
-        self.model.has_grad = [True] * len(self._had)
+        rate, had = self._rate, zip(self._had_grad, self.model.has_grad, strict=True)
+        self._had_grad = [before or now for before, now in had]
+        self.model.has_grad = [True] * len(self._had_grad)
         if not self.local_steps:
             self.anchor.copy_(self.model.params)
             self.gathered.zero_()
-        self.momentum.copy_(self._mixed())
-        self._notice(self.momentum)
+        self.momentum.copy_(self._local_momentum())
+        self._record_late(self.momentum)
         self.momentum.index_fill_(0, self.idle, 0.0)
         self.gathered.add_(self.momentum, alpha=rate)
-        self.model.params.mul_(self._kept).addcdiv_(self.momentum, self.denominator, value=-rate)
+        self.model.params.mul_(self._decay_factor).addcdiv_(self.momentum, self.denominator, value=-rate)
         _, rates, product, weights = self._since.tolist()
-        now = (self.local_steps + 1, rates + rate, product * self._kept, weights + weight)
+        now = (self.local_steps + 1, rates + rate, product * self._decay_factor, weights + weight)
         self._since.copy_(torch.tensor(now, dtype=torch.float64))
         return Reduced(1.0, ())
 
     def load_state_dict(self, first: Mapping[str, Tensor], *others: Mapping[str, Tensor]) -> None:
         super().load_state_dict(first, *others)
-        self._had = [self.local_steps > 0] * len(self._had)  # which is not in the state
+        self._had_grad = [self.local_steps > 0] * len(self._had_grad)  # the flags are not saved
 
     def _state(self) -> dict[str, Tensor]:
         return super()._state() | {"anchor": self.anchor, "gathered": self.gathered, "since": self._since}
