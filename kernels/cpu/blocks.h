@@ -1,16 +1,15 @@
-// What differs between instruction sets: work on one block of consecutive elements, on one thread.
+// The instruction-set-specific operations. Each processes one block of consecutive elements on one thread.
 //
-// Each set compiles the same source, blocks.inl, and offers it as a table of functions. A block has at most
-// BLOCK elements: calling through the table costs nothing beside its work, and its data stays in the first
-// cache between two steps on it.
+// blocks.inl is compiled once per instruction set and exported as a table of functions. A block has at most BLOCK
+// elements: enough to hide the cost of the indirect call, and few enough to stay in the L1 cache.
 #pragma once
 #include <stdint.h>
 
 constexpr int64_t BLOCK = 4096;
-constexpr uint32_t MAGNITUDE = 0x7fffffff;  // the bits of a float below its sign order it by magnitude
+constexpr uint32_t MAGNITUDE = 0x7fffffff;  // a float's bits below the sign sort like its magnitude
 constexpr uint32_t INFINITE = 0x7f800000;   // magnitudes from here on are infinite or NaN
 
-// Elements found so far, ascending by index.
+// The selected elements so far, ascending by index. `room` is the capacity.
 struct Found {
     int32_t* indices;
     float* values;
@@ -22,18 +21,18 @@ struct Blocks {
     const char* name;
     bool (*supported)();
 
-    // c = g + e (e may be null: zeros). c may be null (nothing is written) or g.
-    // Appends to `found`, while there is room, the elements of c whose magnitude is at least `lower`; those of
-    // at least `upper` are set to 0 in c at once. Returns the largest magnitude.
+    // Computes c = g + e. A null e means zeros; c may be null (nothing is written) or g. Appends the elements with
+    // a magnitude of at least `lower` to `found` until it is full, and zeroes in c those appended that reach
+    // `upper`. Returns the largest magnitude.
     uint32_t (*select)(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
                        uint32_t upper, Found* found);
 
-    // How many magnitudes of g + e are above `bar`, and how many equal it.
+    // Adds the number of magnitudes of g + e above `bar` to *above, and the number equal to it to *equal.
     void (*count)(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* above, int64_t* equal);
 
-    // c = g + (e - copysign(scale, e)), its sign bits; adds its magnitudes to *sum, which is not finite where one of
-    // them is not, nor where 16 overflow a float. e may be null (zeros, whatever the scale); c may be null or g.
-    // Whole bytes of bits are written.
+    // Computes c = g + (e - copysign(scale, e)), writes its sign bits as whole bytes, and adds its magnitudes to
+    // *sum. The sum is non-finite if an element is, or if a partial sum of 16 overflows float32. A null e means a
+    // zero residual; c may be null or g.
     void (*sign)(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum);
 
     // out = c - copysign(scale, c); out may be c.
@@ -45,19 +44,19 @@ struct Blocks {
     // total = g + e; returns the largest magnitude. e may be null, total may be g.
     uint32_t (*add)(const float* g, const float* e, float* total, int64_t n);
 
-    // Stochastic rounding of one block of a common scale: codes of `width` bits for elements first.. of the
-    // buffer; x becomes what is lost. What will be read next is asked for meanwhile: this step computes, the one
-    // before it waits for memory.
+    // Stochastically rounds one block with a common scale to codes of `width` bits, and overwrites x with the
+    // residual. `first` is the block's position in the buffer. Prefetches next_g and next_e, because this step is
+    // compute-bound and the preceding addition is memory-bound.
     void (*quantize)(float* x, int64_t n, int64_t first, int width, float scale, uint64_t key, uint8_t* codes,
                      const float* next_g, const float* next_e);
 
-    // out += weight * the codes' values. What lies between these codes and `end` may be read.
+    // out += weight * the decoded values. May read any byte from `codes` up to `end`.
     void (*dequantize)(const uint8_t* codes, const uint8_t* end, int width, float scale, float weight, float* out,
                        int64_t n);
 };
 
 extern const Blocks blocks_portable, blocks_avx2, blocks_avx512;
 
-// The table of an instruction set by its number, which is below isa_count(): 0 portable, 1 AVX2, 2 AVX-512.
+// Returns the function table of an instruction set below isa_count(): 0 portable, 1 AVX2, 2 AVX-512.
 const Blocks& blocks_of(int32_t isa);
 int32_t isa_count();

@@ -1,15 +1,16 @@
-// The blocks of blocks.h in GCC's vector extensions. To be included by isa_*.cpp after lanes.inl, and after, in
-// an anonymous namespace, the functions that the extensions lack:
+// The operations of blocks.h, written with GCC's vector extensions. Each isa_*.cpp includes this file after
+// lanes.inl, and after defining these functions in an anonymous namespace:
 //   uint32_t at_least(I a, I b)   bit i: a[i] >= b[i] as signed integers
 //   uint32_t negative(F x)        bit i: the sign bit of x[i]
-//   and those that quantize.inl names
-// No header with inline functions may be included there: the linker could keep the copy that was compiled for
-// the larger instruction set, and run it on a machine that lacks it.
+//   and the functions listed in quantize.inl
+// Those files must not include headers with inline functions: the linker could keep the copy compiled for the wider
+// instruction set, which would then run on a processor that lacks it.
 
 namespace {
 
-constexpr int64_t LINE = 16;  // of the cache, in elements
-// Elements to ask for before they are needed: of top-k 6 % beside 512; of signs 3 % beside 256 with AVX2, elsewhere 0.
+constexpr int64_t LINE = 16;  // elements per cache line
+// Prefetch distances in elements. Top-k is 6% faster than with 512; signs are 3% faster than with 256 on AVX2, and
+// equally fast elsewhere.
 constexpr int64_t AHEAD = 1024, AHEAD_OF_SIGNS = 96;
 
 inline F load(const float* p) { return *reinterpret_cast<const Unaligned*>(p); }
@@ -18,7 +19,7 @@ inline I bits_of(F x) { return (I)x; }
 inline F float_of(I x) { return (F)x; }
 inline I magnitude(F x) { return bits_of(x) & static_cast<int32_t>(MAGNITUDE); }
 inline I larger(I a, I b) { return a > b ? a : b; }
-// The sign of `size` turned in the lanes whose bit is set.
+// Returns `size` with the sign flipped in the lanes whose bit is set.
 inline F flipped(F size, uint32_t bits) {
     I lane;
     for (int j = 0; j < W; ++j) lane[j] = 1 << j;
@@ -46,9 +47,9 @@ inline bool is_negative(float x) {
     return bits >> 31;
 }
 
-inline void ask_for(const float* p, int64_t ahead = AHEAD) { __builtin_prefetch(p + ahead); }
+inline void prefetch(const float* p, int64_t ahead = AHEAD) { __builtin_prefetch(p + ahead); }
 
-// False when there is no room.
+// Returns false if `found` is full.
 inline bool append(Found* found, int64_t index, float value) {
     if (found->count == found->room) return false;
     found->indices[found->count] = static_cast<int32_t>(index);
@@ -64,7 +65,7 @@ uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t 
     I top{};
     uint32_t rest_top = 0;
     int64_t i = 0;
-    // No branch on whether it is cleared, which cannot be foretold.
+    // Clearing is branch-free, because the condition is unpredictable.
     const auto emit = [&](int64_t at, float value) {
         if (!append(found, first + at, value)) return;
         if (has_c) c[at] = key_of(value) >= upper ? 0 : value;
@@ -72,8 +73,8 @@ uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t 
     for (; i + SPAN <= n; i += SPAN) {
         uint64_t hits = 0;
         for (int j = 0; j < SPAN; j += W) {
-            ask_for(g + i + j);
-            if (has_e) ask_for(e + i + j);
+            prefetch(g + i + j);
+            if (has_e) prefetch(e + i + j);
             const F x = has_e ? load(g + i + j) + load(e + i + j) : load(g + i + j);
             if (has_c) store(c + i + j, x);
             const I size = magnitude(x);
@@ -107,7 +108,7 @@ void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* abo
     I more{}, same{};  // a block is too short for these to overflow
     int64_t i = 0;
     for (; i + W <= n; i += W) {
-        ask_for(g + i);
+        prefetch(g + i);
         const I size = magnitude(e ? load(g + i) + load(e + i) : load(g + i));
         more -= size > limit;
         same -= size == limit;
@@ -122,7 +123,7 @@ void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* abo
 
 template <bool has_e, bool has_c>
 void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum) {
-    // Sums of 16 elements in float32, then float64: within 1e-6 whatever the data.
+    // Sum 16 elements in float32, then accumulate in float64. The relative error is below 1e-6 for any data.
     constexpr int64_t FOUR = 4 * W, SPAN = 16 * FOUR;
     const F size = F{} + scale;
     D all{};
@@ -132,8 +133,8 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
         F part[4] = {};
         for (; i < stop; i += FOUR) {
             for (int64_t j = 0; j < FOUR; j += LINE) {
-                ask_for(g + i + j, AHEAD_OF_SIGNS);
-                if (has_e) ask_for(e + i + j, AHEAD_OF_SIGNS);
+                prefetch(g + i + j, AHEAD_OF_SIGNS);
+                if (has_e) prefetch(e + i + j, AHEAD_OF_SIGNS);
             }
             uint64_t word = 0;
             for (int k = 0; k < 4; ++k) {
@@ -187,8 +188,8 @@ void add_signs(const uint8_t* bits, float step, float* out, int64_t n) {
     for (; i + 32 <= n; i += 32) {
         uint32_t word;
         __builtin_memcpy(&word, bits + i / 8, 4);
-        ask_for(out + i);
-        ask_for(out + i + 16);
+        prefetch(out + i);
+        prefetch(out + i + 16);
         for (int j = 0; j < 32; j += W) store(out + i + j, load(out + i + j) + flipped(size, word >> j));
     }
     for (; i < n; ++i) out[i] += bits[i / 8] >> (i % 8) & 1 ? -step : step;

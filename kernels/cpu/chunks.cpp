@@ -1,8 +1,8 @@
-// Of each chunk of an update the largest magnitudes, in few bits each. hpc_fl/backends/chunks.py has the format.
+// Chunked top-k with quantised values. hpc_fl/backends/chunks.py defines the format.
 //
-// The chunk before says where the k-th magnitude may lie: what is somewhat below it is collected in the pass that
-// adds, and a bisection among these few finds it, or a magnitude that parts the same k from the others. Where they
-// are too few, more are collected of the chunk, which is in the first cache by then.
+// The previous chunk's threshold predicts this chunk's k-th magnitude. The pass that computes g + e collects the
+// elements above a slightly lower bound, and bisection among them finds a threshold that selects k. If there are
+// too few candidates, the chunk is scanned again with a lower bound; by then it is in the L1 cache.
 #include <algorithm>
 #include <cmath>
 
@@ -11,8 +11,8 @@
 
 namespace {
 
-constexpr int64_t ROOM = BLOCK + 16;  // a vector more, so that whole ones can be counted
-constexpr int TURNS = 2;
+constexpr int64_t ROOM = BLOCK + 16;  // padded, so that whole vectors can be counted
+constexpr int FIT_ITERATIONS = 2;
 
 struct Format {
     int64_t n, size, keep;
@@ -33,7 +33,7 @@ struct Format {
         require(codes == (sent() * width() + 7) / 8 && scales == chunks() && elements == sent());
     }
 
-    // The level of each magnitude; of up to 15 more, so that vectors are whole.
+    // Computes the nearest level of each magnitude. Processes up to 15 extra elements to fill whole vectors.
     void find_levels(const float* magnitudes, int64_t count, float scale, int32_t* levels) const {
         const int32_t mantissa = bits / 2, dropped = 23 - mantissa, highest = (1 << (bits - 1)) - 1;
         for (int64_t j = 0; j < (count + 15) / 16 * 16; ++j) {
@@ -48,14 +48,14 @@ struct Format {
     }
     float value(int32_t level, float scale) const { return std::min(factor(level) * scale, GREATEST); }
 
-    // The scale of these magnitudes, and the level of each with it.
+    // Returns the least-squares scale of the magnitudes, and writes their levels at that scale.
     float fit(const float* magnitudes, int64_t count, int32_t* levels) const {
         if (!count) return 0;
         float least[4] = {magnitudes[0], magnitudes[0], magnitudes[0], magnitudes[0]};
         for (int64_t j = 0; j < count / 4 * 4; ++j) least[j % 4] = std::min(least[j % 4], magnitudes[j]);
         float scale = std::min(std::min(least[0], least[1]), std::min(least[2], least[3]));
         for (int64_t j = count / 4 * 4; j < count; ++j) scale = std::min(scale, magnitudes[j]);
-        for (int turn = 0; turn < TURNS; ++turn) {
+        for (int turn = 0; turn < FIT_ITERATIONS; ++turn) {
             find_levels(magnitudes, count, scale, levels);
             double sum = 0, squares = 0;
             for (int64_t j = 0; j < count; ++j) {
@@ -70,12 +70,12 @@ struct Format {
     }
 };
 
-// The k largest of a chunk that are not 0; `bar` is the last chunk's smallest of these, then this one's.
-// False where something is not finite.
+// Selects the k largest non-zero magnitudes of a chunk. `bar` holds the previous chunk's threshold on entry, and
+// this chunk's on return. Returns false if an element is not finite.
 bool select(const Blocks& blocks, const float* g, const float* e, float* c, int64_t n, int64_t k, uint32_t* bar,
             Found* found) {
     uint32_t lower = *bar, top = 0;
-    for (uint64_t step = 1 << 20;; step *= 8) {  // 6 to 12% of a magnitude, then half and more
+    for (uint64_t step = 1 << 20;; step *= 8) {  // lower by 6 to 12%, then by half, then by more
         lower = lower > step ? lower - static_cast<uint32_t>(step) : 0;
         found->count = 0;
         top = blocks.select(g, e, c, n, 0, lower, INFINITE, found);
@@ -84,7 +84,7 @@ bool select(const Blocks& blocks, const float* g, const float* e, float* c, int6
         if (c) g = c, e = nullptr, c = nullptr;
     }
     const int64_t whole = (found->count + 15) / 16 * 16;
-    std::fill(found->values + found->count, found->values + whole, 0.0f);  // never counted: no bound is 0
+    std::fill(found->values + found->count, found->values + whole, 0.0f);  // padding is not counted: bounds are > 0
     for (uint32_t high = top + 1; high - lower > 1;) {
         const uint32_t middle = lower + (high - lower) / 2;
         int64_t above = 0, equal = 0;
@@ -105,7 +105,7 @@ bool select(const Blocks& blocks, const float* g, const float* e, float* c, int6
     return true;
 }
 
-// Codes of up to 32 bits each, one after another; four bytes are written at a time.
+// Packs codes of up to 32 bits into a bit stream, writing four bytes at a time.
 class Bits {
   public:
     explicit Bits(uint8_t* to) : to_(to) {}

@@ -1,10 +1,10 @@
-// Ascending indices as gaps of 7 bits a byte (LEB128), and as a bit mask.
+// Index coding: ascending indices as LEB128 gaps (7 bits per byte), or as a bitmask.
 #include <algorithm>
 #include <cstring>
 
 #include "kernels.h"
 
-// The bytes written.
+// Returns the number of bytes written.
 int64_t encode_gaps(const Run&, Array<const int32_t> indices, Array<uint8_t> out) {
     require(out.size == 5 * indices.size);
     uint8_t* next = out.data;
@@ -49,7 +49,7 @@ void encode_mask(const Run&, Array<const int32_t> indices, Array<uint8_t> mask) 
     }
 }
 
-// Each bit is counted, also those that there is no room for.
+// Counts all set bits, even beyond the capacity of `indices`, so that the error reports the true number.
 void decode_mask(const Run&, Array<const uint8_t> mask, int64_t n, Array<int32_t> indices) {
     const int64_t k = indices.size;
     require(n >= 0 && mask.size == n / 8 + (n % 8 != 0));

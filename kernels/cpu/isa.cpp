@@ -1,4 +1,4 @@
-// The instruction sets by number.
+// The lookup of instruction sets by number.
 #include "blocks.h"
 
 namespace {

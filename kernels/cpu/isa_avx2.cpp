@@ -20,7 +20,7 @@ inline uint32_t negative(F x) { return static_cast<uint32_t>(_mm256_movemask_ps(
 inline U first_halves(U x, U y) { return (U)_mm256_unpacklo_epi16((__m256i)x, (__m256i)y); }
 inline U second_halves(U x, U y) { return (U)_mm256_unpackhi_epi16((__m256i)x, (__m256i)y); }
 
-// GCC 12 takes __builtin_convertvector apart into single elements here.
+// Uses intrinsics, because GCC 12 scalarises __builtin_convertvector here.
 inline Codes narrow(const I* x) {
     const __m256i first = _mm256_packs_epi32((__m256i)x[0], (__m256i)x[1]);
     const __m256i second = _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]);

@@ -17,7 +17,7 @@ inline uint32_t at_least(I a, I b) { return _mm512_cmpge_epi32_mask((__m512i)a, 
 
 inline uint32_t negative(F x) { return _mm512_movepi32_mask((__m512i)x); }
 
-// What is masked here need not be; but unmasked, GCC 12 warns of its own header.
+// The all-ones masks avoid warnings that GCC 12 emits in its own header for the unmasked intrinsics.
 inline U first_halves(U x, U y) { return (U)_mm512_maskz_unpacklo_epi16(~0u, (__m512i)x, (__m512i)y); }
 inline U second_halves(U x, U y) { return (U)_mm512_maskz_unpackhi_epi16(~0u, (__m512i)x, (__m512i)y); }
 

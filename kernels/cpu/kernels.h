@@ -1,23 +1,23 @@
-// The kernels of the CPU. hpc_fl/backends says what each of them does, and has the same arguments in the same order.
+// The CPU kernels. hpc_fl/backends documents each one, with the same arguments in the same order.
 //
-// Each looks at the sizes of its arrays before it writes (`require`): module.cpp gives it what Python was called with.
+// module.cpp passes Python's arguments unvalidated, so each kernel checks its sizes with `require` before writing.
 #pragma once
 #include <cstdint>
 #include <stdexcept>
 
 #include "blocks.h"
 
-// A contiguous array of Python's, which reads (const T) or writes it.
+// A view of a contiguous Python array. It is read-only if T is const.
 template <typename T, int dimensions = 1>
 struct Array {
     T* data = nullptr;
-    int64_t size = 0;  // of all its elements
-    int64_t rows = 0;  // its first dimension
+    int64_t size = 0;  // the total number of elements
+    int64_t rows = 0;  // the length of the first dimension
 
     T* from(int64_t i) const { return data ? data + i : nullptr; }
 };
 
-// The same, or None: then there are no data.
+// An optional array. None gives a null `data`.
 template <typename T>
 struct Maybe : Array<T> {
     explicit operator bool() const { return this->data; }
@@ -26,7 +26,7 @@ struct Maybe : Array<T> {
 
 using Bounds = Array<const int64_t>;
 
-// How a call runs: the instruction set, and at most `most` threads, each with `grain` elements or more.
+// The settings of a call: the instruction set, and at most `most` threads with at least `grain` elements each.
 struct Run {
     const Blocks& blocks;
     int32_t most;
@@ -37,7 +37,7 @@ struct Run {
     }
 };
 
-// What a kernel finds wrong in the data: hpc_fl/backends/refusal.py has the same order, and the words.
+// The errors that kernels detect in data. hpc_fl/backends/refusal.py has the messages, in the same order.
 enum Refusal {
     NOT_FINITE = 1, SPARSE_INDEX, SPARSE_VALUE, GAPS_MANY, GAPS_LONG, GAPS_END, MASK_BITS,
     BOUNDS, DESCENDING, BEYOND_MASK, RESIDUAL_WRITTEN,
@@ -47,7 +47,7 @@ struct Refused {
     int64_t a = 0, b = 0, c = 0;
 };
 
-// Arguments that do not fit together. Python then looks at them again, and says what is wrong.
+// Rejects inconsistent arguments. Python then validates them again to produce a precise message.
 inline void require(bool fit) {
     if (!fit) throw std::invalid_argument("sizes or numbers that do not fit together");
 }

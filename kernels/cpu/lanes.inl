@@ -1,4 +1,4 @@
-// Vectors of W lanes, which isa_*.cpp has defined. A cast between them keeps the bits.
+// Vector types of W lanes, where isa_*.cpp defines W. A cast between them reinterprets the bits.
 namespace {
 
 typedef float F __attribute__((vector_size(4 * W)));

@@ -1,4 +1,4 @@
-// Floats by their magnitude: the 31 bits below the sign.
+// Integer keys that order floats by magnitude: the 31 bits below the sign.
 #pragma once
 #include <cstdint>
 #include <cstring>
@@ -20,7 +20,7 @@ inline float magnitude_of(uint32_t key) {
     return x;
 }
 
-// Whether a kernel may read an update with what was kept back of earlier ones, and write what is kept next.
+// Validates the update g, the error-feedback residual e, and the output c for the next residual.
 inline void require_update(const Array<const float>& g, const Maybe<const float>& e, const Maybe<float>& c) {
     require(g.size <= std::numeric_limits<int32_t>::max() && e.fits(g.size) && c.fits(g.size));
     if (c.data && c.data == e.data && g.size) throw Refused{RESIDUAL_WRITTEN};

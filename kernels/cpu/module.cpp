@@ -1,7 +1,7 @@
-// The extension module hpc_fl._kernels._cpu: the functions of kernels.h, as Python calls them.
+// The extension module hpc_fl._kernels._cpu: Python bindings for the functions of kernels.h.
 //
-// Python's arrays are taken as they lie in memory, by the buffer protocol. Where one is not as its kernel wants it
-// the call is a TypeError, and where they do not fit together a ValueError, with nothing written.
+// Arrays are passed without copying, through the buffer protocol. An array of the wrong type or layout raises
+// TypeError, and inconsistent sizes raise ValueError. In both cases nothing is written.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/vector.h>
 
@@ -16,9 +16,9 @@ namespace nb = nanobind;
 
 namespace {
 
-constexpr int64_t FEW = 4096;  // elements in whose time other threads of Python need not run
+constexpr int64_t FEW = 4096;  // calls on at most this many elements keep the GIL
 
-// Whether the elements are of type T: formats as in Python's struct; '=' where the array is not aligned.
+// Returns whether a buffer's format, as in Python's struct module, is T. Unaligned arrays have the prefix '='.
 template <typename T>
 bool is_format(const char* format) {
     if (*format == '=') ++format;
@@ -34,7 +34,7 @@ template <typename T, int dimensions>
 int64_t size_of(const Array<T, dimensions>& array) { return array.size; }
 int64_t size_of(double) { return 0; }
 
-// A kernel as a function of Python: it runs without the GIL where that is worth it.
+// Wraps a kernel for Python, and releases the GIL for large inputs.
 template <auto kernel>
 struct Entry;
 
@@ -68,7 +68,7 @@ void raise(const std::exception_ptr& thrown, void*) {
 
 }  // namespace
 
-// How an argument becomes an Array. The buffer is held until the call is over.
+// Converts a Python argument to an Array. The buffer is held until the call returns.
 namespace nanobind::detail {
 
 template <typename View, typename T, int dimensions>
@@ -87,7 +87,7 @@ struct array_caster {
             return false;
         }
         if (held.ndim != dimensions || !is_format<std::remove_const_t<T>>(held.format)) return false;
-        // Only None has no address; an empty array may come without one.
+        // A null pointer means None, so an empty array without an address gets a dummy one.
         value.data = static_cast<T*>(held.buf ? held.buf : this);
         value.size = held.len / held.itemsize;
         value.rows = held.shape[0];
@@ -109,7 +109,7 @@ struct has_arg_defaults<Maybe<T>> : std::true_type {};
 NB_MODULE(_cpu, module) {
     nb::register_exception_translator(raise);
 
-    nb::dict sets;  // name -> number of those that this processor can run, the best last
+    nb::dict sets;  // name -> number of each supported instruction set, the best last
     for (int32_t isa = 0; isa < isa_count(); ++isa)
         if (blocks_of(isa).supported()) sets[blocks_of(isa).name] = isa;
     module.attr("sets") = sets;

@@ -1,3 +1,3 @@
-// nanobind's own part, compiled into the module. It reads memory as more than one type.
+// The nanobind runtime, compiled into the module. It uses type punning, so strict aliasing is disabled.
 #pragma GCC optimize("no-strict-aliasing")
 #include <nb_combined.cpp>

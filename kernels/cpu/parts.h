@@ -1,4 +1,4 @@
-// How work is shared: n elements as parts of whole blocks, one part a thread.
+// Work distribution: n elements are split into parts of whole blocks, one part per thread.
 #pragma once
 #include <algorithm>
 #include <cstdint>
@@ -6,14 +6,14 @@
 
 #include "blocks.h"
 
-// Where part `part` of `parts` begins; part `parts` begins at n. A function of n and parts alone.
+// Returns the first element of part `part`, or n if part == parts. The split depends only on n and parts.
 inline int64_t part_begin(int64_t n, int32_t parts, int32_t part) {
     if (part == parts) return n;
     const int64_t blocks = (n + BLOCK - 1) / BLOCK;
     return blocks * part / parts * BLOCK;
 }
 
-// work(part) for each part, on as many threads.
+// Runs work(part) for each part, on one thread each.
 template <typename Work>
 void for_parts(int32_t parts, const Work& work) {
     if (parts == 1) {
@@ -24,8 +24,8 @@ void for_parts(int32_t parts, const Work& work) {
     for (int32_t part = 0; part < parts; ++part) work(part);
 }
 
-// The largest of what work(part) gives for each part. It is kept apart until a part is done: counters of two
-// threads in one cache line would cost more than all the rest.
+// Returns the maximum of work(part) over all parts. Each thread writes its result only once, because false sharing
+// of a running maximum would dominate the run time.
 template <typename Work>
 uint32_t largest_of_parts(int32_t parts, const Work& work) {
     std::vector<uint32_t> largest(parts, 0);
@@ -33,7 +33,7 @@ uint32_t largest_of_parts(int32_t parts, const Work& work) {
     return *std::max_element(largest.begin(), largest.end());
 }
 
-// work(begin, length) for the blocks of a part.
+// Runs work(begin, length) for each block of a range.
 template <typename Work>
 void for_blocks(int64_t begin, int64_t end, const Work& work) {
     for (int64_t i = begin; i < end; i += BLOCK) work(i, end - i < BLOCK ? end - i : BLOCK);

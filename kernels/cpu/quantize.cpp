@@ -1,4 +1,4 @@
-// A few bits an element, stochastically rounded, with a scale for each group of elements.
+// Stochastic quantisation to a few bits per element, with one scale per group of elements.
 #include <algorithm>
 
 #include "magnitude.h"
@@ -6,13 +6,13 @@
 
 namespace {
 
-// Parts that begin where a group of `size` elements does.
+// Returns the first element of a thread's part, aligned to groups of `size` elements.
 int64_t group_begin(int64_t n, int64_t size, int32_t threads, int32_t part) {
     const int64_t groups = (n + size - 1) / size;
     return std::min(n, groups * part / threads * size);
 }
 
-// Whether the codes and scales are those of n elements.
+// Checks the format parameters, and that `codes` and `scales` have the sizes for n elements.
 void require_format(int64_t n, int64_t width, int64_t block, int64_t codes, int64_t scales) {
     require(width >= 2 && width <= 8 && block >= 8 && block <= std::numeric_limits<int32_t>::max() && block % 8 == 0);
     require(codes == (n + 7) / 8 * width && scales == (n + block - 1) / block);
@@ -41,7 +41,7 @@ void add_quantize(const Run& run, Array<const float> g, Maybe<const float> e, Ma
             if (largest >= INFINITE) break;
             scales.data[begin / size] = magnitude_of(highest);
             for_blocks(begin, end, [&](int64_t i, int64_t length) {
-                // A group longer than a block was only measured: without c its sums are formed again.
+                // Without c, `total` holds only the last block of a longer group, so recompute g + e.
                 if (!c && end - begin > BLOCK) blocks.add(g.from(i), e.from(i), total, length);
                 const int64_t next = i + length;
                 blocks.quantize(c ? c.from(i) : total, length, i, static_cast<int>(width), magnitude_of(highest),

@@ -1,19 +1,19 @@
-// The part of blocks.inl that keeps a few bits of each element. A TURN of elements is encoded together: their codes,
-// of a byte each, fill a vector. Of isa_*.cpp it needs
-//   U first_halves(U x, U y), second_halves(U x, U y)   each lane 16 bits of x, and above them as many of y: those of
-//       the first and of the second half of each 128 bits (ORDER says whose they then are)
-//   Codes narrow(const I* x)       four vectors as signed bytes, the nearest to each lane, in an order of its own
-//   Codes in_order(Codes x)        what narrow() gave, in the order of the lanes
-//   Packed pack_fours(Codes x)     the same, two a byte: each is below 16
-//   I unpack(const uint8_t* x, Codes bytes, U bits)     see Places; reads 16 bytes
+// The quantisation part of blocks.inl. TURN elements are encoded together, so that their one-byte codes fill a
+// vector. Each isa_*.cpp must define:
+//   U first_halves(U x, U y), second_halves(U x, U y)
+//       interleave the 16-bit halves of x (low) and y (high), from the first or second half of each 128 bits
+//   Codes narrow(const I* x)       saturate four vectors to signed bytes, in an order specific to the set
+//   Codes in_order(Codes x)        permute the result of narrow() into lane order
+//   Packed pack_fours(Codes x)     like in_order(), but pack two 4-bit codes per byte
+//   I unpack(const uint8_t* x, Codes bytes, U bits)     extract codes as Places describes; reads 16 bytes
 namespace {
 
 constexpr int64_t TURN = 4 * W;
 
-// Lane i holds the random numbers of the pair ORDER(i), so that the halves of a vector are those of W elements.
+// Lane i holds the random bits of pair ORDER(i), so that first_halves and second_halves yield consecutive elements.
 constexpr uint32_t ORDER(int i) { return i / 2 % 2 * (W / 2) + i / 4 * 2 + i % 2; }
 
-// What `uniform` of hpc_fl/backends/bits.py, whose docstring has the formula, draws for the pairs j.
+// Returns the random bits of the element pairs j. `uniform` in hpc_fl/backends/bits.py has the formula.
 inline U drawn(U j, uint32_t k0, uint32_t k1) {
     U x = j + k0;
     x ^= x >> 16;
@@ -29,14 +29,15 @@ struct Quantizer {
     int width;
     uint32_t k0, k1;
 
-    // The codes of TURN elements, as narrow() orders them; the elements become what is lost. `pairs`: theirs, in ORDER.
+    // Returns the codes of TURN elements in the order of narrow(), and overwrites the elements with their
+    // residuals. `pairs` holds their pair indices, in ORDER.
     Codes turn(float* x, U pairs) const {
         const U random[2] = {drawn(pairs, k0, k1), drawn(pairs + W, k0, k1)};
-        // Above 16 random bits these make a float, 128 + bits / 2^16.
+        // With 0x4300 as the upper half, 16 random bits form the float 128 + bits / 2^16.
         const U exponent = U{} + 0x43004300u;
         F v[4], size[4];
         I q[4];
-        // Step by step for all four vectors: so an instruction need not wait for the one before it.
+        // Each step runs on all four vectors, so that consecutive instructions are independent.
         for (int i = 0; i < 4; ++i) v[i] = load(x + i * W);
         for (int i = 0; i < 4; i += 2) {
             size[i] = (F)first_halves(random[i / 2], exponent) - (128 - 0x1p-17f);
@@ -44,7 +45,7 @@ struct Quantizer {
         }
         for (int i = 0; i < 4; ++i) size[i] = float_of(magnitude(v[i])) * inverse + size[i];
         for (int i = 0; i < 4; ++i) size[i] = size[i] < levels ? size[i] : levels;
-        for (int i = 0; i < 4; ++i) q[i] = __builtin_convertvector(size[i], I);  // towards zero: down
+        for (int i = 0; i < 4; ++i) q[i] = __builtin_convertvector(size[i], I);  // truncation is floor here
         for (int i = 0; i < 4; ++i) size[i] = __builtin_convertvector(q[i], F) * unit;
         for (int i = 0; i < 4; ++i) store(x + i * W, v[i] - with_sign(size[i], v[i]));
         const I signs[4] = {bits_of(v[0]), bits_of(v[1]), bits_of(v[2]), bits_of(v[3])};
@@ -54,12 +55,12 @@ struct Quantizer {
     }
 };
 
-// Each period of so many bits begins with `ones` ones.
+// Returns a mask in which the lowest `ones` bits of every `period` bits are set.
 inline uint64_t pattern(int ones, int period) {
     return ((uint64_t{1} << ones) - 1) * (period < 64 ? ~uint64_t{0} / ((uint64_t{1} << period) - 1) : 1);
 }
 
-// Eight codes, of a byte each, to the lowest bits of each lane: neighbours move together, three times over.
+// Packs the eight one-byte codes of each lane into its lowest bits, by merging neighbours three times.
 inline Words squeeze(Words x, int width) {
     for (int size = 8, used = width; size < 64; size *= 2, used *= 2) {
         const uint64_t first = pattern(used, 2 * size);
@@ -68,12 +69,12 @@ inline Words squeeze(Words x, int width) {
     return x;
 }
 
-// The codes of a TURN, in `width` bits each, as far as `end`; returns where the next ones go.
+// Writes the codes of a TURN with `width` bits each, up to `end`. Returns the next write position.
 inline uint8_t* pack(Codes bytes, int width, uint8_t* codes, const uint8_t* end) {
     const Words words = squeeze((Words)in_order(bytes), width);
     for (int i = 0; i < W / 2 && codes < end; ++i, codes += width) {
         const uint64_t word = words[i];
-        // In one piece, where what follows is ours and yet to be written.
+        // Store a whole word if the surplus bytes belong to this call and will be overwritten.
         if (end - codes >= 8) __builtin_memcpy(codes, &word, 8);
         else __builtin_memcpy(codes, &word, width);
     }
@@ -112,7 +113,7 @@ void quantize_in(Quantizer quantizer, float* x, int64_t n, uint64_t pair, uint8_
 void quantize(float* x, int64_t n, int64_t first, int width, float scale, uint64_t key, uint8_t* codes,
               const float* next_g, const float* next_e) {
     const float levels = static_cast<float>((1 << (width - 1)) - 1);
-    const float exact = levels / scale;  // infinite where the scale is 0 or hardly more
+    const float exact = levels / scale;  // infinite if the scale is 0 or tiny
     const uint64_t pair = static_cast<uint64_t>(first) / 2;
     const Quantizer quantizer{F{} + (exact < __FLT_MAX__ ? exact : __FLT_MAX__), F{} + levels,
                               F{} + scale / levels, width,
@@ -121,11 +122,11 @@ void quantize(float* x, int64_t n, int64_t first, int width, float scale, uint64
     (width == 4 ? quantize_in<true> : quantize_in<false>)(quantizer, x, n, pair, codes, next_g, next_e);
 }
 
-// Elements that are decoded together: whole vectors, and whole bytes of codes.
+// The number of elements decoded together. It makes up whole vectors and whole bytes of codes.
 constexpr int64_t GROUP = W < 8 ? 8 : W;
 
-// Where the codes of W elements are, of `width` bits each and with the first at element `first`: in each lane the
-// two bytes that hold one (of the others nothing, 0x80), and how far above their lowest bit it begins.
+// The positions of W codes of `width` bits, from element `first` on. For each lane, `bytes` shuffles in the two
+// bytes that hold the code (0x80 zeroes the others), and `bits` is the code's offset in them.
 struct Places {
     Codes bytes;
     U bits;
@@ -146,7 +147,7 @@ void dequantize(const uint8_t* codes, const uint8_t* end, int width, float scale
     const F unit = F{} + scale / static_cast<float>(levels);
     const Places first(0, width), second(GROUP - W, width);
     const auto add = [=](const uint8_t* from, const Places& places, float* to) {
-        const I code = unpack(from, places.bytes, places.bits);  // with bits of others above it
+        const I code = unpack(from, places.bytes, places.bits);  // the upper bits belong to other codes
         const F size = __builtin_convertvector(code & levels, F) * unit;
         store(to, load(to) + float_of(bits_of(size) | (code << (32 - width) & INT32_MIN)) * weight);
     };
@@ -154,10 +155,10 @@ void dequantize(const uint8_t* codes, const uint8_t* end, int width, float scale
         add(from, first, to);
         if (GROUP > W) add(from, second, to + W);
     };
-    constexpr int64_t READ = 16;  // bytes at once
+    constexpr int64_t READ = 16;  // bytes per load
     int64_t i = 0;
     for (; i + GROUP <= n && end - codes >= READ; i += GROUP, codes += GROUP / 8 * width) {
-        ask_for(out + i);
+        prefetch(out + i);
         add_group(codes, out + i);
     }
     for (; i < n; i += GROUP, codes += GROUP / 8 * width) {

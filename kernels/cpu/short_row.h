@@ -1,7 +1,7 @@
-// A row and the slots beside it where its neighbours' rows arrive: what is done before short messages and after.
+// Fused gossip averaging of a row with the receive buffers (slots) of its neighbours.
 //
-// For rows of a few kilobytes only, of which a pass takes less than a call from Python: one thread, and the
-// instructions that every processor has. hpc_fl/backends/short_row.py says what the two functions do.
+// It is meant for rows of a few kilobytes, where a pass takes less time than a Python call, so it uses one thread
+// and the baseline instruction set. hpc_fl/backends/short_row.py documents the two methods.
 #pragma once
 #include <algorithm>
 #include <cstring>
@@ -21,23 +21,23 @@ class ShortRow {
     }
 
     bool ready() {
-        // All bits of the exponent are set in NaN and infinity, and in nothing else.
+        // Only NaN and infinity have all exponent bits set.
         using Bits = std::conditional_t<sizeof(T) == 4, uint32_t, uint64_t>;
         const T infinite = std::numeric_limits<T>::infinity();
-        Bits exponent, spoilt = 0;  // as wide as what it is made of: with a bool the loop takes four times as long
+        Bits exponent, non_finite = 0;  // not a bool, which would make the loop four times slower
         std::memcpy(&exponent, &infinite, sizeof exponent);
         for (int64_t i = 0; i < row_.size; ++i) {
             Bits bits;
             std::memcpy(&bits, row_.data + i, sizeof bits);
-            spoilt |= (bits & exponent) == exponent;
+            non_finite |= (bits & exponent) == exponent;
         }
         for (int64_t j = 0; j < slots_.rows; ++j)
             slots_.data[j * row_.size] = std::numeric_limits<T>::quiet_NaN();
-        return !spoilt;
+        return !non_finite;
     }
 
     void mix() {
-        constexpr int64_t PIECE = 512;  // elements that are added up in the first cache
+        constexpr int64_t PIECE = 512;  // elements accumulated at a time, in the L1 cache
         T* const row = row_.data;
         for (int64_t begin = 0; begin < row_.size; begin += PIECE) {
             const int64_t length = std::min(PIECE, row_.size - begin);

@@ -1,7 +1,7 @@
-// One bit an element and a scale a segment: encode, form what is kept back, decode, majority.
+// 1-bit sign compression with one scale per segment: encoding, residual, decoding and majority vote.
 //
-// Segments begin anywhere; bytes of bits and blocks do not. A block is walked in pieces that lie in one segment;
-// those that begin within a byte are taken one element at a time up to the next byte.
+// Segments need not be aligned to bytes or blocks. Each block is therefore processed in pieces that lie within one
+// segment. A piece that starts inside a byte ends at the next byte at the latest, and takes the scalar path.
 #include <algorithm>
 #include <cmath>
 #include <cstring>
@@ -12,23 +12,23 @@
 
 namespace {
 
-// Those of a buffer of n elements.
+// The segments of a buffer of n elements.
 struct Segments {
     const int64_t* at;
     int64_t count;
 
-    // What is beyond n would be beyond the arrays.
+    // Validates the bounds, because a bound beyond n would cause an out-of-bounds access.
     Segments(Bounds bounds, int64_t scales, int64_t n) : at(bounds.data), count(scales) {
         require(bounds.size == count + 1);
         if (at[0] != 0 || at[count] != n || !std::is_sorted(at, at + count + 1)) throw Refused{BOUNDS, n};
     }
 
-    // The segment that holds element i.
+    // Returns the segment that holds element i.
     int64_t of(int64_t i) const { return std::upper_bound(at, at + count + 1, i) - at - 1; }
 };
 
-// work(segment, i, length) for the pieces of begin..end. A piece is of one segment and either begins at a byte,
-// or ends before or at the next one.
+// Runs work(segment, i, length) for the pieces of begin..end. A piece lies in one segment and one block, and either
+// starts on a byte boundary or does not cross one.
 template <typename Work>
 void for_pieces(const Segments& segments, int64_t begin, int64_t end, const Work& work) {
     int64_t segment = begin < end ? segments.of(begin) : 0;
@@ -41,7 +41,7 @@ void for_pieces(const Segments& segments, int64_t begin, int64_t end, const Work
     }
 }
 
-// What overflows as a sum of 16 magnitudes in float32.
+// Sums the magnitudes in float64. This is the fallback when a float32 sum of 16 of them overflows.
 double large_sum(const float* g, const float* e, float scale, const float* c, int64_t n) {
     double sum = 0;
     for (int64_t i = 0; i < n; ++i)
@@ -49,16 +49,16 @@ double large_sum(const float* g, const float* e, float scale, const float* c, in
     return sum;
 }
 
-// The sums of each segment's magnitudes, block by block, so that the result does not depend on the threads.
+// The sums of magnitudes per segment and block. Summing per block makes the result independent of the threads.
 class Sums {
   public:
     explicit Sums(int64_t n, const Segments& segments)
         : segments_(segments), sums_((n + BLOCK - 1) / BLOCK + segments.count, 0.0) {}
 
-    // Block by block and segment by segment, in the order of the buffer.
+    // Each (block, segment) pair has its own slot, in buffer order.
     double& of(int64_t segment, int64_t i) { return sums_[i / BLOCK + segment]; }
 
-    // False when one of them is not finite.
+    // Writes the mean magnitude of each segment. Returns false if any is not finite.
     bool means(float* scales) const {
         bool finite = true;
         for (int64_t s = 0; s < segments_.count; ++s) {

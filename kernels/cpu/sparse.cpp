@@ -5,7 +5,7 @@
 #include "kernels.h"
 #include "parts.h"
 
-// Nothing is added before all indices and values were looked at.
+// Validates all indices and values before it adds anything.
 void scatter_add(const Run& run, Array<const int32_t> index, Array<const float> value, double weight,
                  Array<float> to) {
     const int64_t k = index.size, n = to.size;
@@ -15,7 +15,7 @@ void scatter_add(const Run& run, Array<const int32_t> index, Array<const float> 
     const float* const values = value.data;
     float* const out = to.data;
     const float times = static_cast<float>(weight);
-    std::vector<uint8_t> astray(threads, 0), odd(threads, 0);
+    std::vector<uint8_t> bad_index(threads, 0), bad_value(threads, 0);
     for_parts(threads, [&](int32_t part) {
         bool order = true, finite = true;
         const int64_t end = part_begin(k, threads, part + 1);
@@ -23,15 +23,15 @@ void scatter_add(const Run& run, Array<const int32_t> index, Array<const float> 
             order &= indices[j] > (j ? indices[j - 1] : -1) && indices[j] < n;
             finite &= std::isfinite(values[j]);
         }
-        astray[part] = !order;
-        odd[part] = !finite;
+        bad_index[part] = !order;
+        bad_value[part] = !finite;
     });
     for (int32_t part = 0; part < threads; ++part)
-        if (astray[part]) throw Refused{SPARSE_INDEX, n};
+        if (bad_index[part]) throw Refused{SPARSE_INDEX, n};
     for (int32_t part = 0; part < threads; ++part)
-        if (odd[part]) throw Refused{SPARSE_VALUE};
+        if (bad_value[part]) throw Refused{SPARSE_VALUE};
     for_parts(threads, [&](int32_t part) {
-        constexpr int64_t ahead = 16;  // their addresses are known long before their turn
+        constexpr int64_t ahead = 16;  // the prefetch distance, in indices
         const int64_t end = part_begin(k, threads, part + 1);
         for (int64_t j = part_begin(k, threads, part); j < end; ++j) {
             if (j + ahead < end) __builtin_prefetch(out + indices[j + ahead], 1);

@@ -1,4 +1,4 @@
-// Selection of what is above a given magnitude, in one pass.
+// Threshold sparsification: selects the elements above a given magnitude, in one pass.
 #include <algorithm>
 #include <cstring>
 #include <vector>

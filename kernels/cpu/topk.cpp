@@ -1,16 +1,15 @@
 // Exact selection of the k largest magnitudes, usually in one pass.
 //
-//   guess   two magnitudes, lower < upper, between which the k-th largest surely lies: around that of the
-//           last call (hint), or around a quantile of a sample; and the likeliest, middle
-//   pass    c = g + e; collect what is at least `lower`; what is at least `middle` is probably taken: set it to
-//           0 while it is in the cache
-//   choose  the k-th largest magnitude among those collected; take what is above, and ties by lower index; in c
-//           mend the few between that and `middle`
+//   guess   bracket the k-th magnitude by lower < upper, with the estimate `middle`, from the previous call's
+//           threshold (the hint) or from quantiles of a sample
+//   pass    compute c = g + e and collect the candidates, which reach `lower`; those that reach `middle` will
+//           probably be selected, so zero them in c while they are in the cache
+//   choose  find the k-th magnitude among the candidates and select by it, ties by lower index; correct the few
+//           elements of c that lie between it and `middle`
 //
-// Where ties or a crowd fill the list, the k largest so far stay in it, and only what is above them may still come.
-// A guess is wrong, then, when it is too high, or so low that the list fills again and again. It is undone and
-// followed by the next: hint, then sample; at last comes a radix selection over three histograms, which no data can
-// mislead.
+// If ties or clustered magnitudes fill the candidate list, it is pruned to its k largest and `lower` is raised. A
+// guess fails if it is too high, or so low that the list fills repeatedly. It is then undone and the next one is
+// tried: first the hint, then the sample, and finally a radix selection with three histograms, which always works.
 #include <algorithm>
 #include <atomic>
 #include <cmath>
@@ -24,7 +23,7 @@
 
 namespace {
 
-// What is selected from: g + e as long as nothing was written, then c.
+// The input of the selection: g + e until c has been written, then c.
 struct Source {
     const float* g;
     const float* e;
@@ -36,7 +35,7 @@ struct Guess {
     uint32_t lower, middle, upper;
 };
 
-constexpr int PATIENCE = 16;  // how often a thread's list may fill
+constexpr int MAX_PRUNES = 16;  // the number of times that a thread's candidate list may fill
 
 class TopK {
   public:
@@ -45,13 +44,13 @@ class TopK {
         : blocks_(blocks), threads_(threads), source_(source), c_(c), n_(n), k_(k), indices_(indices),
           values_(values), found_(threads) {}
 
-    // The smallest magnitude taken.
+    // Runs the selection and returns the smallest selected magnitude.
     uint32_t run(uint32_t hint, int32_t* work_indices, float* work_values, int64_t room) {
         for (int32_t part = 0; part < threads_; ++part)
             found_[part] = {work_indices + part * room, work_values + part * room, 0, room};
         Guess guess = around(hint);
         for (const bool hinted : {true, false}) {
-            if (!hinted) guess = sampled();  // only where it is wanted: its jumps through memory take time
+            if (!hinted) guess = sampled();  // only when needed, because its random accesses are slow
             if (guess.upper == 0) continue;
             if (!collect(guess)) throw Refused{NOT_FINITE};
             if (k_ <= total() && !full_) return choose(guess);
@@ -61,7 +60,7 @@ class TopK {
     }
 
   private:
-    // Magnitudes drift from call to call, those of few elements more.
+    // Brackets the hint. The threshold drifts between calls, and more so for small k.
     Guess around(uint32_t hint) const {
         if (hint == 0 || hint >= INFINITE) return {0, 0, 0};
         const float drift = 0.05f + 1 / std::sqrt(static_cast<float>(k_));
@@ -69,9 +68,9 @@ class TopK {
         return {key_of(magnitude_of(hint) * (1 - drift)), hint, key_of(magnitude_of(hint) * (1 + drift)) + 1};
     }
 
-    // Quantiles of a stratified sample, four standard deviations below and above k / n.
+    // Brackets by the quantiles of a stratified sample, four standard deviations below and above k / n.
     Guess sampled() const {
-        if (n_ <= 256) return {0, MAGNITUDE, MAGNITUDE};  // all of them are quickly looked at
+        if (n_ <= 256) return {0, MAGNITUDE, MAGNITUDE};  // every element becomes a candidate
         const int64_t size = std::min(n_, std::clamp<int64_t>(n_ / 16, 64, 32768));
         std::vector<uint32_t> keys(size);
         for_parts(threads_, [&](int32_t part) {
@@ -92,7 +91,7 @@ class TopK {
                 high >= 0 ? quantile(high) + 1 : MAGNITUDE};
     }
 
-    // The pass. False when something is not finite.
+    // Runs the pass that collects candidates. Returns false if an element is not finite.
     bool collect(const Guess& guess) {
         std::atomic<bool> full{false};
         const uint32_t top = largest_of_parts(threads_, [&](int32_t part) {
@@ -103,9 +102,9 @@ class TopK {
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
                            if (found.count + length > found.room && lower < MAGNITUDE) {
-                               if (++times > PATIENCE) full = true;
-                               // Where it gives up, the rest is only written.
-                               lower = times > PATIENCE ? MAGNITUDE : std::min(thin(found, guess), MAGNITUDE - 1) + 1;
+                               if (++times > MAX_PRUNES) full = true;
+                               // After giving up, the pass still writes c but collects nothing more.
+                               lower = times > MAX_PRUNES ? MAGNITUDE : std::min(prune(found, guess), MAGNITUDE - 1) + 1;
                            }
                            highest = std::max(
                                highest, blocks_.select(source_.g + i, source_.e_from(i), c_ ? c_ + i : nullptr,
@@ -119,8 +118,8 @@ class TopK {
         return top < INFINITE;
     }
 
-    // Leaves the k largest of a list, ties by lower index, and returns the smallest magnitude of these.
-    uint32_t thin(Found& found, const Guess& guess) const {
+    // Prunes a list to its k largest magnitudes, ties by lower index, and returns the smallest of them.
+    uint32_t prune(Found& found, const Guess& guess) const {
         const uint32_t bar = kth_of(&found, 1, guess);
         int64_t ties = k_, kept = 0;
         for (int64_t j = 0; j < found.count; ++j) ties -= key_of(found.values[j]) > bar;
@@ -151,7 +150,7 @@ class TopK {
                 if (key_of(found.values[j]) >= guess.middle) c_[found.indices[j]] = found.values[j];
     }
 
-    // The k largest of those collected, in their order. Returns the smallest magnitude of these.
+    // Outputs the k largest candidates in index order, and returns their smallest magnitude.
     uint32_t choose(const Guess& guess) {
         const uint32_t bar = kth_of(found_.data(), threads_, guess);
         std::vector<int64_t> above(threads_, 0), equal(threads_, 0);
@@ -173,7 +172,7 @@ class TopK {
         return k_ ? bar : INFINITE;
     }
 
-    // The k-th largest magnitude of so many lists: usually it is below guess.upper, and few others are.
+    // Returns the k-th largest magnitude in `count` lists. It usually lies in the narrow band below guess.upper.
     uint32_t kth_of(const Found* lists, int32_t count, const Guess& guess) const {
         if (k_ == 0) return MAGNITUDE;
         int64_t sure = 0;
@@ -189,7 +188,7 @@ class TopK {
             int64_t kept = 0;
             for (int64_t j = 0; j < found.count; ++j) {
                 band[kept] = key_of(found.values[j]);
-                kept += band[kept] - low < high - low;  // no branch: which they are cannot be foretold
+                kept += band[kept] - low < high - low;  // branch-free, because the condition is unpredictable
             }
             band.resize(kept);
         });
@@ -198,7 +197,7 @@ class TopK {
         return kth_in(std::move(bands[0]), below ? k_ - sure : k_, low, high);
     }
 
-    // The k-th largest of `band`, all of which lie from `low` to below `high`: first by a histogram of that width.
+    // Returns the k-th largest key of `band`, whose keys lie in [low, high). A histogram first narrows the search.
     static uint32_t kth_in(std::vector<uint32_t> band, int64_t k, uint32_t low, uint32_t high) {
         constexpr int BITS = 11;
         const int width = 32 - __builtin_clz(high - low), shift = std::max(0, width - BITS);
@@ -218,7 +217,7 @@ class TopK {
         return band[k - 1];
     }
 
-    // Takes what is above `bar`, the k-th magnitude, and the first of its ties, in two more passes.
+    // Selects the elements above `bar`, the k-th magnitude, and its first ties, in two more passes.
     uint32_t sweep(uint32_t bar) {
         std::vector<int64_t> above(threads_, 0), equal(threads_, 0);
         for_parts(threads_, [&](int32_t part) {
@@ -244,7 +243,7 @@ class TopK {
         return bar;
     }
 
-    // The k-th largest magnitude, by 11, 10 and 10 bits.
+    // Returns the k-th largest magnitude by radix selection, with digits of 11, 10 and 10 bits.
     uint32_t kth_magnitude() const {
         uint32_t prefix = 0;
         int64_t wanted = k_;
@@ -257,7 +256,8 @@ class TopK {
         int shift, bits;
     };
 
-    // The digit of the wanted-th largest of those that begin with `prefix`; *wanted becomes its rank below.
+    // Returns the next digit of the wanted-th largest key that starts with `prefix`, and updates *wanted to the
+    // rank among the keys with that digit.
     uint32_t descend(const Digit& digit, uint32_t prefix, int64_t* wanted) const {
         const int64_t bins = int64_t{1} << digit.bits;
         std::vector<std::vector<uint32_t>> counts(threads_);
@@ -267,7 +267,7 @@ class TopK {
             const int64_t end = part_begin(n_, threads_, part + 1);
             for (int64_t i = part_begin(n_, threads_, part); i < end; ++i) {
                 const uint32_t key = key_of(source_.at(i)) >> digit.shift;
-                // Four histograms: equal neighbours do not wait for each other.
+                // Four histograms avoid store-to-load dependencies between equal neighbours.
                 if (key >> digit.bits == prefix) ++count[(i & 3) * bins + (key & (bins - 1))];
             }
         });
@@ -280,8 +280,8 @@ class TopK {
         }
     }
 
-    // Writes what is above the bar and the first of its ties, each part at its own place; c has then 0 for
-    // these, and for no others.
+    // Outputs the elements above `bar` and its first ties, each part at its own offset. Afterwards exactly these
+    // elements have been zeroed in c.
     template <typename Each>
     void emit(uint32_t bar, const std::vector<int64_t>& above, const std::vector<int64_t>& equal,
               const Each& each) {
@@ -301,7 +301,7 @@ class TopK {
                 const uint32_t key = key_of(value);
                 const bool taken = key > bar || (key == bar && ties_left-- > 0);
                 if (to < end) {
-                    // No branch on what cannot be foretold: what is not taken is written over by the next.
+                    // Branch-free: an element that is not selected is overwritten by the next one.
                     indices_[to] = index;
                     values_[to] = value;
                     to += taken;
@@ -331,7 +331,7 @@ float add_topk(const Run& run, Array<const float> g, Maybe<const float> e, Maybe
     require(k <= n && values.size == k);
     if (n == 0) return magnitude_of(INFINITE);
     const int32_t threads = run.threads(n);
-    // What a good guess can collect in one part.
+    // The candidate capacity of one part, which suffices for a good guess.
     const int64_t part = ((n + BLOCK - 1) / BLOCK / threads + 1) * BLOCK;
     const int64_t room = std::min(part, 2 * k + 65536) + 1;
     thread_local Workspace workspace;

@@ -2,7 +2,7 @@
 #include <cstdlib>
 #include <new>
 
-// Memory that is kept from call to call. What is not written to costs nothing.
+// Scratch memory that is reused between calls. Pages that are never written take no physical memory.
 class Workspace {
   public:
     ~Workspace() { std::free(memory_); }

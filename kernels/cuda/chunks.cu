@@ -1,12 +1,12 @@
-// Of each chunk of an update the largest magnitudes, in few bits each. hpc_fl/backends/chunks.py has the format.
+// Chunked top-k with quantised values. hpc_fl/backends/chunks.py defines the format.
 //
-//   chunks_encode  12 B an element: a block holds a chunk in registers, finds the k-th magnitude bit by bit, numbers
-//                  what is taken in shared memory, and writes codes and what is lost
-//   chunks_decode  a warp takes a chunk's codes
+//   chunks_encode  12 B per element: a block holds a chunk in registers, finds the k-th magnitude bit by bit,
+//                  compacts the selected elements in shared memory, and writes the codes and the residual
+//   chunks_decode  one warp decodes one chunk
 #include "common.cuh"
 
-constexpr int HELD = TILE / THREADS;  // elements of a thread, THREADS apart
-constexpr int TURNS = 2;
+constexpr int HELD = TILE / THREADS;  // elements per thread, with stride THREADS
+constexpr int FIT_ITERATIONS = 2;
 constexpr float LARGEST = 3.40282346638528859812e38f;
 
 
@@ -24,12 +24,12 @@ DEVICE float value_of(int level, float scale, int bits) {
     return fminf(__fmul_rn(factor(level, bits), scale), LARGEST);
 }
 
-// The scale of the magnitudes of these k elements.
+// Returns the least-squares scale for the magnitudes of k elements.
 DEVICE float fitted(const float* x, int k, int bits) {
     if (k == 0) return 0.0f;
     float scale = fabsf(x[0]);
     for (int p = 1; p < k; ++p) scale = fminf(scale, fabsf(x[p]));
-    for (int turn = 0; turn < TURNS; ++turn) {
+    for (int turn = 0; turn < FIT_ITERATIONS; ++turn) {
         double sum = 0, squares = 0;
         for (int p = 0; p < k; ++p) {
             const double f = factor(level_of(fabsf(x[p]), scale, bits), bits);
@@ -41,7 +41,8 @@ DEVICE float fitted(const float* x, int k, int bits) {
     return scale;
 }
 
-// The k-th largest magnitude, or one that parts the same k from the others. ``counts``: 31 zeros that all threads see.
+// Returns the k-th largest magnitude, or another threshold that selects the same k elements. ``counts`` points to
+// 31 zeros in shared memory.
 DEVICE u32 kth_magnitude(const float (&x)[HELD], u32 k, u32* counts) {
     u32 found = 0;
     for (int bit = 30; bit >= 0; --bit) {
@@ -80,7 +81,7 @@ chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int kee
     __syncthreads();
     const u32 bar = kth_magnitude(x, (u32)k, counts);
 
-    // Run j of all warps comes before run j + 1 of any, as elements do.
+    // Count in index order: run j of every warp precedes run j + 1 of any warp.
     const u32 before = (1u << lane()) - 1;
     u32 more[HELD], equal[HELD];
 #pragma unroll
@@ -100,7 +101,7 @@ chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int kee
         if (lane() == 0) above = sum & 0xFFFF;
     }
     __syncthreads();
-    const u32 ties = bar ? (u32)k - above : 0;  // what is 0 is not taken
+    const u32 ties = bar ? (u32)k - above : 0;  // zeros are never selected
     const int found = (int)(above + ties);
     u32 mine = 0;
 #pragma unroll
@@ -132,7 +133,7 @@ chunks_encode(const float* g, const float* e, float* c, i64 n, int size, int kee
         taken[p] = __uint_as_float(code);
     }
     __syncthreads();
-    // Each chunk but the last has a multiple of 8 codes: whole bytes.
+    // Every chunk but the last has a multiple of 8 codes, so each chunk starts on a byte.
     for (int byte = threadIdx.x; byte * 8 < k * width; byte += THREADS) {
         u32 packed = 0;
         for (int bit = 0; bit < 8; ++bit) {

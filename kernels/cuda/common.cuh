@@ -1,6 +1,6 @@
-// Shared by all kernels: words, loads at any alignment, errors, the ordered numbering of what is selected.
+// Helpers for all kernels: integer types, unaligned loads, error reporting and ordered stream compaction.
 //
-// Plain CUDA C++ without host headers: NVRTC, nvcc and, through tests/simt/simt.h, a C++ compiler take it.
+// This is plain CUDA C++ without host headers, so NVRTC, nvcc and (with tests/simt/simt.h) g++ can compile it.
 #pragma once
 
 typedef unsigned char u8;
@@ -15,7 +15,7 @@ constexpr u32 ALL = 0xFFFFFFFFu;
 constexpr int THREADS = 256;
 constexpr int WARPS = THREADS / 32;
 constexpr int QUADS = 4;                         // runs of 4 elements that a thread holds
-constexpr int TILE = THREADS * QUADS * 4;        // elements a block takes at a time
+constexpr int TILE = THREADS * QUADS * 4;        // elements that a block processes at a time
 constexpr u32 INFINITE = 0x7F800000u;            // magnitudes from here on are not finite
 
 DEVICE int lane() { return threadIdx.x & 31; }
@@ -24,7 +24,7 @@ DEVICE u32 magnitude(float x) { return __float_as_uint(x) & 0x7FFFFFFFu; }
 DEVICE bool aligned(const void* p, u32 bytes) { return ((u64)p & (bytes - 1)) == 0; }
 
 // -- errors --------------------------------------------------------------------------------------------------
-// status[0]: the first error noted, 0 if none; [1], [2]: its numbers; [3]: the int that a call returns.
+// status[0] is the first recorded error (0 if none), [1] and [2] are its numbers, and [3] is the int result.
 
 enum Error { NOT_FINITE = 1, SPARSE_INDEX = 2, SPARSE_VALUE = 3, GAPS_MANY = 4, GAPS_LONG = 5, GAPS_END = 6, MASK_BITS = 7 };
 constexpr int RESULT = 3;
@@ -36,14 +36,14 @@ DEVICE void note(u64* status, Error error, u64 a = 0, u64 b = 0) {
     }
 }
 
-// By a whole warp: one of its lanes has met something that is not finite.
+// Records NOT_FINITE if any lane's ``bad`` is set. The whole warp must call this.
 DEVICE void note_if_any(bool bad, u64* status) {
     if (__any_sync(ALL, bad) && lane() == 0) note(status, NOT_FINITE);
 }
 
 // -- loads and stores ----------------------------------------------------------------------------------------
-// FAST: all of the tile is inside the arrays and all of them start on 16 bytes. Two bodies instead of a branch at
-// each load, so that the compiler puts all loads of a tile before their first use.
+// FAST means that the whole tile is in bounds and all arrays are 16-byte aligned. Two instantiations, instead of a
+// branch at each load, let the compiler issue all loads of a tile before their first use.
 
 template <bool FAST>
 DEVICE void load_quad(const float* p, i64 i, i64 n, float (&x)[4]) {
@@ -65,7 +65,7 @@ DEVICE void store_quad(float* p, i64 i, i64 n, const float (&x)[4]) {
     }
 }
 
-// Up to 4 bytes from p as one word, the first lowest; 0 past the end.
+// Loads up to 4 bytes as a little-endian word. Bytes beyond ``left`` read as 0.
 DEVICE u32 load_word(const u8* p, i64 left) {
     if (left >= 4 && aligned(p, 4)) return *reinterpret_cast<const u32*>(p);
     u32 word = 0;
@@ -100,13 +100,14 @@ DEVICE T warp_scan(T x) {  // inclusive
 
 // -- across blocks: decoupled look-back ----------------------------------------------------------------------
 // (Merrill and Garland, Single-pass parallel prefix scan with decoupled look-back, 2016.) A tile publishes its own
-// sum, then adds up those of the tiles before it until it meets one that knows all before itself. Tiles are numbered
-// by a ticket, so that those before have started whatever order blocks run in. Flag and sum share a word, so that
-// no fence is needed between them.
+// sum, then adds up its predecessors' sums until it reaches one with a complete prefix. Tiles are numbered by an
+// atomic ticket, so all predecessors have started in any block schedule. The flag and the sum share one word, so no
+// fence is needed between them.
 
 constexpr u64 PARTIAL = 1ull << 62, PREFIX = 2ull << 62, SUM = PARTIAL - 1;
 
-// By all lanes of one warp. The sum over the tiles before this one; ``own`` is the tile's, below 2^62 in all.
+// Returns the sum over all earlier tiles, given this tile's sum ``own``. The total must be below 2^62. All lanes of
+// one warp must call this.
 DEVICE u64 look_back(u64* states, u32 tile, u64 own) {
     if (tile == 0) {
         if (lane() == 0) atomicExch(&states[0], PREFIX | own);
@@ -130,7 +131,7 @@ DEVICE u64 look_back(u64* states, u32 tile, u64 own) {
     return before;
 }
 
-// Two counts in one number: 16 bits each within a tile, 31 each over all tiles.
+// Two counters packed into one integer: 16 bits each within a tile, and 31 bits each ("wide") across tiles.
 DEVICE u32 pair(u32 first, u32 second) { return first | second << 16; }
 DEVICE u64 widen(u32 pair) { return (u64)(pair & 0xFFFF) << 31 | pair >> 16; }
 DEVICE u64 first_of(u64 wide) { return wide >> 31; }
@@ -142,20 +143,20 @@ struct Ordered {
     u64 before, total;
 };
 
-// The next tile's number, for the whole block.
+// Returns the next tile number to every thread of the block.
 DEVICE u32 take_ticket(u32* tickets, Ordered& shared) {
-    __syncthreads();  // those still reading the tile before
+    __syncthreads();  // wait for threads that still read the previous tile
     if (threadIdx.x == 0) shared.tile = atomicAdd(tickets, 1u);
     __syncthreads();
     return shared.tile;
 }
 
-// Numbers what the block selects: run j of all threads comes before run j + 1 of any.
+// Computes an exclusive prefix sum of counter pairs over the tile, ordered by run and then by thread.
 //
-//     run 0: t0 t1 t2 ... t255 | run 1: t0 t1 ... t255 | ...      in: each thread's pair of counts in each run
-//     --------------------------------------------------->        out: the pair counted before it, in the tile
+//     run 0: t0 t1 t2 ... t255 | run 1: t0 t1 ... t255 | ...      in: each thread's counter pair for each run
+//     --------------------------------------------------->        out: the sum of the earlier pairs in the tile
 //
-// shared.before and shared.total (wide pairs): of the tiles before, and of this one.
+// Sets shared.before to the wide sum over all earlier tiles, and shared.total to the wide sum of this tile.
 template <int RUNS>
 DEVICE void number(u32 (&counts)[RUNS], u64* states, Ordered& shared) {
     for (int j = 0; j < RUNS; ++j) {

@@ -1,9 +1,9 @@
-// Indices as gaps of 7 bits a byte (LEB128), and as a mask of n bits; both ways.
+// Index coding: LEB128 gaps (7 bits per byte) and bitmasks of n bits.
 //
-//   gaps_encode   4 B read an index, 1 to 5 written
-//   gaps_decode   1 B read a byte of code, 4 written an index; then gaps_finish says what was wrong, if anything
-//   mask_encode   4 B an index + n / 8, which the caller clears
-//   mask_decode   n / 8 + 4 B an index
+//   gaps_encode   reads 4 B and writes 1 to 5 B per index
+//   gaps_decode   reads the code and writes 4 B per index; gaps_finish then reports any error
+//   mask_encode   4 B per index + n / 8; the caller zeroes the mask
+//   mask_decode   n / 8 + 4 B per index
 #include "common.cuh"
 
 DEVICE u32 gap_before(const int* indices, i64 j) { return (u32)((i64)indices[j] - (j ? (i64)indices[j - 1] : -1) - 1); }
@@ -33,14 +33,14 @@ gaps_encode(const int* indices, i64 k, u8* out, u32* tickets, u64* states, u64* 
     if (threadIdx.x == 0 && base + THREADS * QUADS >= k) status[RESULT] = first_of(shared.before + shared.total);
 }
 
-struct Gaps {    // zero at the start of a call
-    u64 mistake;  // of the first one: ~(position * 2 + 1 where the gap is too long); 0 if none
+struct Gaps {  // zero at the start of a call
+    u64 first_error;  // the first error, as ~(2 * position + (1 if the gap is too long)); 0 if none
     u64 found;
     u32 tickets;
 };
 static_assert(sizeof(Gaps) == 24, "hpc_fl/backends/cuda.py takes room for it");
 
-// The gap whose last byte is at p: at most 4 bytes with bit 7 set lie before it.
+// Decodes the gap whose last byte is at p. At most 4 continuation bytes precede it.
 DEVICE u64 gap_ending_at(const u8* code, i64 p) {
     u64 gap = code[p];
     for (int d = 1; d <= 4 && p >= d && code[p - d] & 0x80; ++d) gap = gap << 7 | (code[p - d] & 0x7F);
@@ -53,7 +53,7 @@ DEVICE bool too_long_at(const u8* code, i64 p) {
     return true;
 }
 
-// The sum of what the threads before hold; ``total``: of all.
+// Returns the exclusive prefix sum of ``own`` over the block, and writes the block's sum to ``total``.
 DEVICE u64 block_scan(u64 own, u64* sums, u64& total) {
     const u64 all = warp_scan(own);
     if (lane() == 31) sums[warp()] = all;
@@ -68,7 +68,7 @@ DEVICE u64 block_scan(u64 own, u64* sums, u64& total) {
     return before;
 }
 
-// A thread takes 4 bytes. Ends of gaps are counted, and gap + 1 summed: place and index of each.
+// Each thread reads 4 bytes. Counting gap ends gives each output position, and summing gap + 1 gives its index.
 KERNEL(THREADS)
 gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u64* counts, u64* sums) {
     __shared__ Ordered shared;
@@ -85,7 +85,7 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
         if (code[p] < 0x80)  // clamped: any index past n is an error, and sums stay small
             steps[q] = min(gap_ending_at(code, p) + 1, 1ull << 31);
         else if (too_long_at(code, p))
-            atomicMax(&gaps->mistake, ~((u64)p * 2 + 1));
+            atomicMax(&gaps->first_error, ~((u64)p * 2 + 1));
         ends += steps[q] != 0;
         sum += steps[q];
     }
@@ -101,7 +101,7 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
         if (!steps[q]) continue;
         index += steps[q];
         if (place >= (u64)k || index > (u64)n)
-            atomicMax(&gaps->mistake, ~((u64)(start + q) * 2));
+            atomicMax(&gaps->first_error, ~((u64)(start + q) * 2));
         else
             indices[place] = (int)(index - 1);
         ++place;
@@ -112,13 +112,13 @@ gaps_decode(const u8* code, i64 size, i64 n, i64 k, int* indices, Gaps* gaps, u6
 KERNEL(32)
 gaps_finish(const u8* code, i64 size, i64 n, i64 k, const Gaps* gaps, u64* status) {
     if (threadIdx.x) return;
-    if (gaps->mistake)
-        note(status, ~gaps->mistake & 1 ? GAPS_LONG : GAPS_MANY, (u64)k, (u64)n);
+    if (gaps->first_error)
+        note(status, ~gaps->first_error & 1 ? GAPS_LONG : GAPS_MANY, (u64)k, (u64)n);
     else if (gaps->found != (u64)k || (size && code[size - 1] & 0x80))
         note(status, GAPS_END, gaps->found, (u64)k);
 }
 
-// The first index of each byte writes it for the up to 7 after it: no two threads share one.
+// The thread with the first index of a mask byte writes the whole byte, so no two threads write to one byte.
 KERNEL(THREADS)
 mask_encode(const int* indices, i64 k, u8* mask, i64 nbytes) {
     const i64 j = (i64)blockIdx.x * THREADS + threadIdx.x;

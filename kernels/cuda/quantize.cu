@@ -1,16 +1,16 @@
-// Stochastic quantisation to ``width`` bits with a scale for each block, and its inverse.
+// Stochastic quantisation to ``width`` bits with one scale per block, and its inverse.
 //
-//   quantize_small  blocks up to 1,024: one pass, 12 + width / 8 B an element; part of a warp takes a block
-//   quantize_scale  larger blocks: 8 B an element for the largest magnitudes, then
-//   quantize_large  12 + width / 8 B
+//   quantize_small  blocks up to 1,024: one pass, 12 + width / 8 B per element; at most a warp per block
+//   quantize_scale  larger blocks, first pass: 8 B per element to find the largest magnitudes
+//   quantize_large  larger blocks, second pass: 12 + width / 8 B
 //   quantize_add    8 + width / 8 B: out += weight * value
 //
-// A lane takes 8 elements: their codes fill ``width`` whole bytes.
+// Each lane processes 8 elements, whose codes fill ``width`` whole bytes.
 #include "common.cuh"
 
-constexpr int ROUNDS = 4;       // of a warp over a block of 1,024: 32 lanes * 8 elements * 4
+constexpr int ROUNDS = 4;       // a warp's iterations over a block of 1,024: 32 lanes * 8 elements * 4
 constexpr int SMALL = ROUNDS * 256;
-constexpr float LARGEST = 3.40282346638528859812e38f;  // finite: with a scale of 0, all is level 0
+constexpr float LARGEST = 3.40282346638528859812e38f;  // finite, so that a scale of 0 gives level 0
 
 struct Rule {
     int width;
@@ -20,7 +20,7 @@ struct Rule {
 
 DEVICE Rule rule_of(int width, u64 key) { return {width, (float)((1 << (width - 1)) - 1), (u32)key, (u32)(key >> 32)}; }
 
-// hpc_fl/backends/bits.py says where it is from.
+// Returns the random bits of an element pair. `uniform` in hpc_fl/backends/bits.py has the formula and its source.
 DEVICE u32 drawn(const Rule& rule, u64 pair) {
     u32 x = (u32)pair + rule.key0 + (u32)(pair >> 32) * 0x9E3779B9u;
     x ^= x >> 16;
@@ -33,7 +33,7 @@ DEVICE u32 drawn(const Rule& rule, u64 pair) {
 
 DEVICE float uniform(u32 half) { return __fadd_rn((float)half * 1.52587890625e-5f, 7.62939453125e-6f); }
 
-// 8 elements from i on; zeros past n.
+// Loads 8 elements of g + e from index i. Elements beyond n read as 0.
 DEVICE void load_eight(const float* g, const float* e, i64 i, i64 n, float (&x)[8]) {
     float low[4], high[4], y[4];
     const bool fast = i + 8 <= n && aligned(g, 16) && aligned(e, 16);
@@ -71,7 +71,7 @@ DEVICE void store_codes(u8* p, int width, u64 word) {
     }
 }
 
-// Codes of 8 elements, and what is kept of them.
+// Writes the codes of 8 elements, and their residuals to c.
 DEVICE void quantize_eight(const Rule& rule, float scale, i64 i, i64 n, const float (&x)[8], float* c, u8* codes) {
     const float unit = __fdiv_rn(scale, rule.levels), inverse = fminf(__fdiv_rn(rule.levels, scale), LARGEST);
     u64 word = 0;
@@ -81,7 +81,7 @@ DEVICE void quantize_eight(const Rule& rule, float scale, i64 i, i64 n, const fl
         both = q % 2 ? both >> 16 : drawn(rule, (u64)(i + q) / 2);
         const float share = __fmul_rn(fabsf(x[q]), inverse);
         const float level = fminf(floorf(__fadd_rn(share, uniform(both & 0xFFFF))), rule.levels);
-        // Where it is not finite the result is not defined, but the conversion must be.
+        // For non-finite input the result is unspecified, but the conversion must not be undefined behaviour.
         const u32 whole = level >= 0.0f ? (u32)level : 0u;
         const u64 code = whole | __float_as_uint(x[q]) >> 31 << (rule.width - 1);
         word |= code << rule.width * q;
@@ -90,7 +90,7 @@ DEVICE void quantize_eight(const Rule& rule, float scale, i64 i, i64 n, const fl
     store_codes(codes + i / 8 * rule.width, rule.width, word);
 }
 
-// ``lanes``: the power of two that takes a block; 32 / lanes blocks for a warp.
+// ``lanes`` is the number of lanes per quantisation block, a power of two. A warp processes 32 / lanes blocks.
 KERNEL(THREADS)
 quantize_small(const float* g, const float* e, float* c, i64 n, int width, int block, int lanes, u64 key, u8* codes,
                float* scales, u64* status) {
@@ -120,7 +120,7 @@ quantize_small(const float* g, const float* e, float* c, i64 n, int width, int b
     }
 }
 
-// Scales start as 0. The bits of magnitudes order as the magnitudes do.
+// ``scales`` must start at 0. An integer atomicMax works because magnitudes sort like their bit patterns.
 KERNEL(THREADS)
 quantize_scale(const float* g, const float* e, i64 n, i64 block, float* scales, u64* status) {
     const i64 base = ((i64)blockIdx.x * WARPS + warp()) * SMALL;
@@ -142,7 +142,7 @@ quantize_scale(const float* g, const float* e, i64 n, i64 block, float* scales, 
     }
     note_if_any(bad, status);
     for (int d = 1; d < 32; d <<= 1) most = max(most, __shfl_xor_sync(ALL, most, d));
-    // A look before the atomic: all warps of a large block meet at one word.
+    // Read before the atomic to reduce contention: all warps of a large block update the same word.
     u32* scale = reinterpret_cast<u32*>(&scales[base / block]);
     if (one && lane() == 0 && most > *(volatile u32*)scale) atomicMax(scale, most);
 }

@@ -1,11 +1,11 @@
-// One bit an element: error feedback + sign + scale + pack, its inverse, and the vote over many.
+// 1-bit sign compression: fused error feedback, scaling and bit packing; decoding; and majority vote.
 //
 //   sign_pack      12.125 B an element: c = g + (e - copysign(scale, e)); bits; sums of |c|
 //   sign_scales    the sums of each segment, in a fixed order: 8 B for each 1,024 elements
 //   sign_residual  8 B; sign_add 8.125 B; sign_majority (m + 1) / 8 B
 //
-// A warp takes a chunk of 1,024 elements. Chunk c's sum of segment s goes to slot c + s: each step from one pair to
-// the next raises c, s or both, so that no two pairs share a slot.
+// Each warp processes a chunk of 1,024 elements. Chunk c writes its partial sum of segment s to slot c + s.
+// Consecutive (c, s) pairs increase c, s or both, so no two pairs share a slot.
 //
 //     chunks     |    0    |    1    |    2    |
 //     segments   |  0 |      1      |  2  | 3  |      slots 0, 1, 2, 3, 4, 5
@@ -13,9 +13,9 @@
 
 constexpr int RUNS = 8;
 constexpr int CHUNK = RUNS * 128;
-constexpr i64 FEW = 32;  // partial sums that one thread adds up
+constexpr i64 FEW = 32;  // segments with more partial sums than this are summed by the whole block
 
-// The segment that holds i, known to lie in low..high: the last whose start is not past i.
+// Returns the segment in low..high that holds element i: the last one that starts at or before i.
 DEVICE i64 segment_of(const i64* bounds, i64 low, i64 high, i64 i) {
     while (low < high) {
         const i64 middle = (low + high + 1) / 2;
@@ -28,8 +28,8 @@ DEVICE i64 segment_of(const i64* bounds, i64 low, i64 high, i64 i) {
 }
 
 struct Chunk {
-    i64 number, start, stop;  // of elements
-    i64 first, last;          // segments
+    i64 number, start, stop;  // the chunk's index and its element range
+    i64 first, last;          // the first and last segment that it overlaps
 };
 
 DEVICE Chunk chunk_of(i64 n, const i64* bounds, i64 segments) {
@@ -66,7 +66,7 @@ DEVICE void correct(const float* g, const float* e, const float* e_scales, const
         }
 }
 
-// Lane l's 4 signs of each run -> the chunk's l-th word of 32 bits.
+// Packs the sign bits of the warp's chunk. Lane l returns the chunk's l-th 32-bit word.
 DEVICE u32 pack_signs(const float (&x)[RUNS][4]) {
     u32 mine = 0;
 #pragma unroll
@@ -128,7 +128,7 @@ sign_pack(const float* g, const float* e, const float* e_scales, float* c, i64 n
         pack_chunk<false>(g, e, e_scales, c, bounds, chunk, n, bits, partials, status);
 }
 
-// A block takes ``each`` segments: one thread each for those of few partial sums, all threads for a longer one.
+// Each block reduces ``each`` segments: one thread per short segment, and all threads together for a long one.
 KERNEL(THREADS)
 sign_scales(const double* partials, const i64* bounds, i64 segments, int each, float* scales) {
     __shared__ double sums[WARPS];
@@ -205,7 +205,7 @@ sign_add(const u8* bits, i64 n, const i64* bounds, i64 segments, const float* sc
     }
 }
 
-// 32 votes at a time: plane p holds bit p of the 32 counts, and a row is added as a carry through the planes.
+// Bit-sliced counters: plane p holds bit p of 32 vote counts, and each row is added with a ripple carry.
 KERNEL(THREADS)
 sign_majority(const u8* rows, u32 m, i64 nbytes, u8* out) {
     const i64 at = ((i64)blockIdx.x * THREADS + threadIdx.x) * 4;
@@ -223,7 +223,7 @@ sign_majority(const u8* rows, u32 m, i64 nbytes, u8* out) {
             planes[p] = sum;
         }
     }
-    // count > m / 2 rounded down, from the highest bit on.
+    // Test count > floor(m / 2), from the highest bit down.
     u32 more = 0, same = ALL;
 #pragma unroll
     for (int p = 31; p >= 0; --p) {

@@ -1,11 +1,11 @@
 // Sparse payloads: (index, value) pairs, ascending by index.
 //
-//   sparse_check    8 B a pair: are the indices what they must be, the values finite?
-//   sparse_scatter  8 B a pair + 8 B at each place of out; nothing where the check has failed
-//   sparse_merge    16 B a pair at most: the union of two, in one pass
+//   sparse_check    8 B per pair: validates that indices ascend and are in range, and that values are finite
+//   sparse_scatter  8 B per pair + 8 B per updated element of out; does nothing if the check failed
+//   sparse_merge    at most 16 B per pair: adds two sparse vectors in one pass
 #include "common.cuh"
 
-constexpr int ITEMS = 8;  // of the merged order, for each thread
+constexpr int ITEMS = 8;  // merged elements per thread
 constexpr u32 BAD_INDEX = 1, BAD_VALUE = 2;
 
 KERNEL(THREADS)
@@ -37,8 +37,8 @@ struct Pairs {
     i64 size;
 };
 
-// How many of a are among the first ``diagonal`` of the merged order, where a comes before an equal b; the answer
-// is known to lie in low..high. (Green, McColl and Bader, GPU Merge Path, 2012.)
+// Returns how many of the first ``diagonal`` merged elements come from a, with a first among equal indices. The
+// result must lie in low..high. (Green, McColl and Bader, GPU Merge Path, 2012.)
 DEVICE i64 split(const Pairs& a, const Pairs& b, i64 diagonal, i64 low, i64 high) {
     low = max(low, diagonal - b.size);
     high = min(high, min(diagonal, a.size));
@@ -52,7 +52,8 @@ DEVICE i64 split(const Pairs& a, const Pairs& b, i64 diagonal, i64 low, i64 high
     return low;
 }
 
-// Walks the merged order from (i, j): an element of b equal to the one of a before it was added to that already.
+// Merges ITEMS elements from (i, j), and returns a bitmask of those to output. An element of b with the same index
+// as the preceding element of a has already been added to it, and is dropped.
 DEVICE u32 walk(const Pairs& a, const Pairs& b, i64 i, i64 j, int (&indices)[ITEMS], float (&values)[ITEMS]) {
     u32 kept = 0;
 #pragma unroll
@@ -81,7 +82,7 @@ sparse_merge(const int* a_indices, const float* a_values, i64 a_size, const int*
     __shared__ i64 ends[2];
     const Pairs a = {a_indices, a_values, a_size}, b = {b_indices, b_values, b_size};
     const i64 all = a_size + b_size, base = (i64)take_ticket(tickets, shared) * THREADS * ITEMS;
-    // First the tile's own ends in all of a, then each thread's start between them.
+    // Find the tile's two ends in all of a, then each thread's start between them.
     if (threadIdx.x < 2) ends[threadIdx.x] = split(a, b, min(base + threadIdx.x * THREADS * ITEMS, all), 0, a_size);
     __syncthreads();
     const i64 diagonal = min(base + threadIdx.x * ITEMS, all), i = split(a, b, diagonal, ends[0], ends[1]);

@@ -1,4 +1,4 @@
-// Error feedback + all elements above a magnitude, ascending by index: one pass, 12 B an element + 8 B each taken.
+// Threshold sparsification with error feedback, in index order. One pass: 12 B per element + 8 B per selection.
 #include "common.cuh"
 
 template <bool FAST>
@@ -20,7 +20,7 @@ DEVICE bool select_tile(const float* g, const float* e, float* c, i64 n, i64 sta
         float kept[4];
         taken[j] = 0;
         for (int q = 0; q < 4; ++q) {
-            // Past the end x is 0, which exceeds nothing.
+            // Beyond the end x is 0, which exceeds no threshold.
             const bool take = fabsf(x[j][q]) > tau;
             bad |= magnitude(x[j][q]) >= INFINITE;
             taken[j] |= (u32)take << q;

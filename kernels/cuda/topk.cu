@@ -1,44 +1,45 @@
-// Error feedback + exact top-k, ascending by index.
+// Exact top-k with error feedback, in index order.
 //
-//   sample    1 block: guesses a magnitude ``low`` that somewhat more than k elements exceed; the hint, where given
-//   collect   12 B an element: c = g + e; what exceeds low, and the first k equal to it, goes to a list in order
-//   digit x3  radix histograms of the list: the k-th magnitude; nothing to do where low turns out to be it
-//   emit      the list, filtered in order: indices, values, zeros in c
+//   sample    one block estimates, from a sample or the hint, a magnitude ``low`` that a few more than k exceed
+//   collect   12 B per element: c = g + e; lists the candidates above low, and the first k equal to it, in order
+//   digit x3  radix selection of the k-th magnitude in the list; skipped if low is the k-th magnitude
+//   emit      filters the list in order, writes indices and values, and zeroes the selected elements in c
 //
-// The result never depends on the guess. Where it was bad (too few exceed it, or more than the list takes), digit
-// and emit go over c itself: 4 x 4 B more an element. All of that is decided on the device. Magnitudes are the 31
-// bits below the sign: three digits of 11, 10 and 10 bits.
+// The result never depends on the estimate. If it yields too few candidates, or more than the list holds, digit and
+// emit scan c itself, at 4 x 4 B more per element. The device makes this decision. A magnitude is the 31 bits below
+// the sign, split into digits of 11, 10 and 10 bits.
 #include "common.cuh"
 
 constexpr int BINS = 2048;
 constexpr int SAMPLE_THREADS = 1024;
-constexpr int SAMPLES = 32;  // a thread's
+constexpr int SAMPLES = 32;  // per thread
 constexpr u32 NOWHERE = 0x7FFFFFFFu;
 
-enum Source { LIST = 0, ALL_OF_IT = 1, KNOWN = 2 };
+enum Source { LIST = 0, WHOLE_BUFFER = 1, KNOWN = 2 };
 
 struct TopK {  // zero at the start of a call
     u32 tickets[2];
     u32 done[3];
     int low;
     u32 source;
-    u32 size;       // of the source
-    u32 threshold;  // the digits found so far; in the end the k-th magnitude
-    u32 ties;       // how many of those that match the digits are to be taken
+    u32 size;       // the number of elements in the source
+    u32 threshold;  // the digits found so far, and finally the k-th magnitude
+    u32 ties;       // the number of elements still to select among those that match these digits
     u32 bins[3][BINS];
 };
 static_assert(sizeof(TopK) == 24616, "hpc_fl/backends/cuda.py takes room for it");
 
 DEVICE int digit_shift(int level) { return level == 0 ? 20 : level == 1 ? 10 : 0; }
 
-// Finds the digit that the rank-th largest element has: (digit, the rank among those with it). By the whole block.
+// The result of find_digit: the digit of the rank-th largest element, and its rank among the elements with that
+// digit. The whole block must call find_digit.
 struct Found {
     u32 counts[32];
     u32 digit, rank;
 };
 
 DEVICE void find_digit(const u32* bins, u32 rank, Found& found) {
-    // Thread t has the bins of a run, the largest first: t = 0 the topmost.
+    // Each thread sums a run of bins, in descending order: thread 0 has the highest bins.
     const int run = BINS / blockDim.x, warps = blockDim.x / 32, top = BINS - 1 - run * threadIdx.x;
     u32 own = 0;
     for (int b = 0; b < run; ++b) own += bins[top - b];
@@ -61,7 +62,7 @@ DEVICE void find_digit(const u32* bins, u32 rank, Found& found) {
     __syncthreads();
 }
 
-// Adds one to bins[bin] for each lane with ``on``; once where the whole warp has the same, as tied data do.
+// Increments bins[bin] for each lane with ``on``. One atomic suffices if all lanes agree, as with tied data.
 DEVICE void count(u32* bins, u32 bin, bool on) {
     const u32 voters = __ballot_sync(ALL, on);
     if (!voters) return;
@@ -74,14 +75,14 @@ DEVICE void count(u32* bins, u32 bin, bool on) {
     }
 }
 
-// How far down a sample of ``size`` the guess is taken: six standard deviations below the k-th of n.
+// Returns the rank of the estimate in a sample of ``size``: six standard deviations below the k-th of n.
 DEVICE u32 sample_rank(u32 k, u32 n, u32 size) {
     if (size == n) return k;
     const float mean = (float)((double)k * size / n);
     return (u32)(mean + 6.0f * sqrtf(mean) + 8.0f);
 }
 
-// One element of the sample: runs of 8, one in each of equal parts of the buffer, somewhere in it.
+// Returns the index of sample s. The sample is stratified: one run of 8 at a pseudo-random place in each part.
 DEVICE i64 sample_at(u32 s, i64 n, u32 size) {
     if (size == n) return s;
     const u32 run = s / 8, runs = size / 8;
@@ -99,7 +100,7 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
     const u32 rank = sample_rank(k, (u32)n, size);
     if (k == 0 || h > 0.0f || rank > size) {  // the same for all threads
         if (threadIdx.x == 0) {
-            // A 16th of an octave below the hint: 3 to 6%.
+            // Lower the hint by 1/16 of an octave, which is 3 to 6%.
             const int lowered = (int)magnitude(h) - (1 << 19);
             state->low = k == 0 ? (int)NOWHERE : h > 0.0f && lowered > 0 ? lowered : -1;
         }
@@ -132,7 +133,7 @@ topk_sample(const float* g, const float* e, i64 n, u32 k, float hint, const floa
     if (threadIdx.x == 0) state->low = (int)prefix;
 }
 
-// What a thread holds of a tile: c, and for each run of 4 which are above a bound and which equal it.
+// A thread's share of a tile: its elements of c, and per run of 4 the bitmasks of those above and equal to a bound.
 struct Held {
     float x[QUADS][4];
     u32 above[QUADS], equal[QUADS];
@@ -168,12 +169,12 @@ DEVICE bool add_tile(const float* g, const float* e, float* c, i64 n, i64 start,
     return bad;
 }
 
-// After the last tile: where the k-th magnitude is to be looked for.
+// Decides, after the last tile, where to search for the k-th magnitude.
 DEVICE void decide(TopK* state, u64 counts, u32 k, u32 room, i64 n) {
     const u64 above = first_of(counts), equal = second_of(counts) < k ? second_of(counts) : k;
     state->ties = k;
     if (above > room || above + equal < k) {
-        state->source = ALL_OF_IT;
+        state->source = WHOLE_BUFFER;
         state->size = (u32)n;
         return;
     }
@@ -218,9 +219,9 @@ topk_collect(const float* g, const float* e, float* c, i64 n, u32 k, u32 room, i
     if (threadIdx.x == 0 && base + TILE >= n) decide(state, shared.before + shared.total, k, room, n);
 }
 
-// The i-th value of the source. Where c is kept it holds g + e already, and g may be its memory.
+// Returns the i-th value of the source. If c is given it is read instead of g + e, because it may alias g.
 DEVICE float value_of(u32 source, const float* list_values, const float* g, const float* e, const float* c, u32 i) {
-    if (source == ALL_OF_IT) return c ? c[i] : e ? __fadd_rn(g[i], e[i]) : g[i];
+    if (source == WHOLE_BUFFER) return c ? c[i] : e ? __fadd_rn(g[i], e[i]) : g[i];
     return list_values[i];
 }
 
@@ -293,7 +294,7 @@ topk_emit(const int* list_indices, const float* list_values, const float* g, con
             const u64 above = first_of(at), equal = second_of(at), place = above + (equal < ties ? equal : ties);
             if (!kinds[j] || (kinds[j] >> 16 && equal >= ties) || place >= k) continue;
             const u32 i = (u32)(start + j * THREADS);
-            const u32 index = source == ALL_OF_IT ? i : (u32)list_indices[i];
+            const u32 index = source == WHOLE_BUFFER ? i : (u32)list_indices[i];
             indices[place] = (int)index;
             values[place] = x[j];
             if (c) c[index] = 0.0f;
