@@ -14,7 +14,7 @@ from hpc_fl.telemetry.log import LoggingSink, print_and_log
 @pytest.fixture
 def unconfigured(monkeypatch):
     """Hide pytest's handlers, as in a program that has not configured logging."""
-    monkeypatch.setattr(logging.getLogger("hpc_fl"), "propagate", False)
+    monkeypatch.setattr(logging.getLogger("hpc_fl"), "parent", logging.RootLogger(logging.WARNING))
 
 
 @pytest.mark.parametrize("displayed", [False, True])
