@@ -1,4 +1,4 @@
-"""What the evaluation of parties with own models must do, for any number of ranks and any placement."""
+"""Properties of the consensus evaluator, for any number of ranks and any placement of the parties."""
 
 import dataclasses
 import json
@@ -27,18 +27,18 @@ Place = Callable[[int, int], Sequence[int]]
 
 
 def in_turn(rank: int, ranks: int) -> Sequence[int]:
-    """The parties of ``rank``: every ``ranks``-th one."""
+    """Place the parties round-robin, and return those of ``rank``."""
     return range(rank, PARTIES, ranks)
 
 
 def on_the_last(rank: int, ranks: int) -> Sequence[int]:
-    """All parties on the last rank, the first one last."""
+    """Place all parties on the last rank, with party 0 at the end."""
     return [*range(1, PARTIES), 0] if rank == ranks - 1 else ()
 
 
 @dataclass
 class Case:
-    """A model and a task; ``rules``: which buffers a party keeps for itself."""
+    """A model and a loss. ``rules`` names the buffers that stay local to each party."""
 
     module: Callable[[], nn.Module]
     loss: str = "cross_entropy"
@@ -50,7 +50,7 @@ class Case:
         return x, rng.integers(0, 3, n) if self.loss == "cross_entropy" else x[:, :3] + 1
 
     def model(self) -> FlatModel:
-        """The same on every rank: torch's own random stream is shared by the threads of a test."""
+        """Build an identical model on every rank, without the global generator that test threads share."""
         model = FlatModel(self.module(), self.rules)
         model.load(torch.randn(model.n, generator=torch.Generator().manual_seed(99)).abs())
         return model
@@ -113,7 +113,7 @@ def make(t: Transport, case: Case, place: Place = in_turn, *, spread: bool = Tru
 
 
 def alone(case: Case, values: Tensor, state: dict[str, Tensor], x: Array, y: Array) -> tuple[float, float]:
-    """(loss, accuracy) of one model on samples, by torch's own means."""
+    """Return (loss, accuracy) of one model on the samples, computed with plain torch."""
     model = case.model()
     model.load(values)
     model.load_local_state(state)
@@ -138,7 +138,7 @@ def close(record: dict[str, object], expected: dict[str, object]) -> None:
         assert record[key] == pytest.approx(value, rel=1e-4, abs=1e-6), key
 
 
-def law_spread_is_evaluating_one_by_one(t: Transport, case: Case) -> None:
+def law_scores_match_evaluating_each_model_separately(t: Transport, case: Case) -> None:
     made, held_out = make(t, case), case.arrays(23, 7)
     rows = [case.row(party) for party in range(PARTIES)]
     kept = [case.kept(made.model, party) for party in range(PARTIES)]
@@ -162,7 +162,7 @@ def law_spread_is_evaluating_one_by_one(t: Transport, case: Case) -> None:
     close(made.evaluator(made.rows(case.row)).record(), expected)
 
 
-def law_every_rank_and_placement_gets_the_same(t: Transport, case: Case) -> None:
+def law_scores_do_not_depend_on_rank_or_placement(t: Transport, case: Case) -> None:
     found: list[Scores] = []
     for place in (in_turn, on_the_last):
         made = make(t, case, place)
@@ -187,7 +187,7 @@ def law_equal_models_are_their_consensus(t: Transport, case: Case) -> None:
         assert scores.model_accuracy["min"] == scores.model_accuracy["max"] == scores.accuracy
 
 
-def law_the_consensus_model_is_left_and_the_rows_are_not_touched(t: Transport, case: Case) -> None:
+def law_consensus_model_is_loaded_and_rows_are_unchanged(t: Transport, case: Case) -> None:
     made = make(t, case)
     rows = made.rows(case.row)
     before = rows.clone()
@@ -200,7 +200,7 @@ def law_the_consensus_model_is_left_and_the_rows_are_not_touched(t: Transport, c
         assert torch.equal(parameter, expected)
 
 
-def law_without_spread_the_rest_is_the_same(t: Transport, case: Case) -> None:
+def law_disabling_spread_keeps_the_other_scores(t: Transport, case: Case) -> None:
     whole, brief = make(t, case), make(t, case, spread=False)
     scores = whole.evaluator(whole.rows(case.row))
     bare = dataclasses.replace(scores, party_accuracy=None, model_accuracy=None, model_loss=None)
@@ -208,7 +208,7 @@ def law_without_spread_the_rest_is_the_same(t: Transport, case: Case) -> None:
 
 
 def law_bytes_match_the_formula(t: Transport, case: Case) -> None:
-    """Seven sums and three moments of three spreads; with spread, their largest and lowest tenth, too."""
+    """The control traffic is 7 sums and 3 x 3 moments, plus the maxima and lowest tenths with ``spread``."""
     for spread_, messages in ((False, (16,)), (True, (16, 3))):
         made = make(t, case, spread=spread_)
         made.evaluator(made.rows(case.row))
@@ -219,8 +219,8 @@ def law_bytes_match_the_formula(t: Transport, case: Case) -> None:
         assert made.ledger.take() == {"measuring": mean, "control": sum(ring) + lowest}
 
 
-def law_a_model_that_diverged_shows(t: Transport, case: Case) -> None:
-    """As NaN on every rank, whatever the order of the reduction."""
+def law_a_diverged_model_gives_nan_scores(t: Transport, case: Case) -> None:
+    """Every rank gets NaN, whatever the order of the reduction."""
     made = make(t, case)
     broken = PARTIES - 2
     scores = made.evaluator(made.rows(lambda p: case.row(p) * (float("nan") if p == broken else 1)))

@@ -1,4 +1,4 @@
-"""The mixers under test, and what each of them promises."""
+"""The mixers under test, with their error tolerances."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,9 +12,13 @@ from hpc_fl.telemetry import Ledger
 
 @dataclass(frozen=True)
 class Case:
-    """``make``: a mixer over a transport. ``exact``: it gives W X to so much of the largest value. ``codec``:
-    what rows are encoded by. ``contracts``: the consensus distance of 8 nodes on a ring falls to so much of
-    what it was in 100 steps.
+    """A mixer under test.
+
+    Attributes:
+        make: Builds the mixer.
+        exact: The error of one step against W X, relative to the largest value. None skips that check.
+        codec: The mixer's codec.
+        contracts: The share of the consensus distance that may remain after 100 steps on a ring of 8.
     """
 
     make: Callable[[Transport, Ledger, Placement], Mixer]

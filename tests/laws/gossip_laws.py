@@ -1,5 +1,6 @@
-"""What every mixer must do, for any number of ranks and any placement of the nodes. Every rank calls each law
-with its transport and a case.
+"""Properties of every gossip mixer, for any number of ranks and any placement of the nodes.
+
+Every rank calls each law with its transport, a case and a placement.
 """
 
 from collections.abc import Callable
@@ -31,7 +32,7 @@ PLACEMENTS: Final[dict[str, Callable[[int], Placement]]] = {
 
 
 def _dealt(counts: list[int]) -> Placement:
-    """So many nodes for each rank, in turn: neighbours seldom share a rank."""
+    """Deal ``counts[rank]`` nodes to each rank round-robin, so that neighbours rarely share a rank."""
     left, hosted = list(counts), [[] for _ in counts]  # type: ignore[var-annotated]
     node = 0
     while any(left):
@@ -47,19 +48,19 @@ def nodes_of(placement: Placement) -> int:
 
 
 def ring(n: int) -> Matrix:
-    """A third of each neighbour; doubly stochastic."""
+    """Return the doubly stochastic ring matrix with weights of 1/3."""
     eye = np.eye(n)
     return (eye + np.roll(eye, 1, 1) + np.roll(eye, -1, 1)) / 3
 
 
 def one_peer(n: int) -> Matrix:
-    """Half of the node two steps on, which takes nothing back; doubly stochastic."""
+    """Return the directed, doubly stochastic matrix in which node i averages with node i + 2."""
     eye = np.eye(n)
     return (eye + np.roll(eye, 2, 1)) / 2
 
 
 def lopsided(n: int) -> Matrix:
-    """Any weights, a third of them 0."""
+    """Return a matrix of random weights, a third of which are 0."""
     draw = np.random.default_rng(n)
     return draw.normal(size=(n, n)) * (draw.random((n, n)) > 1 / 3)
 
@@ -69,18 +70,18 @@ DOUBLY: Final = {"ring": ring, "one peer": one_peer}
 
 
 def everyones(n: int, nodes: int, round_: int = 0, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    """The rows of all nodes (nodes, n)."""
+    """Return seeded random rows for all nodes, (nodes, n)."""
     draw = torch.Generator().manual_seed(1000 * n + round_)
     return torch.randn(nodes, n, generator=draw).to(dtype) + torch.arange(nodes)[:, None]
 
 
 def hosted(transport: Transport, placement: Placement, rows: torch.Tensor) -> torch.Tensor:
-    """The rows of the nodes hosted here, in memory of their own."""
+    """Return a copy of the rows of this rank's nodes."""
     return rows[list(placement[transport.rank])].clone()
 
 
 def gathered(transport: Transport, placement: Placement, rows: torch.Tensor) -> Matrix:
-    """The rows of all nodes, in float64, on every rank."""
+    """Allgather the rows of all nodes in float64."""
     whole = np.zeros((nodes_of(placement), rows.shape[1]))
     whole[list(placement[transport.rank])] = rows.double().numpy()
     if whole.size:
@@ -88,7 +89,7 @@ def gathered(transport: Transport, placement: Placement, rows: torch.Tensor) -> 
     return whole
 
 
-def law_rows_become_the_product(transport: Transport, case: Case, placement: Placement) -> None:
+def law_mixing_equals_the_matrix_product(transport: Transport, case: Case, placement: Placement) -> None:
     if case.exact is None:
         return
     mixer, nodes = case.make(transport, Ledger(), placement), nodes_of(placement)
@@ -103,7 +104,7 @@ def law_rows_become_the_product(transport: Transport, case: Case, placement: Pla
     mixer.close()
 
 
-def law_the_mean_stays(transport: Transport, case: Case, placement: Placement) -> None:
+def law_the_mean_is_preserved(transport: Transport, case: Case, placement: Placement) -> None:
     nodes = nodes_of(placement)
     for matrix in (MixingMatrix.from_dense(make(nodes)) for make in DOUBLY.values()):
         mixer = case.make(transport, Ledger(), placement)
@@ -116,7 +117,7 @@ def law_the_mean_stays(transport: Transport, case: Case, placement: Placement) -
         mixer.close()
 
 
-def law_what_is_not_finite_reaches_nobody(transport: Transport, case: Case, placement: Placement) -> None:
+def law_non_finite_rows_are_not_sent(transport: Transport, case: Case, placement: Placement) -> None:
     mixer, nodes = case.make(transport, Ledger(), placement), nodes_of(placement)
     matrix = ring(nodes)
     for place, bad in ((0, float("nan")), (500, float("inf")), (1002, -float("inf"))):
@@ -143,7 +144,7 @@ def law_what_is_not_finite_reaches_nobody(transport: Transport, case: Case, plac
 
 
 def law_large_values_stay_finite(transport: Transport, case: Case, placement: Placement) -> None:
-    """Those whose sums leave the range of float32, and whose means do not."""
+    """The sums of these values overflow float32, but their means do not."""
     nodes = nodes_of(placement)
     matrix = MixingMatrix.from_dense(np.full((nodes, nodes), 1 / nodes))
     for rows in (torch.full((nodes, 1003), 3e38), 3e38 * everyones(1003, nodes).sign()):
@@ -157,7 +158,7 @@ def law_large_values_stay_finite(transport: Transport, case: Case, placement: Pl
         mixer.close()
 
 
-def law_started_ones_give_the_same_bits(transport: Transport, case: Case, placement: Placement) -> None:
+def law_start_is_bitwise_identical_to_mix(transport: Transport, case: Case, placement: Placement) -> None:
     nodes = nodes_of(placement)
     matrices = [MixingMatrix.from_dense(ring(nodes)) for _ in range(2)]
     waiting, starting = (case.make(transport, Ledger(), placement) for _ in range(2))
@@ -173,7 +174,7 @@ def law_started_ones_give_the_same_bits(transport: Transport, case: Case, placem
     starting.close()
 
 
-def law_the_ledger_has_what_was_sent(transport: Transport, case: Case, placement: Placement) -> None:
+def law_the_ledger_counts_the_bytes_sent(transport: Transport, case: Case, placement: Placement) -> None:
     nodes, ledger, counting = nodes_of(placement), Ledger(), Counting(transport)
     for matrix in (MixingMatrix.from_dense(make(nodes)) for make in MATRICES.values()):
         mixer = case.make(counting, ledger, placement)
@@ -191,7 +192,7 @@ def law_the_ledger_has_what_was_sent(transport: Transport, case: Case, placement
             assert (counting.sent == 0) == (formula == 0)
 
 
-def law_the_nodes_come_to_agree(transport: Transport, case: Case, placement: Placement) -> None:
+def law_nodes_reach_consensus(transport: Transport, case: Case, placement: Placement) -> None:
     if case.contracts is None or nodes_of(placement) > 8:
         return
     mixer, nodes = case.make(transport, Ledger(), placement), nodes_of(placement)
@@ -208,10 +209,10 @@ def disagreement(rows: Matrix) -> float:
     return float(np.sqrt(((rows - rows.mean(0)) ** 2).sum(1).mean()))
 
 
-def law_a_row_in_its_place_mixes_again_and_again(
+def law_repeated_mixing_of_one_buffer_is_correct(
     transport: Transport, case: Case, placement: Placement
 ) -> None:
-    """Short rows of one peer may take a short way from the second call on."""
+    """Short rows may use the persistent exchange from the second call on."""
     if case.exact is None:
         return
     nodes = nodes_of(placement)
@@ -230,15 +231,15 @@ def law_a_row_in_its_place_mixes_again_and_again(
     if spoilt:
         rows[-1, 3] = float("nan")
     assert mixer.mix(rows, matrices[0], 9) == tuple(spoilt)
-    # The node before it takes its half of its own.
+    # Its predecessor substitutes its own row for the non-finite one.
     mixed = [0.5 * wanted[i] + 0.5 * wanted[i if i == nodes - 2 else i + 1] for i in range(nodes - 1)]
     for node, row in zip(placement[transport.rank], rows.double().numpy(), strict=True):
         if node not in spoilt:
             np.testing.assert_allclose(row, mixed[node], atol=10 * 40 * case.exact)
 
 
-def law_what_all_know_need_not_travel(transport: Transport, case: Case, placement: Placement) -> None:
-    """Nodes that all hold one model mix it at once, however hard the codec compresses."""
+def law_a_common_model_is_a_fixed_point(transport: Transport, case: Case, placement: Placement) -> None:
+    """After ``agree``, dense and CHOCO mixing leave a common model unchanged under any compression."""
     mixer = case.make(transport, Ledger(), placement)
     common = torch.randn(333, generator=torch.Generator().manual_seed(5))
     mixer.agree(common)
@@ -251,7 +252,7 @@ def law_what_all_know_need_not_travel(transport: Transport, case: Case, placemen
     assert rows.isfinite().all()
 
 
-def law_it_goes_on_from_what_it_kept(transport: Transport, case: Case, placement: Placement) -> None:
+def law_restored_state_continues_identically(transport: Transport, case: Case, placement: Placement) -> None:
     nodes = nodes_of(placement)
     matrix = MixingMatrix.from_dense(ring(nodes))
 
@@ -270,8 +271,8 @@ def law_it_goes_on_from_what_it_kept(transport: Transport, case: Case, placement
     assert torch.equal(rounds(first, range(3, 6), mine), again)
 
 
-def law_any_placement_gives_the_same(transport: Transport, case: Case, placement: Placement) -> None:
-    """Compared with all nodes on the first rank."""
+def law_result_does_not_depend_on_placement(transport: Transport, case: Case, placement: Placement) -> None:
+    """The result is compared with that of all nodes on rank 0."""
     nodes = nodes_of(placement)
     together: Placement = (tuple(range(nodes)), *[()] * (transport.size - 1))
     matrix, before = MixingMatrix.from_dense(ring(nodes)), everyones(1003, nodes)
@@ -288,9 +289,7 @@ def law_any_placement_gives_the_same(transport: Transport, case: Case, placement
 
 
 def law_a_changed_message_names_its_sender(transport: Transport, case: Case, placement: Placement) -> None:
-    """Rank 0 sends its right neighbour a message with one bit turned; ranks must be threads, as they part
-    ways here.
-    """
+    """Rank 0 sends rank 1 a message with a flipped bit. Only rank 1 fails, so the ranks must be threads."""
     nodes, counting = nodes_of(placement), Counting(transport)
     matrix = MixingMatrix.from_dense(np.full((nodes, nodes), 1 / nodes))
     if transport.rank == 0:
@@ -307,7 +306,7 @@ def law_a_changed_message_names_its_sender(transport: Transport, case: Case, pla
 
 
 def law_rows_of_other_lengths_are_refused(transport: Transport, case: Case, placement: Placement) -> None:
-    """On every rank, before anything is sent."""
+    """Every rank raises before anything is sent."""
     if transport.size == 1:
         return
     ledger, counting, last = Ledger(), Counting(transport), transport.size - 1
@@ -354,7 +353,7 @@ def groups_mix_as_their_matrix_says(transport: Transport) -> None:
 
 
 PARTING: Final = (law_a_changed_message_names_its_sender,)
-"""Laws whose ranks do not all end well: for threads only, and mixers that encode."""
+"""Laws in which only some ranks fail. They run only on threads, and only for compressed mixers."""
 LAWS: Final = [
     value for name, value in list(globals().items()) if name.startswith("law_") and value not in PARTING
 ]

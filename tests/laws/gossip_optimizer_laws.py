@@ -1,6 +1,4 @@
-"""What optimisers with gossip must do, for any number of ranks. Every rank calls each law with its
-transport.
-"""
+"""Properties of the gossip optimisers, for any number of ranks. Every rank calls each law."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -63,7 +61,7 @@ WAYS: Final[dict[str, Way]] = {
 
 
 def linear() -> FlatModel:
-    """The same on every rank, in whatever order threads make it."""
+    """Build an identical linear model on every rank, whatever the order of the threads."""
     model = FlatModel(nn.Linear(FEATURES, 2))
     model.load(0.3 * torch.randn(model.n, generator=torch.Generator().manual_seed(3)))
     return model
@@ -111,7 +109,7 @@ def law_over_a_complete_graph_it_is_synchronous_sgd(transport: Transport) -> Non
         agreed.close()
 
 
-def law_every_way_learns(transport: Transport) -> None:
+def law_every_configuration_learns(transport: Transport) -> None:
     """The mean of the ranks' models comes near the least squares of all ranks' data."""
     for name, way in WAYS.items():
         optimizer = optimizer_of(transport, way)
@@ -121,8 +119,8 @@ def law_every_way_learns(transport: Transport) -> None:
         optimizer.close()
 
 
-def law_ranks_that_average_in_pairs_make_steps_of_their_own(transport: Transport) -> None:
-    """A fast rank makes more of them; nobody waits, and all learn."""
+def law_asynchronous_ranks_step_independently(transport: Transport) -> None:
+    """Ranks take different numbers of steps without waiting for each other, and all of them learn."""
     ledger, model = Ledger(), linear()
     sgd = torch.optim.SGD(model.parameters, lr=0.05)
     optimizer = AsynchronousOptimizer(model, sgd, transport, ring(transport.size), ledger=ledger, timeout=60)
@@ -161,7 +159,7 @@ def law_an_exchange_with_one_peer_sends_the_model_once(transport: Transport) -> 
     optimizer.close()
 
 
-def law_it_goes_on_from_its_state(transport: Transport) -> None:
+def law_restored_state_continues_identically(transport: Transport) -> None:
     for name, way in WAYS.items():
         whole = optimizer_of(transport, way)
         train(whole, transport, range(7))
@@ -190,9 +188,7 @@ def law_a_gradient_that_is_not_finite_makes_no_step(transport: Transport) -> Non
 
 
 def law_clipping_bounds_what_a_rank_does_to_the_others(transport: Transport) -> None:
-    """However large a rank's gradient, no model moves further in a step than lr times the norm; where ranks
-    average in pairs, their mean does not.
-    """
+    """No model moves more than lr times the clipping norm per step. For AD-PSGD the bound is on the mean."""
     lr, norm, steps = 0.1, 0.5, 4
 
     def made(kind: Callable[..., Any], *graph: Topology) -> Any:
@@ -236,7 +232,7 @@ def law_a_batch_that_is_not_finite_does_not_spoil_averaged_buffers(transport: Tr
     optimizer.close()
 
 
-def law_pairs_average_the_statistics_of_batches_too(transport: Transport) -> None:
+def law_asynchronous_consensus_includes_batchnorm_statistics(transport: Transport) -> None:
     model = normalised()
     sgd = torch.optim.SGD(model.parameters, lr=0.01)
     optimizer = AsynchronousOptimizer(model, sgd, transport, ring(transport.size), timeout=60)

@@ -1,5 +1,6 @@
-"""What a run of parties with models of their own must do, for any number of ranks. Every rank calls each law
-with its transport; rank 0's folder is used by all.
+"""Properties of whole gossip runs, for any number of ranks.
+
+Every rank calls each law with its transport, and all ranks use rank 0's folder.
 """
 
 import json
@@ -46,7 +47,7 @@ WAYS: Final[dict[str, dict[str, Any]]] = {
     "direct": {"exchange": {"topology": "ring", "codec": "bf16"}},
     "cohort": {"exchange": {"topology": "ring"}, "cohort": {"name": "uniform", "size": 4}},
 }
-"""An algorithm, a topology and a way to encode, each with something that the others do not have."""
+"""Combinations of algorithm, topology and codec, each of which covers a different code path."""
 
 
 def gossip(transport: Transport, folder: Path, **changes: Any) -> Session:
@@ -85,7 +86,7 @@ def law_the_consensus_model_is_the_same_everywhere_and_the_mean(transport: Trans
 
 
 def law_over_a_complete_graph_gossip_is_an_allreduce(transport: Transport, folder: Path) -> None:
-    """Of parties that count alike."""
+    """The comparison is FedAvg with equal weights."""
     equal: dict[str, Any] = {"strategy": {"name": "fedavg", "weighting": "equal"}, "training": PLAIN}
     agreed = params_of(run(transport, folder / "agreed", **equal))
     for name in ("dpsgd", "sgp"):
@@ -125,7 +126,7 @@ def law_pairs_average_in_no_order(transport: Transport, folder: Path) -> None:
         assert last["round"] == 7
         assert last["loss"] < first["loss"]
     if size > 1:
-        with pytest.raises(ConfigError, match="which needs one a rank"):
+        with pytest.raises(ConfigError, match="but needs one per rank"):
             gossip(
                 transport, folder / "bad", exchange={"topology": "ring"}, **{**changes, "parties": size + 1}
             )
@@ -150,7 +151,7 @@ def law_both_executors_train_own_models(transport: Transport, folder: Path) -> N
 
 
 def law_a_resumed_run_is_the_same_run(transport: Transport, folder: Path) -> None:
-    """With the same bits, on this number of ranks; on one rank up to rounding."""
+    """The result is bitwise identical on as many ranks, and equal up to rounding on one rank."""
     for name in ("sgp", "d2", "tracking", "quasi-global", "choco", "squeeze"):
         whole = gossip(transport, folder / f"{name}-whole", **WAYS[name])
         gossip(transport, folder / f"{name}-cut", **WAYS[name], rounds=2)
@@ -172,7 +173,7 @@ def law_absent_parties_keep_their_models(transport: Transport, folder: Path) -> 
         assert torch.equal(model, models_of(before)[party]) == (party in (3, 5))
 
 
-def law_a_run_goes_on_without_parties_that_are_gone(transport: Transport, folder: Path) -> None:
+def law_a_run_continues_without_removed_parties(transport: Transport, folder: Path) -> None:
     for name in ("dpsgd", "sgp", "d2", "tracking", "choco", "squeeze"):
         session = gossip(transport, folder / name, **WAYS[name], rounds=2)
         rounds = session.federation.rounds
@@ -191,7 +192,7 @@ def law_a_run_goes_on_without_parties_that_are_gone(transport: Transport, folder
         session.close()
 
 
-def law_a_record_a_round(transport: Transport, folder: Path) -> None:
+def law_each_round_writes_a_record(transport: Transport, folder: Path) -> None:
     session = gossip(transport, folder / "run", **WAYS["dpsgd"], evaluate={"every": 2}, rounds=4)
     if transport.rank:
         return

@@ -1,8 +1,8 @@
-"""One kernel of one backend against the reference, on given inputs.
+"""Comparison of one backend's kernel with the reference, on given inputs.
 
-Each ``check_*`` takes a :class:`Subject` and NumPy inputs, runs one kernel there and in the reference, and
-compares bit for bit; means of magnitudes within 1e-6. Arrays are placed inside larger ones, at any start, and
-what lies around them must not change.
+Each ``check_*`` takes a :class:`Subject` and NumPy inputs, runs the kernel on both, and compares the results
+bit for bit (mean magnitudes within 1e-6). Arrays are embedded at any offset in larger ones, whose guard
+elements must not change.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GREATEST: Final = np.finfo(np.float32).max
 
 @dataclass(frozen=True)
 class Subject:
-    """A backend and the way to its arrays: NumPy array to its kind, and back."""
+    """The backend under test, with conversions from NumPy to its array type and back."""
 
     backend: Any
     to_device: Callable[[Host], Any]
@@ -47,13 +47,13 @@ class Subject:
         return Placed(self, whole, whole[start : start + x.size].reshape(x.shape), start)
 
     def room(self, size: int, dtype: str, shift: int = 0) -> Placed:
-        """An output that has not been written yet."""
+        """Return an output array that is filled with the guard pattern."""
         return self.place(np.full(size * np.dtype(dtype).itemsize, FILL, np.uint8).view(dtype), shift)
 
 
 @dataclass(frozen=True)
 class Placed:
-    """An array inside a larger one."""
+    """An array embedded between guard elements."""
 
     subject: Subject
     whole: Any
@@ -61,7 +61,7 @@ class Placed:
     start: int
 
     def host(self) -> Host:
-        """What the array holds now; what lies around it must be as it was."""
+        """Assert that the guard elements are intact, and return a host copy of the array."""
         whole = np.asarray(self.subject.to_host(self.whole))
         size = int(np.prod(self.view.shape))
         around = np.concatenate([whole[: self.start], whole[self.start + size :]]).view(np.uint8)
@@ -70,7 +70,7 @@ class Placed:
 
 
 def same_bits(found: Host, expected: Host) -> None:
-    """Equal dtype, shape and bits: -0.0 is not 0.0."""
+    """Assert equal dtype, shape and bits. -0.0 differs from 0.0."""
     assert found.dtype == expected.dtype
     assert found.shape == expected.shape
     raw = f"u{found.dtype.itemsize}"
@@ -80,7 +80,7 @@ def same_bits(found: Host, expected: Host) -> None:
 def same_error(
     subject: Subject, expected: Callable[[], object], call: Callable[[], object]
 ) -> tuple[Any, Any] | None:
-    """Both results; where the reference raises, the subject must, with the same text: then None."""
+    """Return both results, or None after asserting that the subject raises exactly the reference's error."""
     wanted = error = None
     try:
         with np.errstate(all="ignore"):
@@ -119,7 +119,7 @@ def check_add_topk(
         lambda: REFERENCE.add_topk(g, e, c, indices, values),
         lambda: subject.backend.add_topk(dg.view, _view(de), _view(dc), di.view, dv.view, hint),
     )
-    _kept_as_it_was(de, e)
+    _assert_residual_unchanged(de, e)
     if results is None:
         return
     same_bits(di.host(), indices)
@@ -147,7 +147,7 @@ def check_add_threshold(
         lambda: REFERENCE.add_threshold(g, e, c, tau, indices, values),
         lambda: subject.backend.add_threshold(dg.view, _view(de), _view(dc), tau, di.view, dv.view),
     )
-    _kept_as_it_was(de, e)
+    _assert_residual_unchanged(de, e)
     if results is None:
         return
     k, found = results
@@ -168,7 +168,7 @@ def check_add_sign(
     keep: str = "apart",
     shifts: tuple[int, int, int] = (0, 0, 0),
 ) -> None:
-    """Without ``e_scales``, those of ``e``'s own segments are taken."""
+    """If ``e`` is given without ``e_scales``, random scales are used."""
     segments = len(bounds) - 1
     if e is not None and e_scales is None:
         e_scales = np.random.default_rng(segments).random(segments).astype(np.float32)
@@ -185,7 +185,7 @@ def check_add_sign(
             dg.view, _view(de), _view(ds), _view(dc), db.view, dbits.view, dscales.view
         ),
     )
-    _kept_as_it_was(de, e)
+    _assert_residual_unchanged(de, e)
     if results is None:
         return
     same_bits(dbits.host(), bits)
@@ -272,7 +272,7 @@ def check_quantize(
     keep: str = "apart",
     shifts: tuple[int, int, int] = (0, 0, 0),
 ) -> None:
-    """Both ways: codes, scales and what is kept, then their decoding onto a buffer."""
+    """Check the codes, scales and residual, and then their decoding into a buffer."""
     n = g.size
     c = None if keep == "none" else np.empty_like(g)
     codes, scales = np.empty(-(-n // 8) * width, np.uint8), np.empty(-(-n // block), np.float32)
@@ -286,7 +286,7 @@ def check_quantize(
             dg.view, _view(de), _view(dc), width, block, key, dcodes.view, dscales.view
         ),
     )
-    _kept_as_it_was(de, e)
+    _assert_residual_unchanged(de, e)
     if results is None:
         return
     same_bits(dscales.host(), scales)
@@ -325,7 +325,7 @@ def check_chunks(
     keep: str = "apart",
     shifts: tuple[int, int, int] = (0, 0, 0),
 ) -> None:
-    """Both ways; ``form``: size, keep and bits."""
+    """Check encoding and decoding. ``form`` is (size, keep, bits)."""
     n, k = g.size, sent(g.size, *form[:2])
     c = None if keep == "none" else np.empty_like(g)
     codes, scales = np.empty(code_bytes(n, *form), np.uint8), np.empty(-(-n // form[0]), np.float32)
@@ -337,7 +337,7 @@ def check_chunks(
         lambda: REFERENCE.add_chunks(g, e, c, *form, codes, scales, steps),
         lambda: subject.backend.add_chunks(dg.view, _view(de), _view(dc), *form, *(x.view for x in outputs)),
     )
-    _kept_as_it_was(de, e)
+    _assert_residual_unchanged(de, e)
     if results is None:
         return
     for placed, expected in zip(outputs, (codes, scales, steps), strict=True):
@@ -357,7 +357,7 @@ def check_decode_chunks(
     *,
     shift: int = 0,
 ) -> None:
-    """Any ascending ``ones`` at all: the same elements, or the same error."""
+    """Check that any ascending ``ones`` give the reference's elements or its error."""
     indices, values = np.empty(ones.size, np.int32), np.empty(ones.size, np.float32)
     inputs = [subject.place(x, shift).view for x in (codes, scales, ones)]
     di, dv = subject.room(ones.size, "int32", shift), subject.room(ones.size, "float32", shift)
@@ -373,7 +373,7 @@ def check_decode_chunks(
 
 
 def check_gaps(subject: Subject, indices: Host, n: int, *, shift: int = 0) -> None:
-    """Encoded as the reference does, and decoded to what it was."""
+    """Check that encoding and decoding match the reference."""
     out = np.empty(5 * indices.size, np.uint8)
     used = REFERENCE.encode_gaps(indices, out)
     di, dout = subject.place(indices, shift), subject.room(out.size, "uint8", shift)
@@ -383,7 +383,7 @@ def check_gaps(subject: Subject, indices: Host, n: int, *, shift: int = 0) -> No
 
 
 def check_decode_gaps(subject: Subject, code: Host, n: int, k: int, *, shift: int = 0) -> None:
-    """Any bytes at all: the same indices, or the same error."""
+    """Check that any bytes give the reference's indices or its error."""
     indices = np.empty(k, np.int32)
     dcode, di = subject.place(code, shift), subject.room(k, "int32", shift)
     results = same_error(
@@ -432,6 +432,6 @@ def _view(placed: Placed | None) -> Any:
     return None if placed is None else placed.view
 
 
-def _kept_as_it_was(de: Placed | None, e: Floats | None) -> None:
+def _assert_residual_unchanged(de: Placed | None, e: Floats | None) -> None:
     if de is not None and e is not None:
         same_bits(de.host(), e)

@@ -1,7 +1,7 @@
-"""What the kernels of every backend must do: as the reference does, on the cases listed here.
+"""The cases on which every backend's kernels must match the reference.
 
-Each law of ``LAWS`` takes a :class:`Subject` and a size, and goes through data that tend to find mistakes;
-``HOSTILE`` holds what a peer may send, and needs no size. :mod:`laws.kernel_checks` compares.
+Each law of ``LAWS`` takes a :class:`Subject` and a size, and runs through data that tend to expose bugs.
+``HOSTILE`` holds malformed payloads and needs no size. :mod:`laws.kernel_checks` does the comparison.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def data_of(kind: str, n: int, seed: int = 0) -> Floats:
 
 
 def _scattered(n: int, random: np.random.Generator) -> Host:
-    """Any finite bits at all: all exponents alike, subnormals among them; no sum of two overflows."""
+    """Return random finite bit patterns, subnormals included, of which no two overflow when added."""
     bits = random.integers(0, 2**32, n, dtype=np.uint32)
     bits[(bits & 0x7F000000) == 0x7F000000] &= np.uint32(0xBFFFFFFF)
     return bits.view(np.float32)
@@ -73,7 +73,7 @@ SPOILS: Final = (np.nan, np.inf, -np.inf)
 
 
 def bounds_of(n: int, seed: int) -> Iterator[NDArray[np.int64]]:
-    """Whole; blocks of 8 and of 100; segments of any size with empty ones first, last and between."""
+    """Yield segment bounds: one segment, blocks of 8 and of 100, and random segments, some of them empty."""
     yield np.array([0, n])
     for block in (8, 100):
         yield np.append(np.arange(0, n, block), n)
@@ -93,7 +93,7 @@ SHIFTS: Final = ((0, 0, 0), (1, 1, 1), (0, 3, 2), (4, 0, 4), (1, 0, 0), (0, 1, 0
 
 
 def _choices(n: int) -> Iterator[tuple[str, Floats, Floats | None, str, tuple[int, int, int]]]:
-    """Every kind of data, with what else may vary going round: (kind, g, e, keep, shifts)."""
+    """Yield (kind, g, e, keep, shifts) for every kind of data, cycling through the other options."""
     rounds = zip(
         itertools.cycle((True, True, False)),
         itertools.cycle(KEEPS[:2] + KEEPS),
@@ -185,7 +185,7 @@ def law_chunks(subject: Subject, n: int) -> None:
     for kind, g, e, keep, shifts in _choices(n):
         for _ in range(4 if kind == "gaussian" else 1):
             check_chunks(subject, g, e, next(forms), keep=keep, shifts=shifts)
-    # What is learnt of a chunk is wrong for the next.
+    # The scale jumps between chunks, so each chunk's threshold mispredicts the next one's.
     sizes = 10.0 ** (np.arange(n) // 256 * 7 % 31 - 15)
     check_chunks(subject, (data_of("gaussian", n) * sizes).astype(np.float32), None, (256, 16, 2))
 
@@ -203,7 +203,7 @@ def law_mask(subject: Subject, n: int) -> None:
 
 
 def law_not_finite(subject: Subject, n: int) -> None:
-    """One spoilt element, in the update, in what was kept back, or made by their sum: e is as it was."""
+    """A non-finite element in the update, the residual or their sum raises and leaves e unchanged."""
     bounds = np.array([0, n])
     for at in {0, n // 2, n - 1} if n else ():
         for bad in SPOILS:
@@ -323,7 +323,7 @@ def hostile_chunks(subject: Subject) -> None:
 
 
 def errors_come_once(subject: Subject) -> None:
-    """An error is raised by one check, and none is left for the next; sound calls between do not hide it."""
+    """One check raises and clears an error, and valid calls before that check do not hide it."""
     g = data_of("gaussian", 100)
     spoilt = g.copy()
     spoilt[3] = np.nan
@@ -352,7 +352,7 @@ HOSTILE: Final[dict[str, Callable[[Subject], None]]] = {
 
 
 def check_backend(subject: Subject, sizes: tuple[int, ...] = SIZES) -> None:
-    """All of it, for a script; tests go through the tables to name what fails."""
+    """Run every law, for scripts. Tests iterate over the tables instead, so that failures are named."""
     for n in sizes:
         for law in LAWS.values():
             law(subject, n)

@@ -1,4 +1,4 @@
-"""What the rank-level neighbour collectives must do, for any number of ranks."""
+"""Properties of the neighbour collectives, for any number of ranks."""
 
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ SIZES: Final = (0, 1, 7, 33, 1003, 70_000)
 
 
 def weights(size: int, round_: int = 0) -> Any:
-    """(S, D): what rank i gives x_j on arrival, S[i, j], and j's messages for i when they leave, D[i, j]."""
+    """Return (S, D): S[i, j] is rank i's source weight for j, and D[i, j] is j's destination weight for i."""
     draw = np.random.default_rng(100 * size + round_)
     there = (draw.random((size, size)) > 0.4) & ~np.eye(size, dtype=bool)
     return draw.uniform(0.1, 0.4, (size, size)) * there, np.where(draw.random((size, size)) > 0.5, 0.5, 1.0)
@@ -53,7 +53,7 @@ def law_neighbours_are_weighted_on_both_sides(transport: Transport) -> None:
     reduce.close()
 
 
-def law_encoded_neighbours_come_close(transport: Transport) -> None:
+def law_compressed_result_is_close_to_the_exact_one(transport: Transport) -> None:
     size, counting, ledger = transport.size, Counting(transport.dup()), Ledger()
     s, d = weights(size)
     everyone = np.stack([buffer(rank, 1003).double().numpy() for rank in range(size)])
@@ -66,14 +66,14 @@ def law_encoded_neighbours_come_close(transport: Transport) -> None:
     assert sent.get("gossip", 0) + sent.get("headers", 0) == counting.sent
 
 
-def law_the_ledger_has_what_was_sent(transport: Transport) -> None:
+def law_the_ledger_counts_the_bytes_sent(transport: Transport) -> None:
     counting, ledger = Counting(transport.dup()), Ledger()
     neighbor_allreduce(buffer(transport.rank, 1003), counting, **neighbours(transport), ledger=ledger)
     assert ledger.take()["gossip"] == counting.sent
     assert counting.sent == 4 * 1003 * len(neighbours(transport)["dst_weights"])
 
 
-def law_what_is_not_finite_reaches_nobody(transport: Transport) -> None:
+def law_non_finite_rows_are_not_sent(transport: Transport) -> None:
     last = transport.size - 1
     for codec in (None, OneBit()):
         for n in (1003, 70_000):
@@ -115,8 +115,8 @@ def law_neighbours_are_gathered(transport: Transport) -> None:
     assert found.tolist() == [(np.arange(3) + source).tolist() for source in sources]
 
 
-def law_buffers_of_unlike_lengths_are_refused(transport: Transport) -> None:
-    """On every rank, also where the first segments of long rows are alike."""
+def law_buffers_of_different_lengths_are_refused(transport: Transport) -> None:
+    """Every rank raises, even if the first segments of long rows have equal lengths."""
     if transport.size == 1:
         return
     left, right = (transport.rank - 1) % transport.size, (transport.rank + 1) % transport.size
@@ -128,7 +128,7 @@ def law_buffers_of_unlike_lengths_are_refused(transport: Transport) -> None:
     transport.barrier()
 
 
-def law_ranks_that_there_are_not_are_refused(transport: Transport) -> None:
+def law_invalid_ranks_and_buffers_are_refused(transport: Transport) -> None:
     for bad in (transport.rank, transport.size, -1):
         with pytest.raises(TransportError, match="other ranks of 0 to"):
             neighbor_allreduce(torch.zeros(2), transport, src_weights={bad: 1.0}, dst_weights=[])

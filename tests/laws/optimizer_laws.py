@@ -1,7 +1,7 @@
-"""What every per-step optimiser must obey, on any transport; and what their tests share.
+"""Properties of the 1-bit optimisers on any transport, and helpers for their tests.
 
-A law takes a transport and is called by every rank with it. Gradients are drawn by rank and step, of very
-unlike sizes, one element getting none, so that every rank knows what the others bring.
+Every rank calls each law. Gradients are seeded by rank and step, so every rank can compute the others'. Their
+magnitudes vary widely, and one element never gets a gradient.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ IDLE: Final = 5
 
 
 def model() -> FlatModel:
-    """163 parameters in four layers, always the same ones: threads share the global generator."""
+    """Build a fixed model of 163 parameters in four tensors, without the generator that threads share."""
     module = nn.Sequential(nn.Linear(6, 16), nn.ReLU(), nn.Linear(16, 3))
     flat = FlatModel(module)
     flat.params.copy_(torch.randn(flat.trainable, generator=torch.Generator().manual_seed(1)))
@@ -48,7 +48,7 @@ def model() -> FlatModel:
 
 
 def gradient(rank: int, step: int, n: int) -> Tensor:
-    """What a rank's batch gives in a step (n,): unlike from element to element and from rank to rank."""
+    """Return a rank's gradient (n,) for a step. Its magnitudes range from 1e-3 to 10."""
     rng = torch.Generator().manual_seed(1000 * step + rank)
     sizes = torch.logspace(-3, 1, n)[torch.randperm(n, generator=torch.Generator().manual_seed(2))]
     g = (torch.randn(n, generator=rng) + 0.3) * sizes
@@ -73,7 +73,7 @@ def set_up(
 
 
 def run(transport: Transport, flat: FlatModel, optimizer: Moments, steps: int) -> list[Tensor]:
-    """The parameters after each of the next steps."""
+    """Take ``steps`` steps and return the parameters after each."""
     seen = []
     for _ in range(steps):
         feed(flat, gradient(transport.rank, optimizer.steps, flat.trainable))
@@ -83,7 +83,7 @@ def run(transport: Transport, flat: FlatModel, optimizer: Moments, steps: int) -
 
 
 def agreed(transport: Transport, x: Tensor) -> bool:
-    """Whether all ranks have these bits."""
+    """Return whether ``x`` is bitwise identical on all ranks."""
     return len(set(allgather_bytes(transport, x.numpy().tobytes()))) == 1
 
 
@@ -93,7 +93,7 @@ def together(optimizer: Moments) -> bool:
 
 
 def law_ranks_agree(transport: Transport, make: Make) -> None:
-    """Ranks have the same bits after every step, but for local ones; and these do differ."""
+    """Parameters are bitwise identical on all ranks after every step, and differ after a local step."""
     for preconditioned in (True, False):
         flat, optimizer, _ = set_up(transport, make, preconditioned=preconditioned, weight_decay=0.1)
         for _ in range(10):
@@ -104,7 +104,7 @@ def law_ranks_agree(transport: Transport, make: Make) -> None:
 
 
 def law_state_continues(transport: Transport, make: Make) -> None:
-    """A new optimiser with the state of another goes on with the same bits, wherever it was saved."""
+    """An optimiser restored from a dense or a compressed step continues bitwise identically."""
     for saved in (2, 9):
         flat, optimizer, _ = set_up(transport, make)
         run(transport, flat, optimizer, saved)

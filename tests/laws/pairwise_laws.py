@@ -1,4 +1,4 @@
-"""What pairwise averaging must do, for any number of ranks. Every rank calls each law with its transport."""
+"""Properties of pairwise averaging, for any number of ranks. Every rank calls each law."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -29,7 +29,7 @@ def start_of(rank: int, n: int) -> torch.Tensor:
 
 
 def everyones(t: Transport, x: torch.Tensor) -> NDArray[np.float64]:
-    """(ranks, n): the buffers of all."""
+    """Allgather the buffers of all ranks, (ranks, n)."""
     rows = np.empty((t.size, x.numel()), np.float32)
     t.allgather(x.numpy(), rows)
     return rows.astype(np.float64)
@@ -41,7 +41,7 @@ def distance(rows: NDArray[np.float64]) -> float:
 
 
 def law_many_exchanges_and_no_deadlock(t: Transport, graph: str) -> None:
-    """2,000 in all, of random neighbours: the sum is preserved, the ranks come to agree, bytes match."""
+    """2,000 random averages preserve the sum, reach consensus and send the expected bytes."""
     n, each = 1000, EXCHANGES // t.size
     x, ledger = start_of(t.rank, n), Ledger()
     before = everyones(t, x)
@@ -67,7 +67,7 @@ def law_many_exchanges_and_no_deadlock(t: Transport, graph: str) -> None:
 
 
 def law_all_ask_all_at_once(t: Transport) -> None:
-    """Requests that cross, of buffers too large to be sent unasked."""
+    """Requests cross, with buffers too large for MPI's eager protocol."""
     n = 50_000
     x = start_of(t.rank, n)
     before = everyones(t, x)
@@ -85,7 +85,7 @@ def law_all_ask_all_at_once(t: Transport) -> None:
 
 
 def law_two_that_ask_each_other_meet_at_the_mean(t: Transport) -> None:
-    """Whichever request is first, and whether they cross; a last rank without a partner asks nobody."""
+    """The order of the requests, and whether they cross, do not matter. An odd last rank stays idle."""
     partner = t.rank ^ 1
     x, waits = torch.zeros(3), np.random.default_rng(t.rank).random(TRIES) * 4e-4
     averager = PairwiseAverager(t, Ledger(), x, timeout=LIMIT)
@@ -101,8 +101,8 @@ def law_two_that_ask_each_other_meet_at_the_mean(t: Transport) -> None:
     averager.close(LIMIT)
 
 
-def law_a_circle_that_asks_at_once_keeps_its_sum(t: Transport) -> None:
-    """In the odd rounds also one that turns back at once."""
+def law_simultaneous_requests_on_a_ring_preserve_the_sum(t: Transport) -> None:
+    """In odd rounds each rank's second request goes in the opposite direction."""
     x, waits = torch.zeros(2), np.random.default_rng(t.rank).random(TRIES) * 4e-4
     averager = PairwiseAverager(t, Ledger(), x, timeout=LIMIT)
     for number, wait in enumerate(waits.tolist()):
@@ -118,7 +118,7 @@ def law_a_circle_that_asks_at_once_keeps_its_sum(t: Transport) -> None:
 
 
 def law_training_goes_on_meanwhile(t: Transport) -> None:
-    """What every rank adds while it waits, and between, is in the sum; requests go one after the other."""
+    """Updates added while requests are in flight are preserved in the sum."""
     n, steps = 200, 30
     x = torch.zeros(n)
     averager = PairwiseAverager(t, Ledger(), x, timeout=LIMIT)
@@ -134,8 +134,8 @@ def law_training_goes_on_meanwhile(t: Transport) -> None:
     np.testing.assert_allclose(everyones(t, x).sum(0), 2.0 * steps * t.size, rtol=1e-5)
 
 
-def law_nothing_that_is_not_finite_travels(t: Transport) -> None:
-    """Neither when its rank asks nor when it is asked; both are told, and the others go on."""
+def law_non_finite_buffers_are_not_sent(t: Transport) -> None:
+    """A non-finite buffer is sent in neither requests nor answers, and the other ranks continue."""
     x = torch.full((5,), float(t.rank))
     if t.rank == 0:
         x[2] = float("inf")
@@ -151,8 +151,8 @@ def law_nothing_that_is_not_finite_travels(t: Transport) -> None:
         assert x.tolist() == [0.0, 0.0, float("inf"), 0.0, 0.0]
 
 
-def law_large_values_meet(t: Transport) -> None:
-    """The difference of the two is beyond float32, their mean is not."""
+def law_large_values_average_without_overflow(t: Transport) -> None:
+    """The difference of the two buffers overflows float32, but their mean does not."""
     x = torch.full((3,), 3e38 if t.rank % 2 else -3e38)
     averager = PairwiseAverager(t, Ledger(), x, timeout=LIMIT)
     if t.rank == 0 and t.size > 1:
@@ -162,7 +162,7 @@ def law_large_values_meet(t: Transport) -> None:
     np.testing.assert_allclose(x.numpy(), wanted)
 
 
-def law_who_closes_early_answers_on(t: Transport) -> None:
+def law_a_closing_rank_keeps_answering(t: Transport) -> None:
     """Rank 0 closes at once; the others ask it, and get answers."""
     x = torch.full((4,), float(t.rank))
     averager = PairwiseAverager(t, Ledger(), x, timeout=LIMIT)
@@ -189,15 +189,15 @@ def law_the_choice_is_seeded_and_even(t: Transport) -> None:
     assert set(drawn[0]) == (set(range(t.size)) - {t.rank} if t.size > 1 else {None})
 
 
-def law_empty_buffers_meet(t: Transport) -> None:
+def law_empty_buffers_can_be_averaged(t: Transport) -> None:
     averager = PairwiseAverager(t, Ledger(), torch.zeros(0), timeout=LIMIT)
     for peer in averager.neighbours:
         assert averager.average_with(peer) == Averaged(peer)
     averager.close(LIMIT)
 
 
-def law_mistakes_are_named(t: Transport) -> None:
-    """On every rank where they concern the graph or the size."""
+def law_invalid_arguments_raise(t: Transport) -> None:
+    """Errors in the graph or the buffer size are raised on every rank."""
     averager = PairwiseAverager(t, Ledger(), torch.zeros(3), timeout=LIMIT)
     with averager.locked(), pytest.raises(TransportError, match="holds it"):
         averager.average_with()
@@ -219,19 +219,19 @@ def law_mistakes_are_named(t: Transport) -> None:
 LAWS: list[Callable[[Transport], None]] = [
     law_all_ask_all_at_once,
     law_two_that_ask_each_other_meet_at_the_mean,
-    law_a_circle_that_asks_at_once_keeps_its_sum,
+    law_simultaneous_requests_on_a_ring_preserve_the_sum,
     law_training_goes_on_meanwhile,
-    law_nothing_that_is_not_finite_travels,
-    law_large_values_meet,
-    law_who_closes_early_answers_on,
+    law_non_finite_buffers_are_not_sent,
+    law_large_values_average_without_overflow,
+    law_a_closing_rank_keeps_answering,
     law_the_choice_is_seeded_and_even,
-    law_empty_buffers_meet,
-    law_mistakes_are_named,
+    law_empty_buffers_can_be_averaged,
+    law_invalid_arguments_raise,
 ]
 
 
 def law_silence_is_a_timeout(t: Transport) -> None:
-    """Rank 0 does not answer while its buffer is held, and has not closed: both are named. Two ranks."""
+    """Rank 1 times out on a request and on closing while rank 0 holds its lock. It needs two ranks."""
     averager = PairwiseAverager(t, Ledger(), torch.zeros(2), timeout=0.1 if t.rank else LIMIT)
     if t.rank == 0:
         with averager.locked():

@@ -1,4 +1,4 @@
-"""Checkpoints on the ranks at hand: alone, or under mpirun with any number of them.
+"""Checkpoints on the launched ranks: alone, or under mpirun with any number of them.
 
 `tmp_path` differs between ranks; the store uses rank 0's.
 """

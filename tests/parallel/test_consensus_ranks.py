@@ -1,4 +1,4 @@
-"""The laws of evaluating own models on the ranks at hand."""
+"""The laws of the consensus evaluator on the launched ranks."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""hvd.DistributedOptimizer on the ranks at hand, beside one process that has all their batches."""
+"""hvd.DistributedOptimizer on the launched ranks, compared with one process that has all their batches."""
 
 import copy
 import json
@@ -85,7 +85,7 @@ class Adapted(nn.Module):
 
 
 class Checkpointed(nn.Module):
-    """Some layers compute again what they need, in a backward pass within the backward pass."""
+    """A model with reentrant activation checkpoints, which run nested backward passes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -173,7 +173,7 @@ def require_same(model: nn.Module, other: nn.Module, atol: float = 1e-5) -> None
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_steps_are_those_of_one_process(name: str) -> None:
+def test_training_matches_single_process(name: str) -> None:
     case = CASES[name]
     model, optimizer, scheduler = made(case)
     optimizer = hvd.DistributedOptimizer(optimizer, **(case.options or {}))
@@ -206,7 +206,7 @@ def test_steps_are_those_of_one_process(name: str) -> None:
     require_same(model, other)
 
 
-def test_ranks_with_unequal_batches() -> None:
+def test_set_weight_accounts_for_unequal_batches() -> None:
     """A rank's weight is the number of its samples."""
     model, optimizer, _ = made(Case())
     optimizer = hvd.DistributedOptimizer(optimizer)
@@ -224,7 +224,7 @@ def test_ranks_with_unequal_batches() -> None:
 
 
 def test_each_rank_clips_its_own_gradient() -> None:
-    """Before the exchange, which then waits for the step."""
+    """With overlap=False the exchange waits for step(), so clipping sees the local gradient."""
     model, optimizer, _ = made(Case())
     optimizer = hvd.DistributedOptimizer(optimizer, overlap=False)
     start, reference, _ = made(Case())
@@ -256,7 +256,7 @@ COMPRESSIONS: dict[str, type[Compressor] | Encoding] = {
 
 
 def everywhere(model: nn.Module) -> bool:
-    """Whether all ranks have the same bits."""
+    """Return whether the parameters are identical on all ranks."""
     flat = torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
     return bool((hvd.allreduce(flat, op=hvd.Min) == hvd.allreduce(flat, op=hvd.Max)).all())
 
@@ -282,10 +282,8 @@ def test_compressed_gradients_learn(name: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["as in torch", "as with Horovod", "topk", "gossip"])
-def test_a_gradient_that_overflows_on_one_rank(how: str) -> None:
-    """Mixed precision: all ranks skip the step, and the scale of the loss stays the same on all; by gossip
-    each has a scale of its own, and takes part in the mixing.
-    """
+def test_overflow_on_one_rank_skips_the_mixed_precision_step(how: str) -> None:
+    """All ranks skip the step and keep equal loss scales. With gossip, each rank has its own scale."""
     model, optimizer, _ = made(Case())
     before = copy.deepcopy(model.state_dict())
     chosen = COMPRESSIONS["topk"] if how == "topk" else hvd.Compression.none
@@ -316,7 +314,7 @@ def test_a_gradient_that_overflows_on_one_rank(how: str) -> None:
     assert any((tensor != before[name]).any() for name, tensor in model.state_dict().items())
 
 
-def test_the_usual_scaler_changes_nothing() -> None:
+def test_grad_scaler_loop_matches_unscaled_training() -> None:
     """The loop of torch's own documentation, and gradients that are changed through ``data``."""
     model, optimizer, _ = made(Case())
     optimizer = hvd.DistributedOptimizer(optimizer)
@@ -339,8 +337,8 @@ def test_the_usual_scaler_changes_nothing() -> None:
     require_same(model, other)
 
 
-def test_gradients_on_some_ranks_only() -> None:
-    """Others count as zero, as in Horovod."""
+def test_gradients_missing_on_some_ranks_keep_replicas_equal() -> None:
+    """Ranks without a gradient count as zero, as in Horovod."""
     model, optimizer, _ = made(Case(Tied))
     optimizer = hvd.DistributedOptimizer(optimizer)
     for step in range(3):
@@ -354,8 +352,8 @@ def test_gradients_on_some_ranks_only() -> None:
     assert everywhere(model)
 
 
-def test_ranks_that_end_early() -> None:
-    """They join, and the others go on; then all do, with what the last one has."""
+def test_ranks_with_fewer_batches_can_join() -> None:
+    """The others continue, and then all ranks load the state of the last one."""
     model, optimizer, _ = made(Case())
     optimizer = hvd.DistributedOptimizer(optimizer)
     for _ in range(2):
@@ -370,7 +368,7 @@ def test_ranks_that_end_early() -> None:
     assert everywhere(model)
 
 
-def test_bucket_sizes_are_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_autotune_selects_one_bucket_size_on_all_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOROVOD_AUTOTUNE", "1")
     model, optimizer, _ = made(Case())
     optimizer = hvd.DistributedOptimizer(optimizer)
@@ -390,7 +388,7 @@ def test_bucket_sizes_are_tried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("topology", ["exponential", "one_peer_exponential", "ring"])
 @pytest.mark.parametrize("compression", ["none", "topk"])
-def test_neighbours_find_a_common_model(topology: str, compression: str) -> None:
+def test_gossip_training_reduces_the_loss(topology: str, compression: str) -> None:
     model, optimizer, _ = made(Case(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.05)))
     chosen = COMPRESSIONS.get(compression, hvd.Compression.none)
     optimizer = hvd.DistributedOptimizer(optimizer, topology=topology, compression=chosen)
@@ -404,7 +402,7 @@ def test_neighbours_find_a_common_model(topology: str, compression: str) -> None
     assert error_of(model) < 0.5 * before
 
 
-def test_neighbours_begin_alike() -> None:
+def test_gossip_rejects_unequal_initial_parameters() -> None:
     torch.manual_seed(hvd.rank())
     model = plain()
     optimizer = hvd.DistributedOptimizer(sgd(model), topology="ring")
@@ -414,8 +412,8 @@ def test_neighbours_begin_alike() -> None:
             optimizer.step()
 
 
-def test_what_would_go_wrong_is_refused() -> None:
-    """Where the optimiser is made."""
+def test_complex_parameters_and_compressed_non_sum_ops_are_rejected() -> None:
+    """The constructor raises the error."""
     with pytest.raises(ValueError, match="complex"):
         hvd.DistributedOptimizer(sgd(nn.Linear(2, 2, dtype=torch.complex64)))
     for op in (hvd.Max, hvd.Adasum):
@@ -424,8 +422,8 @@ def test_what_would_go_wrong_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", ["dense", "topk"])
-def test_two_models_that_train_each_other(name: str) -> None:
-    """As in a GAN: one's loss leaves gradients in the other, which are thrown away, and so is their rest."""
+def test_gan_style_training_matches_single_process(name: str) -> None:
+    """One model's loss leaves gradients in the other, which are discarded together with their residual."""
 
     def trained(distributed: bool, batch: Callable[[int], Batch]) -> list[nn.Module]:
         torch.manual_seed(5)
@@ -450,8 +448,8 @@ def test_two_models_that_train_each_other(name: str) -> None:
         require_same(model, other)
 
 
-def test_layers_that_are_unfrozen_later() -> None:
-    """And a parameter that is added."""
+def test_unfreezing_layers_matches_single_process() -> None:
+    """A parameter group is also added later."""
     models, optimizers, scales = [], [], []
     for distributed in (True, False):
         torch.manual_seed(6)
@@ -475,7 +473,7 @@ def test_layers_that_are_unfrozen_later() -> None:
     torch.testing.assert_close(*scales)
 
 
-def test_batch_norm_over_all_ranks() -> None:
+def test_sync_batch_norm_matches_the_joined_batch() -> None:
     """Outputs, gradients and running statistics of the joined batch, also of unequal ones."""
     torch.manual_seed(0)
     ours, theirs = hvd.SyncBatchNorm(5), nn.BatchNorm1d(5)
@@ -493,7 +491,7 @@ def test_batch_norm_over_all_ranks() -> None:
     torch.testing.assert_close(ours.running_var, theirs.running_var)
 
 
-def test_elastic_state_goes_back() -> None:
+def test_elastic_state_syncs_and_restores() -> None:
     torch.manual_seed(hvd.rank())
     model = plain()
     optimizer = hvd.DistributedOptimizer(sgd(model))
@@ -529,7 +527,7 @@ def test_process_sets_do_not_disturb_the_others() -> None:
     assert everywhere(model)
 
 
-def test_ranks_that_wait_for_different_things_go_on_when_the_others_come() -> None:
+def test_named_allreduces_complete_in_any_submission_order() -> None:
     mine, other = ("a", "b") if hvd.rank() == 0 else ("b", "a")
     first = hvd.allreduce_async(torch.ones(1), op=hvd.Sum, name=mine)
     time.sleep(0.5)
@@ -547,7 +545,7 @@ def test_the_timeline_shows_waits_and_calls(tmp_path: Path) -> None:
         assert {"allreduce seen", "allreduce seen: wait"} <= {*names}
 
 
-def test_a_classifier_of_sparse_words() -> None:
+def test_sparse_embedding_gradients_match_dense_training() -> None:
     """Gradients of an embedding, which name a few rows only."""
 
     def words(sparse: bool) -> nn.Module:

@@ -1,4 +1,4 @@
-"""The laws of dense allreduces on the ranks at hand."""
+"""The laws of dense allreduces on the launched ranks."""
 
 from collections.abc import Callable
 from pathlib import Path

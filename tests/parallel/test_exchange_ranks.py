@@ -1,4 +1,4 @@
-"""The exchange laws on the ranks at hand."""
+"""The exchange laws on the launched ranks."""
 
 from collections.abc import Callable
 

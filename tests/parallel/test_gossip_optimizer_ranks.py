@@ -1,4 +1,4 @@
-"""The laws of optimisers with gossip, on the ranks at hand."""
+"""The laws of optimisers with gossip, on the launched ranks."""
 
 from collections.abc import Callable
 

@@ -38,5 +38,5 @@ def test_law_of_neighbours(law: Callable[[Transport], None], transport: Transpor
     law(transport)
 
 
-def test_groups(transport: Transport) -> None:
+def test_hierarchical_mixer_with_pairs_of_ranks(transport: Transport) -> None:
     gossip_laws.groups_mix_as_their_matrix_says(transport)

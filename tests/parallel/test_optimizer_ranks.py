@@ -1,4 +1,4 @@
-"""The laws of per-step optimisers on the ranks at hand: all of one, and agreement of the others."""
+"""All optimiser laws for 1-bit Adam on the launched ranks, and replica equality for the other two."""
 
 import pytest
 from laws import optimizer_laws

@@ -1,4 +1,4 @@
-"""The laws of pairwise averaging on the ranks at hand."""
+"""The laws of pairwise averaging on the launched ranks."""
 
 from collections.abc import Callable
 
@@ -15,6 +15,6 @@ def test_law(law: Callable[[Transport], None], transport: Transport) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", pairwise_laws.GRAPHS)
-def test_many_exchanges(graph: str, transport: Transport) -> None:
+def test_many_exchanges_converge_without_deadlock(graph: str, transport: Transport) -> None:
     if transport.size > 1:
         pairwise_laws.law_many_exchanges_and_no_deadlock(transport, graph)

@@ -1,4 +1,4 @@
-"""The laws of sparse reductions on the ranks at hand: those that messages matter for, of each scheme one."""
+"""The laws of sparse reductions that depend on real messages, with one case per scheme."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The laws of a party whose stages are on several ranks."""
+"""The laws of pipeline parallelism across the ranks of one party."""
 
 from collections.abc import Callable
 

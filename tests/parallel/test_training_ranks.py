@@ -1,4 +1,4 @@
-"""The laws of whole runs on the ranks at hand. Rank 0's folder is used by all."""
+"""The laws of whole runs on the launched ranks. Rank 0's folder is used by all."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -22,7 +22,7 @@ OF_GROUPS = {
     gossip_training_laws.law_a_hierarchy_is_an_allreduce_inside_and_gossip_between,
     gossip_training_laws.law_pairs_average_in_no_order,
 }
-"""In which four ranks do what two and three cannot. The others would only wait longer for the cores there."""
+"""The laws in which four ranks cover more than two or three. The other laws are skipped on four ranks."""
 
 
 def runs_here(law: object) -> bool:

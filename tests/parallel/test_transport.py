@@ -1,4 +1,4 @@
-"""The transport laws on the ranks at hand, and what is MPI's own."""
+"""The transport laws on the launched ranks, and behaviour specific to MPI."""
 
 from collections.abc import Callable
 
@@ -37,8 +37,8 @@ def test_law_with_staged_tensors(law: Law, transport: Transport) -> None:
         law(transport)
 
 
-def test_large_buffers_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reductions and broadcasts of more elements than MPI counts; other calls are refused."""
+def test_buffers_above_the_mpi_count_limit_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reductions and broadcasts above MPI's count limit are split, and other calls are rejected."""
     monkeypatch.setattr(operations, "MAX_ELEMENTS", 3)
     transport = MpiTransport(MPI.COMM_WORLD)
     for buf in (np.arange(10.0).reshape(2, 5), torch.arange(10.0)):
@@ -49,7 +49,7 @@ def test_large_buffers_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:
             buf[...] = 0
         transport.broadcast(buf)
         assert buf.reshape(-1).tolist() == [i * transport.size**2 for i in range(10)]
-        with pytest.raises(TransportError, match="cut it"):
+        with pytest.raises(TransportError, match="split it"):
             transport.send(buf, 0)
     transport.close()
 
@@ -61,7 +61,7 @@ def test_a_revoked_group_can_be_replaced() -> None:
     transport.close()
 
 
-def test_a_blocking_call_gives_up_in_time() -> None:
+def test_blocking_receive_times_out() -> None:
     """Nobody sends: the receive raises, names its peer, and the message may still come later."""
     transport = MpiTransport(MPI.COMM_WORLD, timeout=0.05)
     peer = (transport.rank + 1) % transport.size
@@ -84,19 +84,19 @@ def test_messages_that_do_not_fit_are_errors(transport: Transport) -> None:
     assert total[0] == transport.size
 
 
-def test_an_unknown_error_is_no_death() -> None:
-    """Without ULFM mpi4py has one number for both."""
+def test_unknown_mpi_error_is_not_reported_as_rank_failure() -> None:
+    """Without ULFM, mpi4py uses one error code for both."""
     error = operations.failure(MPI.COMM_WORLD, "send", MPI.Exception(MPI.ERR_UNKNOWN))
     assert type(error) is TransportError
 
 
-def test_ranks_that_leave_with_one_code_leave_in_peace(transport: Transport) -> None:
+def test_guard_does_not_abort_when_all_ranks_exit_with_one_code(transport: Transport) -> None:
     with pytest.raises(SystemExit) as left, guard(transport):
         raise SystemExit(75)
     assert left.value.code == 75
 
 
-def test_threads_are_shared_out(transport: Transport) -> None:
+def test_set_threads_divides_the_cores_among_ranks(transport: Transport) -> None:
     """All ranks' threads together do not exceed the cores, unless there are more ranks than cores."""
     before = torch.get_num_threads()
     share = set_threads(transport, None)

@@ -1,4 +1,4 @@
-"""What scripts do around the steps of hvd.DistributedOptimizer, beside one process that has all batches."""
+"""Unusual training loops around hvd.DistributedOptimizer, compared with a single process."""
 
 import copy
 from collections.abc import Callable, Iterator
@@ -51,8 +51,8 @@ def require_same(trained: list[Training]) -> None:
         torch.testing.assert_close(parameter, wanted, atol=1e-5, rtol=1e-4)
 
 
-def test_memory_in_another_order() -> None:
-    """Fused steps go by the order of memory, in which gradients must lie as the parameters do."""
+def test_channels_last_works_with_a_fused_optimizer() -> None:
+    """Fused optimisers work in memory order, so gradients must have the strides of their parameters."""
     trained = two(lambda model: torch.optim.Adam(model.parameters(), lr=1e-3, fused=True), channels_last=True)
     for model, optimizer, batch in trained:
         for step in range(STEPS):
@@ -79,7 +79,7 @@ def test_schedulers_and_hooks_stay_with_an_optimiser_whose_state_is_broadcast() 
     assert len(calls) == 3
 
 
-def test_gradients_that_are_kept_stay_as_they_were() -> None:
+def test_gradients_held_by_the_caller_are_not_overwritten() -> None:
     (model, optimizer, batch), _ = two(lambda model: torch.optim.SGD(model.parameters(), lr=0.001))
     kept: list[Tensor] = []
     copies: list[Tensor] = []
@@ -94,8 +94,8 @@ def test_gradients_that_are_kept_stay_as_they_were() -> None:
     assert all(map(torch.equal, kept, copies))
 
 
-def test_gradients_that_nobody_keeps_have_the_same_memory() -> None:
-    """Or each step would ask the system for it anew, which takes longer than the exchange."""
+def test_unreferenced_gradient_memory_is_reused() -> None:
+    """Allocating it in every step would take longer than the exchange."""
     (model, optimizer, batch), _ = two(lambda model: torch.optim.SGD(model.parameters(), lr=0.001))
     places = set()
     for step in range(STEPS):
@@ -167,7 +167,7 @@ def test_a_backward_pass_that_fails_leaves_nothing_behind(monkeypatch: pytest.Mo
     require_same(trained)
 
 
-def test_a_backward_pass_for_each_half_of_the_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_partial_backward_passes_work_without_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HPC_FL_OVERLAP", "0")
     trained = two(lambda model: torch.optim.SGD(model.parameters(), lr=0.001))
     for model, optimizer, batch in trained:

@@ -1,4 +1,4 @@
-"""The laws of one-sided windows on the ranks at hand."""
+"""The laws of one-sided windows on the launched ranks."""
 
 import os
 from collections.abc import Callable

@@ -38,11 +38,11 @@ extern "C" int simt_launch(const char* name, unsigned grid, unsigned block, void
 
 
 class SimtError(Exception):
-    """A kernel would hang, or misuses the machine."""
+    """A kernel would deadlock, or misuses a CUDA primitive."""
 
 
 class Order(IntEnum):
-    """Of blocks and threads; ``SHUFFLED`` also runs three blocks in turn."""
+    """The scheduling order of blocks and threads. ``SHUFFLED`` also interleaves three blocks."""
 
     FORWARD = 0
     REVERSE = 1
@@ -52,7 +52,7 @@ class Order(IntEnum):
 def build(
     folder: Path, files: tuple[str, ...] = FILES, *, sources: Path = SOURCES, sanitize: bool = False
 ) -> None:
-    """A library for each file, in ``folder``, two at a time. Raises with the compiler's words."""
+    """Compile each file into a library in ``folder``, two at a time. Errors carry the compiler's output."""
 
     def compile_one(file: str) -> None:
         names = re.findall(r"^KERNEL\(\w+\)\s*(\w+)\(", (sources / f"{file}.cu").read_text(), re.MULTILINE)
@@ -74,14 +74,14 @@ def build(
 
 
 class Interpreter(CupyLauncher):
-    """Launches on NumPy arrays."""
+    """A launcher that runs the kernels on NumPy arrays."""
 
     resident = 3
 
     def __init__(
         self, folder: Path, order: Order = Order.FORWARD, seed: int = 1, *, exact: bool = False
     ) -> None:
-        """``exact``: each launch works on copies that end where the arrays end, for a sanitizer to see."""
+        """With ``exact``, each launch uses exactly sized copies, so that a sanitizer sees the bounds."""
         self._folder, self._order, self._seed, self._exact = folder, order, seed, exact
         self._libraries: dict[str, ctypes.CDLL] = {}
         self.launches: list[str] = []
@@ -90,7 +90,7 @@ class Interpreter(CupyLauncher):
         return "cpu"
 
     def empty(self, shape: int | tuple[()], dtype: str) -> NDArray[Any]:
-        """Filled with what nobody should read."""
+        """Return an array filled with a poison pattern, to expose uninitialised reads."""
         array = np.empty(shape, dtype)
         array.reshape(-1).view(np.uint8).fill(0xC7)
         return array
@@ -102,7 +102,7 @@ class Interpreter(CupyLauncher):
         return array.copy()
 
     def launch(self, file: str, kernel: str, grid: int, block: int, args: tuple[Any, ...]) -> None:
-        """Raises :class:`SimtError`."""
+        """Run a kernel to completion, or raise :class:`SimtError`."""
         self.launches.append(kernel)
         self._seed += 1
         copies = _Copies() if self._exact else None
@@ -124,7 +124,7 @@ class Interpreter(CupyLauncher):
 
 
 class _Copies:
-    """Arrays copied to memory of their own size, the same for the same array, and back."""
+    """Exactly sized copies of a launch's arrays. An array that is passed twice is copied once."""
 
     def __init__(self) -> None:
         self._pairs: dict[tuple[int, int], tuple[NDArray[Any], NDArray[Any]]] = {}
@@ -147,7 +147,7 @@ class _Copies:
 
 
 def _holder(x: Any) -> Any:
-    """Where an argument's value lies, as the kernel's parameter has it."""
+    """Return a ctypes object that holds an argument as the kernel's parameter expects it."""
     if x is None or isinstance(x, np.ndarray):
         return ctypes.c_void_p(None if x is None else x.ctypes.data)
     raw = x.tobytes()

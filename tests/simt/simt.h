@@ -1,11 +1,11 @@
-// Runs CUDA kernels on the CPU, to find their mistakes: include it before a .cu file and compile that as C++17.
+// A SIMT interpreter that runs CUDA kernels on the CPU. Include it before a .cu file and compile as C++17.
 //
-// Each CUDA thread is a fiber. A fiber runs until it meets a barrier, a warp operation or a wait, and the next one
-// runs: in order, in reverse, or shuffled, with several blocks in turn. So code that depends on an order, or lacks
-// a barrier, gives a wrong result under one of them. What hangs a GPU is reported: a barrier that not all threads of
-// the block reach, a warp operation that not all lanes it names reach, a wait that nothing ends.
+// Each CUDA thread is a fiber, which runs until it reaches a barrier, a warp operation or a wait. Fibers are
+// scheduled in forward, reverse or shuffled order, the last with several blocks interleaved. Code with a race or a
+// missing barrier therefore gives a wrong result in at least one order. Deadlocks are reported: a barrier that not
+// all threads reach, a warp operation that not all named lanes reach, and a wait that never ends.
 //
-// It knows nothing of time, caches or weak memory order: a missing __threadfence() is not found.
+// The interpreter models neither timing, caches nor weak memory ordering, so it misses an absent __threadfence().
 #pragma once
 
 #include <cmath>
@@ -27,7 +27,7 @@
 namespace simt {
 
 constexpr size_t STACK = 128 * 1024;
-constexpr int IDLE_TURNS = 5000;  // turns with a wait in them, and nothing that could end it: called for ever
+constexpr int IDLE_TURNS = 5000;  // scheduler turns without progress after which a wait counts as endless
 
 enum class State { RUNS, BARRIER, WARP, DONE };
 enum class Order { FORWARD, REVERSE, SHUFFLED };
@@ -39,8 +39,8 @@ struct Index {
 struct Fiber {
     State state;
     Index thread;
-    bool waits;             // it ran only to wait once more
-    const char* operation;  // of the warp, and the lanes it names
+    bool waits;             // whether its last turn ended in another wait
+    const char* operation;  // the pending warp operation, and its lane mask
     unsigned mask;
     uint64_t given;
     void* stack = nullptr;
@@ -54,7 +54,7 @@ struct Fiber {
 struct Block {
     unsigned number;
     std::vector<Fiber> fibers;
-    std::vector<uint64_t> given;  // by thread, what it gave to the last warp operation that completed
+    std::vector<uint64_t> given;  // each thread's operand of the last completed warp operation
     std::vector<char> shared;     // its shared memory while another block runs
 };
 
@@ -215,7 +215,7 @@ static std::vector<unsigned> permuted(unsigned count) {
     return order;
 }
 
-// Lets go the lanes of a warp that have all met the same operation.
+// Releases the lanes of a warp that have all reached the same operation.
 // They all read `given` in the next turn, before another operation can complete and overwrite it.
 static bool release_warp(Fiber* lanes, uint64_t* given, unsigned count) {
     bool any = false;
@@ -252,7 +252,7 @@ static std::string describe(const Block& block) {
 
 enum class Turn { MOVED, ENDED, STUCK };
 
-// Each thread that can, runs once; then barriers and warp operations that are complete let go.
+// Runs each runnable thread once, then releases the completed barriers and warp operations.
 static Turn turn(Block& block) {
     enter(block);
     bool moved = false, waited = false, ended = false;
@@ -390,7 +390,7 @@ void call(void (*kernel)(A...), void** arguments) {
     call_with(kernel, arguments, std::index_sequence_for<A...>{});
 }
 
-// 0, or 1 with the reason in ``message``.
+// Returns 0, or 1 with the reason in ``message``.
 static int launch(const Entry* entries, size_t count, const char* name, unsigned grid, unsigned block, void** arguments,
                   int order, unsigned seed, char* message, size_t room) {
     machine.entry = nullptr;

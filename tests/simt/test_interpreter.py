@@ -1,4 +1,4 @@
-"""The interpreter itself: what would hang a GPU is reported, and what depends on an order shows."""
+"""The SIMT interpreter reports deadlocks and exposes races."""
 
 import shutil
 from collections.abc import Callable
@@ -97,12 +97,12 @@ def run(
         ("unheard_of", "no such kernel"),
     ],
 )
-def test_what_would_hang_is_reported(folder: Path, kernel: str, words: str, order: Order) -> None:
+def test_deadlocks_are_reported(folder: Path, kernel: str, words: str, order: Order) -> None:
     with pytest.raises(SimtError, match=words):
         run(folder, kernel, order)
 
 
-def test_a_missing_barrier_shows(folder: Path) -> None:
+def test_missing_barrier_changes_the_result(folder: Path) -> None:
     right = np.arange(63, -1, -1)
     assert all((run(folder, "barrier", order) == right).all() for order in Order)
     assert not all((run(folder, "no_barrier", order) == right).all() for order in Order)
@@ -114,12 +114,12 @@ def test_each_block_has_shared_memory_of_its_own(folder: Path, order: Order) -> 
 
 
 @pytest.mark.parametrize("order", Order)
-def test_part_of_a_warp(folder: Path, order: Order) -> None:
+def test_shuffle_with_partial_lane_mask(folder: Path, order: Order) -> None:
     half = np.arange(16) ^ 1
     rest = np.zeros(16)
     assert (run(folder, "half_a_warp", order) == np.concatenate([half, rest, 32 + half, rest])).all()
 
 
 @pytest.mark.parametrize("order", Order)
-def test_blocks_that_wait_for_each_other(folder: Path, order: Order) -> None:
+def test_blocks_that_wait_for_each_other_complete(folder: Path, order: Order) -> None:
     assert run(folder, "chain", order, grid=5, block=32)[1] == 5

@@ -1,4 +1,4 @@
-"""The look-back across tiles, in states that a few blocks do not come to: many tiles before, none closed."""
+"""Decoupled look-back over many unfinished predecessor tiles, which small launches never produce."""
 
 import shutil
 from collections.abc import Callable
@@ -21,7 +21,7 @@ PARTIAL, PREFIX = np.uint64(1 << 62), np.uint64(2 << 62)
 
 
 def compiled(folder: Path, old: str = "", new: str = "") -> Path:
-    """Of common.cuh with ``old`` replaced."""
+    """Build the test kernel against common.cuh with ``old`` replaced by ``new``."""
     (folder / "common.cuh").write_text((SOURCES / "common.cuh").read_text().replace(old, new))
     (folder / "look.cu").write_text(KERNEL)
     build(folder, ("look",), sources=folder)
@@ -29,7 +29,7 @@ def compiled(folder: Path, old: str = "", new: str = "") -> Path:
 
 
 def finds(folder: Path, tile: int, closed: int) -> bool:
-    """Whether tile's sum is right, where all tiles before it are open but ``closed``."""
+    """Return whether the tile's prefix sum is correct when only tile ``closed`` has a complete prefix."""
     values = np.random.default_rng(tile).integers(0, 2**40, tile + 1, dtype=np.uint64) * np.uint64(2)
     sums = np.cumsum(values)
     states = values | PARTIAL
@@ -47,7 +47,9 @@ def finds(folder: Path, tile: int, closed: int) -> bool:
 CASES = [(tile, closed) for tile in (1, 2, 31, 32, 33, 64, 65, 100) for closed in {0, tile // 2, tile - 1}]
 
 
-def test_sums_of_open_and_closed_tiles(tmp_path: Path, need: Callable[[object, str], None]) -> None:
+def test_look_back_sums_partial_and_complete_tiles(
+    tmp_path: Path, need: Callable[[object, str], None]
+) -> None:
     need(shutil.which("g++"), "g++")
     folder = compiled(tmp_path)
     assert all(finds(folder, tile, closed) for tile, closed in CASES)
@@ -63,10 +65,10 @@ def test_sums_of_open_and_closed_tiles(tmp_path: Path, need: Callable[[object, s
         (": 31;", ": 30;"),
     ],
 )
-def test_a_mistake_is_caught(tmp_path: Path, need: Callable[[object, str], None], old: str, new: str) -> None:
+def test_injected_fault_is_detected(
+    tmp_path: Path, need: Callable[[object, str], None], old: str, new: str
+) -> None:
     need(shutil.which("g++"), "g++")
-    assert (SOURCES / "common.cuh").read_text().count(old) == 1, (
-        "the place is not what it was: choose it again"
-    )
+    assert (SOURCES / "common.cuh").read_text().count(old) == 1, "the source has changed: update the mutation"
     folder = compiled(tmp_path, old, new)
     assert not all(finds(folder, tile, closed) for tile, closed in CASES)

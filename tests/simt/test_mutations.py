@@ -1,4 +1,4 @@
-"""The checks can fail: each of these mistakes, made in a copy of a kernel, is caught."""
+"""Mutation tests: the kernel checks detect each of these faults, injected into a copy of a kernel."""
 
 import shutil
 from collections.abc import Callable
@@ -57,7 +57,7 @@ MUTATIONS = [
 
 
 def caught(folder: Path, law: str) -> bool:
-    """By the laws, at a small and a larger size, in any order of threads."""
+    """Return whether the law fails at a small or a larger size, in any scheduling order."""
     for order in Order:
         on = subject(folder, order)
         try:
@@ -72,12 +72,14 @@ def caught(folder: Path, law: str) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=[f"{m.where}: {m.new[-40:] or m.old}" for m in MUTATIONS])
-def test_a_mistake_is_caught(tmp_path: Path, mutation: Mutation, need: Callable[[object, str], None]) -> None:
+def test_injected_fault_is_detected(
+    tmp_path: Path, mutation: Mutation, need: Callable[[object, str], None]
+) -> None:
     need(shutil.which("g++"), "g++")
     for name in ("common.cuh", *(f"{file}.cu" for file in FILES)):
         shutil.copy(SOURCES / name, tmp_path)
     spoilt = tmp_path / mutation.where
-    assert spoilt.read_text().count(mutation.old) == 1, "the place is not what it was: choose it again"
+    assert spoilt.read_text().count(mutation.old) == 1, "the source has changed: update the mutation"
     spoilt.write_text(spoilt.read_text().replace(mutation.old, mutation.new))
     build(tmp_path, (mutation.file,), sources=tmp_path)
     assert caught(tmp_path, mutation.law)

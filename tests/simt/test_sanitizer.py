@@ -1,4 +1,4 @@
-"""The kernels touch only their arrays: run under the address and undefined-behaviour sanitizers."""
+"""The CUDA kernels stay in bounds under the address and undefined-behaviour sanitizers."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ TESTS = Path(__file__).parents[1]
 
 
 def run_laws(folder: Path, laws: list[str]) -> None:
-    """In a process that has loaded the sanitizers."""
+    """Run the laws. The process must have preloaded the sanitizers."""
     subject = subject_on(Interpreter(folder, Order.SHUFFLED, exact=True))
     for law in laws:
         # Less than a tile; and whole tiles, which have a path of their own, or whole chunks.
@@ -41,7 +41,7 @@ def run_sanitized(folder: Path, laws: Iterable[str]) -> "subprocess.CompletedPro
 
 
 @pytest.mark.slow
-def test_no_kernel_leaves_its_arrays(tmp_path: Path, need: Callable[[object, str], None]) -> None:
+def test_no_kernel_accesses_out_of_bounds(tmp_path: Path, need: Callable[[object, str], None]) -> None:
     need(shutil.which("g++"), "g++")
     build(tmp_path, sanitize=True)
     done = run_sanitized(tmp_path, LAWS)
@@ -57,7 +57,7 @@ def test_no_kernel_leaves_its_arrays(tmp_path: Path, need: Callable[[object, str
         ("aligned(g, 16) && ", ""),
     ],
 )
-def test_a_step_too_far_is_found(
+def test_sanitizers_detect_injected_invalid_access(
     tmp_path: Path, need: Callable[[object, str], None], old: str, new: str
 ) -> None:
     need(shutil.which("g++"), "g++")
@@ -66,7 +66,7 @@ def test_a_step_too_far_is_found(
         text = (SOURCES / name).read_text()
         changed += text.count(old)
         (tmp_path / name).write_text(text.replace(old, new))
-    assert changed == 1, "the place is not what it was: choose it again"
+    assert changed == 1, "the source has changed: update the mutation"
     build(tmp_path, ("threshold",), sources=tmp_path, sanitize=True)
     done = run_sanitized(tmp_path, ["threshold"])
     assert done.returncode != 0

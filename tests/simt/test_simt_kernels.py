@@ -36,20 +36,20 @@ def test_law(built: Path, law: str, n: int) -> None:
 @pytest.mark.parametrize("order", [order for order in Order if order is not Order.SHUFFLED])
 @pytest.mark.parametrize("law", LAWS)
 def test_law_in_another_order(built: Path, law: str, order: Order) -> None:
-    """Of many blocks: fewer have none."""
+    """The order matters only for inputs that span several blocks."""
     LAWS[law](subject(built, order), 5003)
 
 
 @pytest.mark.parametrize("order", Order)
 @pytest.mark.parametrize("hostile", HOSTILE)
-def test_what_a_peer_may_send(built: Path, hostile: str, order: Order) -> None:
+def test_malformed_payloads_are_rejected(built: Path, hostile: str, order: Order) -> None:
     HOSTILE[hostile](subject(built, order))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", Order)
 @pytest.mark.parametrize("kind", ["gaussian", "heavy", "zeros", "equal", "ties", "ascending", "few"])
-def test_topk_of_more_than_the_sample_takes(built: Path, kind: str, order: Order) -> None:
+def test_topk_is_exact_on_inputs_larger_than_the_sample(built: Path, kind: str, order: Order) -> None:
     n = SAMPLED + 5003
     g, e = data_of(kind, n, 1), data_of("gaussian", n, 2) * np.float32(kind == "gaussian")
     for k in (0, 1, n // 1000, n // 100, n // 2, n - 1, n):
@@ -57,8 +57,8 @@ def test_topk_of_more_than_the_sample_takes(built: Path, kind: str, order: Order
 
 
 @pytest.mark.parametrize("keep", ["apart", "inplace", "none"])
-def test_topk_that_the_sample_does_not_foresee(built: Path, keep: str) -> None:
-    """What is large lies where no sample is taken, or only there: the result is the same, by another way."""
+def test_topk_is_exact_when_the_sample_misleads(built: Path, keep: str) -> None:
+    """Large elements lie only where the sample does not look, or only where it does."""
     n = SAMPLED + 5003
     part = np.arange(n) % (n // 4096)
     for large in (part == 7, part == 0, np.arange(n) < 1500):
@@ -67,7 +67,7 @@ def test_topk_that_the_sample_does_not_foresee(built: Path, keep: str) -> None:
             check_add_topk(subject(built, Order.SHUFFLED), g, data_of("gaussian", n, 3), k, keep=keep)
 
 
-def test_a_hint_may_be_what_the_last_call_returned(built: Path) -> None:
+def test_topk_accepts_its_device_result_as_hint(built: Path) -> None:
     backend = subject(built).backend
     indices, values = np.empty(50, np.int32), np.empty(50, np.float32)
     hint = 0.0
@@ -92,14 +92,14 @@ def test_means_do_not_depend_on_the_order_of_blocks(built: Path) -> None:
     check_add_sign(subject(built), g, data_of("gaussian", n), bounds)
 
 
-def test_many_segments(built: Path) -> None:
-    """More than one block adds up: one segment a thread, and a long one among them."""
+def test_sign_scales_of_thousands_of_segments(built: Path) -> None:
+    """Several blocks reduce the scales, with one thread per segment, and one segment is long."""
     bounds = np.append(np.arange(5000), 5000 + 1024 * 80)
     n = int(bounds[-1])
     check_add_sign(subject(built, Order.SHUFFLED), data_of("gaussian", n), data_of("gaussian", n, 2), bounds)
 
 
-def test_working_memory_is_taken_once(built: Path) -> None:
+def test_workspaces_are_reused(built: Path) -> None:
     class Counting(Interpreter):
         taken = 0
 
@@ -144,25 +144,31 @@ def shuffled(built: Path) -> Subject:
 
 @anyhow
 @given(g=any_floats(), share=st.floats(0, 1), hint=st.floats(0, width=32))
-def test_topk_of_anything(shuffled: Subject, g: Floats, share: float, hint: float) -> None:
+def test_topk_matches_reference_on_arbitrary_floats(
+    shuffled: Subject, g: Floats, share: float, hint: float
+) -> None:
     check_add_topk(shuffled, g, None, int(share * g.size), hint=hint)
     check_add_threshold(shuffled, g, g[::-1].copy(), share)
 
 
 @anyhow
 @given(g=any_floats(), seed=st.integers(0, 99))
-def test_signs_of_anything(shuffled: Subject, g: Floats, seed: int) -> None:
+def test_sign_matches_reference_on_arbitrary_floats(shuffled: Subject, g: Floats, seed: int) -> None:
     for bounds in bounds_of(g.size, seed):
         check_add_sign(shuffled, g, None, bounds)
 
 
 @anyhow
 @given(g=any_floats(), width=st.integers(2, 8), groups=st.integers(1, 200), key=st.integers(0, 2**64 - 1))
-def test_quantised_anything(shuffled: Subject, g: Floats, width: int, groups: int, key: int) -> None:
+def test_quantize_matches_reference_on_arbitrary_floats(
+    shuffled: Subject, g: Floats, width: int, groups: int, key: int
+) -> None:
     check_quantize(shuffled, g, None, width, 8 * groups, key=key)
 
 
 @anyhow
 @given(code=st.binary(max_size=60), n=st.integers(0, 2**31 - 1), k=st.integers(0, 60))
-def test_gaps_of_any_bytes(shuffled: Subject, code: bytes, n: int, k: int) -> None:
+def test_decode_gaps_matches_reference_on_arbitrary_bytes(
+    shuffled: Subject, code: bytes, n: int, k: int
+) -> None:
     check_decode_gaps(shuffled, np.frombuffer(code, np.uint8), n, k)

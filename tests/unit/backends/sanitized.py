@@ -21,7 +21,7 @@ SIZES = (0, 9, 33, 4097)
 
 
 class Exact(Subject):
-    """Arrays of a law lie inside larger ones; here each is an allocation of its own."""
+    """A subject that allocates each array separately, so that the sanitizer sees its bounds."""
 
     def place(self, x: Host, shift: int = 0) -> Placed:
         alone = x.copy(order="C")
@@ -54,14 +54,14 @@ def flipped(data: bytes, bit: int) -> bytes:
 
 
 def with_checksum(data: bytes) -> bytes:
-    """As a hostile peer sends it: altered, and signed again. The checksum is the header's last field."""
+    """Recompute the checksum of an altered payload, as an attacker would. It is the header's last field."""
     at = 26
     blank = data[:at] + bytes(4) + data[at + 4 :]
     return data[:at] + zlib.crc32(blank).to_bytes(4, "little") + data[at + 4 :]
 
 
 def payloads(flips: int) -> int:
-    """Decode payloads with one bit flipped; how many of them were refused."""
+    """Decode payloads with one flipped bit, and return how many were rejected."""
     random = np.random.default_rng(0)
     x = random.standard_t(2, 777).astype(np.float32)
     refused = 0

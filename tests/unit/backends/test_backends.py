@@ -1,4 +1,4 @@
-"""The door to the kernels: which backend, and what it refuses."""
+"""Backend selection, argument validation and the counter-based random numbers."""
 
 from collections.abc import Callable
 from typing import Any
@@ -40,13 +40,13 @@ def octets(n: int) -> Any:
     return np.zeros(n, np.uint8)
 
 
-def test_the_compiled_kernels_are_there() -> None:
+def test_native_backend_is_built_and_selected() -> None:
     assert find_library() is not None, "scripts/setup.sh builds them; they need g++"
     assert choice.cpu().name == "native"
     assert backend_of(floats(1)).name == backend_of(torch.ones(1)).name == "native"
 
 
-def test_the_cuda_sources_are_whole() -> None:
+def test_cuda_sources_have_their_includes_inlined() -> None:
     files = [path.stem for path in (kernels_folder() / "cuda").glob("*.cu")]
     assert len(files) == 7
     for file in files:
@@ -54,7 +54,7 @@ def test_the_cuda_sources_are_whole() -> None:
         assert "KERNEL(THREADS)" in source(file)
 
 
-def test_the_environment_chooses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_selects_cpu_backend(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("reference", "native"):
         monkeypatch.setenv(choice.BACKEND, name)
         choice.cpu.cache_clear()
@@ -67,7 +67,7 @@ def test_the_environment_chooses(monkeypatch: pytest.MonkeyPatch) -> None:
     choice.cpu.cache_clear()
 
 
-def test_a_missing_library_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_extension_falls_back_and_unknown_isa_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(library, "find_library", lambda: None)
     choice.cpu.cache_clear()
     assert choice.cpu().name == "reference"
@@ -122,7 +122,7 @@ REFUSED: dict[str, Callable[[Backend], object]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_would_leave_an_array_is_refused(backend: Backend, case: str) -> None:
+def test_invalid_arguments_raise_codec_error(backend: Backend, case: str) -> None:
     with pytest.raises(CodecError):
         REFUSED[case](backend)
 
@@ -141,7 +141,7 @@ def test_a_read_only_output_is_refused(backend: Backend) -> None:
     assert (out == 1).all()
 
 
-def test_read_only_inputs_will_do(backend: Backend) -> None:
+def test_read_only_inputs_are_accepted(backend: Backend) -> None:
     indices, values, out = ints(3), floats(3), floats(8)
     indices.flags.writeable = values.flags.writeable = False
     backend.scatter_add(indices, values, 2.0, out)

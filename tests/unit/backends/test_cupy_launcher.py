@@ -1,4 +1,4 @@
-"""How kernels are compiled for a GPU, with a CuPy that is made up."""
+"""Compilation of the CUDA kernels, with a fake CuPy."""
 
 import sys
 from pathlib import Path
@@ -12,7 +12,7 @@ from hpc_fl.errors import ConfigError
 
 
 class _Compiler:
-    """CuPy's: its RawModule adds -ftz=true to the options for source."""
+    """A fake CuPy. Like the real one, its RawModule adds -ftz=true when it compiles source."""
 
     def __init__(self, capability: str) -> None:
         self.asked: list[tuple[str, ...]] = []
@@ -39,7 +39,7 @@ class _Compiler:
 
 
 def test_subnormals_are_not_flushed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The bits are the CPU's; and what has been compiled is there for the next process."""
+    """The kernels are compiled with ftz=false, once, and a second launcher loads the cached binary."""
     monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / "cache"))
     made_up = _Compiler("90")
     monkeypatch.setitem(sys.modules, "cupy", made_up.cupy)

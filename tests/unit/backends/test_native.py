@@ -1,4 +1,4 @@
-"""The C++ kernels are the reference, on every instruction set and number of threads."""
+"""The C++ kernels match the reference on every instruction set and thread count."""
 
 import subprocess
 import sys
@@ -29,7 +29,7 @@ SETS = tuple(load().sets)
 
 @pytest.fixture(params=[(isa, threads) for isa in SETS for threads in (1, 3)], ids=lambda p: f"{p[0]}-{p[1]}")
 def subject(request: pytest.FixtureRequest) -> Subject:
-    """On one thread as few elements are worked on; on three as many are."""
+    """Provide each instruction set with one thread, and with three threads even for small inputs."""
     isa, threads = request.param
     return Subject(Native(isa, threads, per_thread=1), lambda x: x, lambda x: x)
 
@@ -41,7 +41,7 @@ def test_equals_the_reference(subject: Subject, law: str) -> None:
 
 
 @pytest.mark.parametrize("hostile", HOSTILE)
-def test_refuses_what_a_peer_may_send(subject: Subject, hostile: str) -> None:
+def test_malformed_payloads_are_rejected(subject: Subject, hostile: str) -> None:
     HOSTILE[hostile](subject)
 
 
@@ -62,14 +62,18 @@ BUFFERS = st.integers(0, 700).flatmap(
 
 
 @given(BUFFERS, st.floats(0, 1), st.floats(0, 1e30))
-def test_selection_of_anything(pair: tuple[Floats, Floats], share: float, hint: float) -> None:
+def test_topk_and_threshold_match_reference_on_arbitrary_floats(
+    pair: tuple[Floats, Floats], share: float, hint: float
+) -> None:
     g, e = pair
     check_add_topk(ANY, g, e, round(share * g.size), keep="inplace", hint=hint)
     check_add_threshold(ANY, g, None, hint)
 
 
 @given(BUFFERS, st.integers(2, 8), st.integers(1, 40), st.integers(0, 2**64 - 1))
-def test_few_bits_of_anything(pair: tuple[Floats, Floats], width: int, eights: int, key: int) -> None:
+def test_sign_and_quantize_match_reference_on_arbitrary_floats(
+    pair: tuple[Floats, Floats], width: int, eights: int, key: int
+) -> None:
     g, e = pair
     cuts = np.unique(np.linspace(0, g.size, eights + 1).astype(np.int64))
     check_add_sign(ANY, g, e, cuts if g.size else np.array([0, 0]))
@@ -86,7 +90,7 @@ CROWDS: dict[str, Callable[[int], NDArray[Any]]] = {
 
 @pytest.mark.parametrize("crowd", CROWDS)
 @pytest.mark.parametrize("threads", [1, 2])
-def test_top_k_where_more_is_collected_than_there_is_room_for(crowd: str, threads: int) -> None:
+def test_topk_is_exact_when_candidate_list_overflows(crowd: str, threads: int) -> None:
     """Far more than a threads' list of candidates holds, which is some 65,536 above 2 k."""
     g = CROWDS[crowd](1_300_000).astype(np.float32)
     subject = Subject(Native(threads=threads), lambda x: x, lambda x: x)
@@ -94,7 +98,7 @@ def test_top_k_where_more_is_collected_than_there_is_room_for(crowd: str, thread
         check_add_topk(subject, g, None, k, keep="inplace", hint=hint)
 
 
-def test_wide_means_keep_their_precision() -> None:
+def test_mean_of_a_million_magnitudes_is_precise() -> None:
     """Sums of a million equal magnitudes: rounding goes the same way each time, and must not add up."""
     x = np.full(1_000_003, 0.1, np.float32)
     for isa in SETS:
@@ -118,7 +122,7 @@ def test_the_number_of_threads_changes_no_bit() -> None:
 
 
 @pytest.mark.slow
-def test_threads_that_begin_together_have_the_same_kernels() -> None:
+def test_concurrent_first_load_of_extension_is_thread_safe() -> None:
     """In new processes, since what is loaded stays loaded."""
     begin = """
 import os, sys, threading

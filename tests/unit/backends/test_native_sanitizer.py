@@ -1,4 +1,4 @@
-"""The CPU kernels touch only their arrays, whatever a peer sends: run under the address sanitizer."""
+"""The CPU kernels stay in bounds under the address sanitizer, even on malformed payloads."""
 
 import os
 import shutil
@@ -53,7 +53,7 @@ def objects(need: Callable[[object, str], None], tmp_path_factory: pytest.TempPa
 
 
 def runtime(name: str) -> str:
-    """Where the compiler has this library."""
+    """Return the path of one of the compiler's runtime libraries."""
     command = ["g++", f"-print-file-name={name}"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIME_LIMIT)
     return done.stdout.strip()
@@ -71,14 +71,14 @@ def run(library: Path, flips: int) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_no_kernel_leaves_its_arrays(objects: dict[str, Path], tmp_path: Path) -> None:
+def test_no_kernel_accesses_out_of_bounds(objects: dict[str, Path], tmp_path: Path) -> None:
     done = run(linked(objects.values(), tmp_path), 100)
     assert done.returncode == 0, done.stderr[-4000:]
     assert int(done.stdout.split()[-1]) > 700, "hardly any of the altered payloads was refused"
 
 
 @pytest.mark.slow
-def test_a_step_too_far_is_found(objects: dict[str, Path], tmp_path: Path) -> None:
+def test_sanitizer_detects_injected_off_by_one(objects: dict[str, Path], tmp_path: Path) -> None:
     wrong = tmp_path / "sparse.cpp"
     text = (SOURCES / wrong.name).read_text()
     assert "indices[j] < n;" in text

@@ -1,4 +1,4 @@
-"""What is done around short messages: the C++ gives the bits of the reference."""
+"""The C++ ShortRow is bitwise identical to the reference."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ WEIGHTS = st.floats(-2, 2)
 def both(
     row: Floats, slots: Floats, keep: float, takes: Sequence[float]
 ) -> list[tuple[Floats, Floats, ShortRow]]:
-    """By the reference and by C++, each on memory of its own."""
+    """Return (row, slots, kernel) for the reference and for C++, each on its own copies."""
     made: list[tuple[Floats, Floats, ShortRow]] = []
     for kind in (ShortRow, short_row):
         mine, theirs = row.copy(), slots.copy()
@@ -77,7 +77,7 @@ def test_weights_are_rounded_before_they_multiply(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_where_nothing_arrives_the_row_takes_its_place(dtype: str) -> None:
+def test_empty_slot_is_replaced_by_own_row(dtype: str) -> None:
     """The row as it was, also for the second slot and beyond the first piece that is added up."""
     rng = np.random.default_rng(6)
     row, other = rng.standard_normal(1300).astype(dtype), rng.standard_normal(1300).astype(dtype)
@@ -89,7 +89,7 @@ def test_where_nothing_arrives_the_row_takes_its_place(dtype: str) -> None:
         np.testing.assert_array_equal(mine, row * quarter + other * quarter + row * half)
 
 
-def test_the_backend_of_the_cpu_decides(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_row_follows_the_cpu_backend(monkeypatch: pytest.MonkeyPatch) -> None:
     from hpc_fl.backends.choice import cpu
 
     row, slots = np.ones(4, np.float32), np.ones((1, 4), np.float32)

@@ -1,4 +1,4 @@
-"""What kernels may be called with. The compiled ones look at it themselves: as the signatures do."""
+"""The compiled kernels' own argument checks agree with the Python signatures."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -27,7 +27,7 @@ def update(**others: Any) -> Arguments:
 
 
 def calls() -> dict[str, Arguments]:
-    """Arguments of each kernel that it takes as they are."""
+    """Return valid arguments for each kernel."""
     bounds, scales = np.array([0, 5, N]), np.ones(2, np.float32)
     ints, few = np.array([1, 4, 6], np.int32), np.ones(3, np.float32)
     codes, blocks = np.ones(5 * N // 8, np.uint8), np.ones(N // 8, np.float32)
@@ -115,7 +115,7 @@ SPOILT_NUMBERS: Final = {
 
 
 def spoilt(kernel: str) -> Iterator[tuple[str, Callable[[Arguments], object]]]:
-    """The cases, each with what spoils the arguments."""
+    """Yield (name, function that makes one argument unusual or invalid) for a kernel."""
     for name, value in calls()[kernel].items():
         if isinstance(value, np.ndarray):
             yield from ((f"{name}: {how}", _replacing(name, spoil)) for how, spoil in SPOILT.items())
@@ -132,7 +132,7 @@ def _setting(name: str, x: object) -> Callable[[Arguments], object]:
 
 
 def outcome(backend: Any, kernel: str, arguments: Arguments) -> tuple[object, ...]:
-    """What it returns or raises, and what its arrays hold then."""
+    """Return the kernel's result or error, followed by the bytes of its arrays after the call."""
     try:
         with np.errstate(all="ignore"):
             result = getattr(backend, kernel)(*arguments.values())
@@ -147,8 +147,8 @@ def test_every_kernel_has_a_case() -> None:
 
 
 @pytest.mark.parametrize("kernel", SIGNATURES)
-def test_compiled_kernels_take_what_the_signature_lets_pass(kernel: str) -> None:
-    """And raise what it raises, with nothing written."""
+def test_compiled_kernels_accept_the_same_calls_as_the_signature(kernel: str) -> None:
+    """They also raise the same errors, without writing anything."""
     for case, spoil in spoilt(kernel):
         ours, other = calls()[kernel], calls()[kernel]
         spoil(ours), spoil(other)
@@ -184,7 +184,7 @@ def test_tensors_on_the_cpu_share_their_memory(kernel: str) -> None:
 
 
 @pytest.mark.parametrize("kernel", SIGNATURES)
-def test_what_is_usual_is_not_looked_at_twice(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_valid_arrays_skip_python_validation(kernel: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(*_: object) -> None:
         raise AssertionError("the signature was asked")
 
@@ -197,7 +197,7 @@ def test_what_is_usual_is_not_looked_at_twice(kernel: str, monkeypatch: pytest.M
         )
 
 
-def test_many_elements_are_shared_by_threads() -> None:
+def test_large_inputs_give_same_result_on_one_and_four_threads() -> None:
     n, cut = 270_001, 100_003
     random = np.random.default_rng(0)
     g, e = random.standard_normal((2, n), dtype=np.float32)
@@ -214,7 +214,7 @@ def test_many_elements_are_shared_by_threads() -> None:
 
 
 @pytest.mark.parametrize("kernel", ["add_topk", "add_threshold", "add_sign", "add_quantize"])
-def test_a_spoilt_update_leaves_the_residual_as_it_was(kernel: str) -> None:
+def test_non_finite_update_leaves_residual_unchanged(kernel: str) -> None:
     """A second try would find g + e + e where c is the memory of g, or a 0 where the infinity was taken."""
     arguments = calls()[kernel]
     arguments["g"][3] = np.inf

@@ -1,4 +1,4 @@
-"""The laws of mixers over threads, and what only one of them has."""
+"""The gossip mixers on thread ranks: their common properties, and the specifics of each."""
 
 from collections.abc import Callable
 
@@ -54,7 +54,7 @@ def test_law(law: Law, case: Case, place: str, size: int) -> None:
     run_ranks(size, lambda transport: law(transport, case, PLACEMENTS[place](size)))
 
 
-def test_rows_of_another_length_than_before_must_be_so_everywhere() -> None:
+def test_row_length_changed_on_one_rank_is_rejected() -> None:
     """Rank 1 changes alone: long rows, whose first pieces are alike, and then to a short one."""
 
     matrix = MixingMatrix.from_dense(ring(2))
@@ -76,13 +76,13 @@ ENCODED = {name: case for name, case in CASES.items() if case.codec is not None}
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("case", ENCODED.values(), ids=ENCODED)
 @pytest.mark.parametrize("law", gossip_laws.PARTING)
-def test_law_that_parts_the_ranks(law: Law, case: Case, size: int) -> None:
+def test_law_in_which_one_rank_fails(law: Law, case: Case, size: int) -> None:
     placement = PLACEMENTS["one a rank"](size)
     run_ranks(size, lambda transport: law(transport, case, placement))
 
 
 @pytest.mark.parametrize("n", [1, 70_000, 300_001])
-def test_rows_longer_than_what_is_under_way_at_once(n: int) -> None:
+def test_rows_of_many_segments_are_mixed_correctly(n: int) -> None:
     def mix(transport: Transport) -> None:
         placement = PLACEMENTS["several a rank"](3)
         matrix, before = lopsided(nodes_of(placement)), everyones(n, nodes_of(placement))
@@ -95,7 +95,7 @@ def test_rows_longer_than_what_is_under_way_at_once(n: int) -> None:
     run_ranks(3, mix)
 
 
-def test_masses_are_mixed_in_float64() -> None:
+def test_float64_rows_keep_their_precision() -> None:
     def mix(transport: Transport) -> None:
         placement = PLACEMENTS["several a rank"](4)
         matrix = lopsided(nodes_of(placement))
@@ -107,8 +107,8 @@ def test_masses_are_mixed_in_float64() -> None:
     run_ranks(4, mix)
 
 
-def test_many_sources_share_the_memory() -> None:
-    """More sources than segments may be under way, on both sides: nobody waits for ever."""
+def test_more_sources_than_slots_do_not_deadlock() -> None:
+    """Both ranks have more sources than receive slots."""
 
     def mix(transport: Transport) -> None:
         placement = tuple(tuple(range(rank, 80, 2)) for rank in range(2))
@@ -122,7 +122,7 @@ def test_many_sources_share_the_memory() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8])  # 4: under mpirun, tests/system/test_mpirun.py
-def test_groups(size: int) -> None:
+def test_hierarchical_mixer_with_pairs_of_ranks(size: int) -> None:
     run_ranks(size, gossip_laws.groups_mix_as_their_matrix_says)
 
 
@@ -170,7 +170,7 @@ def test_groups_mix_as_their_matrix_says(placement: Placement, groups: Groups, a
             np.testing.assert_allclose(after[good], expected[good], atol=1e-5)
 
 
-def test_groups_that_cannot_be_are_refused() -> None:
+def test_invalid_groups_are_rejected() -> None:
     def refuse(transport: Transport) -> None:
         placement: Placement = ((0, 1), (2, 3))
         with pytest.raises(TransportError, match="in one group expected"):
@@ -184,7 +184,7 @@ def test_groups_that_cannot_be_are_refused() -> None:
     run_ranks(2, refuse)
 
 
-def test_copies_between_groups_are_kept_by_their_first_nodes() -> None:
+def test_hierarchical_state_is_keyed_by_first_node_and_resumes() -> None:
     placement: Placement = ((0, 1), (2,), (3,))
     groups = ((0, 1), (2, 3))
     matrix = expanded(MixingMatrix.from_dense(np.full((2, 2), 0.5)), groups, 4)
@@ -226,12 +226,12 @@ def test_copies_between_groups_are_kept_by_their_first_nodes() -> None:
         ),
     ],
 )
-def test_codecs_that_cannot_serve_are_refused(make: Callable[..., object], what: str) -> None:
+def test_unsuitable_codecs_and_steps_are_rejected(make: Callable[..., object], what: str) -> None:
     with pytest.raises(CodecError, match=what):
         make(solo(), Ledger(), ((0,),))
 
 
-def test_the_front_door_takes_what_the_specification_names() -> None:
+def test_mixing_selects_the_default_mixer_of_each_codec() -> None:
     usual: dict[Codec | None, type[Mixer]] = {
         None: DenseMixer, BF16(): DirectMixer, TopK(ratio=0.1): ChocoMixer, Threshold(0.1): DeepSqueezeMixer
     }  # fmt: skip
@@ -256,7 +256,7 @@ def test_another_matrix_needs_a_reset() -> None:
     mixer.mix(everyones(6, 3), MixingMatrix.from_dense(one_peer(3)), 2)
 
 
-def test_low_rank_differences_come_to_agree() -> None:
+def test_choco_with_low_rank_codec_reaches_consensus() -> None:
     """Each round looks at another subspace, or what one of them misses would never be sent."""
     shapes = ((24, 16), (10,))
     n, nodes = 24 * 16 + 10, 4

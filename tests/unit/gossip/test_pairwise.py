@@ -1,4 +1,4 @@
-"""The laws of pairwise averaging over threads; transports that cannot do it; a thread that fails."""
+"""Pairwise averaging on thread ranks: its properties, crossing requests and failures."""
 
 import threading
 from collections.abc import Callable
@@ -27,16 +27,16 @@ def test_law(law: Callable[[Transport], None], size: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS[2:])
 @pytest.mark.parametrize("graph", pairwise_laws.GRAPHS)
-def test_many_exchanges(graph: str, size: int) -> None:
+def test_many_exchanges_converge_without_deadlock(graph: str, size: int) -> None:
     run_ranks(size, lambda t: pairwise_laws.law_many_exchanges_and_no_deadlock(t, graph))
 
 
-def test_silence_is_a_timeout() -> None:
+def test_unresponsive_peer_raises_timeout() -> None:
     run_ranks(2, pairwise_laws.law_silence_is_a_timeout)
 
 
 def test_two_requests_that_cross_make_one_average(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither is answered before both have set off and both ranks know what they answer."""
+    """Barriers hold back both answers until both requests have been handled."""
     both = threading.Barrier(2)
     meet = Service._meet_half_way
 
@@ -58,7 +58,7 @@ def test_two_requests_that_cross_make_one_average(monkeypatch: pytest.MonkeyPatc
     run_ranks(2, law)
 
 
-def test_needs_several_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transport_without_thread_support_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(InProcessTransport, "concurrent", False)
 
     def law(transport: Transport) -> None:
@@ -68,8 +68,8 @@ def test_needs_several_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     run_ranks(2, law)
 
 
-def test_a_service_that_failed_is_told_of() -> None:
-    """Here: of a message that is larger than the buffers."""
+def test_service_thread_failure_is_raised_by_next_request() -> None:
+    """The failure is a message that is larger than the buffer."""
 
     def law(transport: Transport) -> None:
         averager = PairwiseAverager(transport, Ledger(), torch.zeros(1), timeout=10.0)

@@ -1,4 +1,4 @@
-"""The usual steps of compressed gossip, and that consensus is reached with them."""
+"""The default step sizes of compressed gossip, and that they reach consensus."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ CHOCO: dict[str, tuple[Codec, float]] = {
     "8 bits": (QSGD(width=8, block=64), 1e-5),
     "bf16": (BF16(), 1e-5),
 }
-"""To what share of what it was the consensus distance falls in 200 rounds on a ring of 8."""
+"""Each codec, with the share of the consensus distance that may remain after 200 rounds on a ring of 8."""
 
 SQUEEZE: dict[str, tuple[Codec, float]] = {
     "top-k 10%": (TopK(ratio=0.1), 0.15),
@@ -82,7 +82,7 @@ def test_choco_reaches_consensus(codec: Codec, share: float) -> None:
 
 
 def graphs(make: Make) -> list[Schedule]:
-    """Those of 2 to 16 nodes that stay the same, and agree soon enough for a test when nothing is lost."""
+    """Return the static graphs of 2 to 16 nodes whose spectral gap is large enough for a quick test."""
     found = []
     for size in range(2, 17):
         with suppress(TopologyError):
@@ -92,10 +92,8 @@ def graphs(make: Make) -> list[Schedule]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("place", "make"), list(enumerate(STATIC.values())), ids=STATIC)
-def test_choco_comes_to_agree_on_every_graph(place: int, make: Make) -> None:
-    """Below a hundredth of the first distance. Each topology takes every third codec, each codec another
-    size.
-    """
+def test_choco_reaches_consensus_on_every_topology(place: int, make: Make) -> None:
+    """The distance falls below 1%. Each topology runs every third codec, each on a different size."""
     found = graphs(make)
     for turn, (name, (codec, _)) in enumerate(CHOCO.items()):
         if (turn + place) % 3 or name == "top-k 1%":  # of 64 elements, that is one
@@ -111,8 +109,8 @@ def test_choco_comes_to_agree_on_every_graph(place: int, make: Make) -> None:
             assert call < 5_000, (name, graph.size, distance(rows) / before)
 
 
-def test_what_the_step_is_made_of_survives_a_checkpoint() -> None:
-    """Between two measurements, and on a rank that hosts nobody."""
+def test_measured_step_size_survives_a_checkpoint() -> None:
+    """The state is saved between two measurements, and one rank hosts no node."""
 
     def go(transport: Transport) -> None:
         placement, matrix = ((0, 1, 2), ()), Schedule(ring(3)).matrix(0)
@@ -133,7 +131,7 @@ def test_what_the_step_is_made_of_survives_a_checkpoint() -> None:
 
 
 @pytest.mark.parametrize(("codec", "share"), SQUEEZE.values(), ids=SQUEEZE)
-def test_deep_squeeze_comes_near_it(codec: Codec, share: float) -> None:
+def test_deep_squeeze_reaches_approximate_consensus(codec: Codec, share: float) -> None:
     placement = (tuple(range(NODES)),)
     mixer = DeepSqueezeMixer(solo(), Ledger(), placement, codec, step=usual_eta(codec, N))
     assert left(mixer, 200) <= share
@@ -143,7 +141,7 @@ def test_deep_squeeze_comes_near_it(codec: Codec, share: float) -> None:
     ("codec", "share"),
     [(Identity(), 1.0), (OneBit(), 2 / math.pi), (TopK(ratio=0.05), 0.28), (RandomK(ratio=0.1), 0.1)],
 )
-def test_the_share_of_normal_numbers(codec: Codec, share: float) -> None:
+def test_gaussian_energy_share_matches_theory(codec: Codec, share: float) -> None:
     assert normal_share(codec, 100_000) == pytest.approx(share, abs=0.01)
 
 
@@ -166,13 +164,13 @@ def test_the_share_of_normal_numbers(codec: Codec, share: float) -> None:
     ],
     ids=repr,
 )
-def test_a_sample_tells_the_share_of_all(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sampled_energy_share_matches_full_length(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
     found = normal_share(codec, MANY)
     monkeypatch.setattr(steps, "_SAMPLE", MANY)
     assert found == pytest.approx(normal_share(codec, MANY), rel=0.01, abs=0.002)
 
 
-def test_of_many_elements_a_sample_is_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_energy_share_of_long_rows_encodes_only_a_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     lengths: list[int] = []
     encode = OneBit.encode
 

@@ -1,4 +1,4 @@
-"""Per-step optimisers: their laws, what they send, and what is a mistake; ranks are threads."""
+"""The 1-bit optimisers on thread ranks: their properties, bytes sent and errors."""
 
 from __future__ import annotations
 
@@ -81,8 +81,8 @@ def test_other_codecs_take_the_place_of_one_bit(make: Make, codec: Codec) -> Non
 
 
 @makers
-def test_weights_are_those_of_the_mean(make: Make) -> None:
-    """Weights 1 and 3 are one rank with that gradient and three with this one."""
+def test_step_weight_weights_the_mean(make: Make) -> None:
+    """Two ranks with weights 1 and 3 equal four ranks of which three have the same gradient."""
 
     def weighted(transport: InProcessTransport) -> Tensor:
         flat, optimizer, _ = set_up(transport, make, Identity())
@@ -102,7 +102,7 @@ def test_weights_are_those_of_the_mean(make: Make) -> None:
 
 
 @makers
-def test_an_element_without_gradients_stays(make: Make) -> None:
+def test_element_without_gradients_does_not_move(make: Make) -> None:
     def work(transport: InProcessTransport) -> None:
         flat, optimizer, _ = set_up(transport, make)
         before = flat.params[IDLE].item()
@@ -115,7 +115,7 @@ def test_an_element_without_gradients_stays(make: Make) -> None:
 
 @makers
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4), (3, 1)])
-def test_a_run_goes_on_in_a_world_of_another_size(make: Make, before: int, after: int) -> None:
+def test_state_resumes_on_another_number_of_ranks(make: Make, before: int, after: int) -> None:
     def first(transport: InProcessTransport) -> tuple[dict[str, Tensor], Tensor]:
         flat, optimizer, _ = set_up(transport, make)
         run(transport, flat, optimizer, 8)
@@ -147,7 +147,7 @@ def test_lr_is_in_force_from_the_next_step() -> None:
     assert flat.params.equal(before)
 
 
-def test_zero_one_adam_says_that_it_divides_by_lr() -> None:
+def test_zero_one_adam_rejects_zero_lr() -> None:
     flat, optimizer, _ = set_up(solo(), MAKERS["zero one adam"])
     run(solo(), flat, optimizer, 3)
     optimizer.lr = 0.0
@@ -155,7 +155,7 @@ def test_zero_one_adam_says_that_it_divides_by_lr() -> None:
         run(solo(), flat, optimizer, 1)
 
 
-def test_half_precision_weights_follow() -> None:
+def test_bf16_parameters_follow_float32_master_copy() -> None:
     flat = FlatModel(nn.Linear(4, 2).bfloat16())
     optimizer = OneBitAdam(flat, reduction(solo()), reduction(solo(), OneBit()), warmup=1, lr=0.1)
     before = flat.parameters[0].clone()
@@ -166,7 +166,7 @@ def test_half_precision_weights_follow() -> None:
     assert flat.parameters[0].equal(flat.segments[0].of(flat.params).bfloat16())
 
 
-def test_zero_grad_forgets() -> None:
+def test_zero_grad_discards_gradients() -> None:
     flat, optimizer, _ = set_up(solo(), MAKERS["onebit adam"])
     feed(flat, gradient(0, 0, N))
     optimizer.zero_grad()
@@ -209,7 +209,7 @@ def test_norms_do_not_depend_on_threads(n: int) -> None:
         (ZeroOneAdam, {"longest": 0}, "longest = 0 given"),
     ],
 )
-def test_mistakes_are_named(kind: type[Moments], options: dict[str, Any], said: str) -> None:
+def test_invalid_options_raise_config_error(kind: type[Moments], options: dict[str, Any], said: str) -> None:
     given = ({} if kind is ZeroOneAdam else {"warmup": 1}) | options
     with pytest.raises(ConfigError, match=said):
         set_up(solo(), kind, **given)

@@ -47,7 +47,7 @@ def adamw(parameters: Any) -> torch.optim.Optimizer:
 
 
 def along_the_mean(module: nn.Module) -> nn.Module:
-    """What one process makes of all ranks' losses."""
+    """Return the model that a single process trains on the mean of all ranks' losses."""
     model = copy.deepcopy(module)
     optimizer = adamw(model.parameters())
     for step in range(STEPS):
@@ -76,7 +76,7 @@ def require_same(model: nn.Module, wanted: nn.Module, atol: float = 1e-5) -> Non
         torch.testing.assert_close(one, other, atol=atol, rtol=0, msg=f"{name} differs")
 
 
-def test_the_mean_gradient_leaves_out_what_nobody_has() -> None:
+def test_synchronous_optimizer_skips_parameters_unused_on_all_ranks() -> None:
     module = Branches()
     wanted = along_the_mean(module)
     for model in trained(module, lambda flat, comm: SynchronousOptimizer(flat, adamw(flat.parameters), comm)):
@@ -86,7 +86,7 @@ def test_the_mean_gradient_leaves_out_what_nobody_has() -> None:
 @pytest.mark.parametrize(
     "codec", [BF16(), OneBit(), TopK(ratio=0.3), LowRank(1, ((4, 4), (4,)) * 3)], ids=str
 )
-def test_an_encoding_moves_nothing_that_has_no_gradient(codec: Codec) -> None:
+def test_compression_does_not_move_unused_parameters(codec: Codec) -> None:
     module = Branches()
 
     def make(flat: FlatModel, comm: InProcessTransport) -> SynchronousOptimizer:
@@ -106,8 +106,8 @@ MOMENTS: dict[str, Callable[..., Moments]] = {
 
 
 @pytest.mark.parametrize("name", MOMENTS)
-def test_momentum_does_not_go_on_without_gradients(name: str) -> None:
-    """Encoded or not, in local steps too, as far as ranks have agreed since."""
+def test_one_bit_optimizers_do_not_move_unused_parameters(name: str) -> None:
+    """This holds for dense, compressed and local steps, once the ranks have synchronised."""
     module = Branches()
 
     def make(flat: FlatModel, comm: InProcessTransport) -> Moments:
@@ -119,7 +119,7 @@ def test_momentum_does_not_go_on_without_gradients(name: str) -> None:
 
 
 def test_the_warm_up_is_adamw() -> None:
-    """Also for parameters that come late, or now and then."""
+    """This includes parameters that get gradients only in some steps."""
     module = Branches()
     wanted = along_the_mean(module)
 
@@ -139,8 +139,8 @@ def words(step: int, rank: int) -> Tensor:
 
 
 @pytest.mark.parametrize("name", MOMENTS)
-def test_words_that_come_after_the_warm_up_are_learnt(name: str) -> None:
-    """Nearly as well as the others; it is said once. A word that never comes stays."""
+def test_embedding_rows_first_used_after_warm_up_are_trained(name: str) -> None:
+    """They train nearly as well as the others, with one warning. A row that is never used stays at zero."""
     start = torch.zeros(12, 3)
 
     def work(transport: InProcessTransport) -> Tensor:
@@ -158,7 +158,7 @@ def test_words_that_come_after_the_warm_up_are_learnt(name: str) -> None:
     assert float(learnt[6:11].mean()) > 0.5 * float(learnt[:6].mean()) > 0.02
 
 
-def test_nor_does_gossip() -> None:
+def test_gossip_does_not_move_unused_parameters() -> None:
     module = Branches()
 
     def mixing(flat: FlatModel, comm: InProcessTransport) -> Any:

@@ -59,7 +59,7 @@ def test_warm_up_is_torchs_adam_on_the_mean_gradient(
 
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
-def test_onebit_adam_without_loss_is_adam_with_a_frozen_variance(preconditioned: bool, size: int) -> None:
+def test_uncompressed_onebit_adam_is_adam_with_frozen_variance(preconditioned: bool, size: int) -> None:
     options = {"preconditioned": preconditioned, "weight_decay": 0.1}
     seen = play(size, MAKERS["onebit adam"], Identity(), **options)
     x, m, v = model().params.double(), torch.zeros(N).double(), torch.zeros(N).double()
@@ -76,9 +76,7 @@ def test_onebit_adam_without_loss_is_adam_with_a_frozen_variance(preconditioned:
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 @pytest.mark.parametrize("decay", [0.0, 0.1])
-def test_onebit_lamb_without_loss_is_lamb_and_then_the_refresh_rule(
-    decay: float, preconditioned: bool, size: int
-) -> None:
+def test_uncompressed_onebit_lamb_matches_its_formulas(decay: float, preconditioned: bool, size: int) -> None:
     options = {"preconditioned": preconditioned, "weight_decay": decay}
     seen = play(size, MAKERS["onebit lamb"], Identity(), **options)
     flat = model()
@@ -113,7 +111,7 @@ def test_onebit_lamb_without_loss_is_lamb_and_then_the_refresh_rule(
 
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
-def test_zero_one_adam_without_loss_is_its_algorithm(preconditioned: bool, size: int) -> None:
+def test_uncompressed_zero_one_adam_matches_its_formulas(preconditioned: bool, size: int) -> None:
     options = {"preconditioned": preconditioned, "weight_decay": 0.1}
     seen = play(size, MAKERS["zero one adam"], Identity(), **options)
     zeros = torch.zeros(size, N).double()
@@ -138,7 +136,7 @@ def test_zero_one_adam_without_loss_is_its_algorithm(preconditioned: bool, size:
 
 
 @pytest.mark.parametrize("kappa", [1, 2, 16])
-def test_refreshes_are_the_papers(kappa: int) -> None:
+def test_variance_update_schedule_matches_the_paper(kappa: int) -> None:
     expected, step = [], 0
     for j in range(8 * kappa):
         expected.append(step)

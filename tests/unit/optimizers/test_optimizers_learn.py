@@ -1,4 +1,4 @@
-"""Per-step optimisers train: digits, on ranks that are threads, against the same steps without loss."""
+"""The 1-bit optimisers train the digits about as well as their uncompressed counterparts."""
 
 from __future__ import annotations
 
