@@ -84,7 +84,7 @@ def test_messages_that_do_not_fit_are_errors(transport: Transport) -> None:
     assert total[0] == transport.size
 
 
-def test_unknown_mpi_error_is_not_reported_as_rank_failure() -> None:
+def test_an_unknown_error_is_not_reported_as_rank_failure() -> None:
     """Without ULFM, mpi4py uses one error code for both."""
     error = operations.failure(MPI.COMM_WORLD, "send", MPI.Exception(MPI.ERR_UNKNOWN))
     assert type(error) is TransportError
