@@ -33,17 +33,17 @@ from hpc_fl.multidevice.forward import DeviceDispatcher
 from hpc_fl.slots import Constant, Share, Slot, Whole, named_tensors, replace_tensors, running_statistics
 
 STATISTICS: Final = "statistics"
-"""The name under which the averaged buffers of a model travel, beside what the algorithm sends."""
+"""The name under which a model's averaged buffers are exchanged, next to the algorithm's own vectors."""
 
 Rule = Literal["mean", "local", "constant"]
-"""What becomes of a buffer between parties: it is averaged, each party keeps its own, or nobody changes it.
-"""
+"""A buffer's treatment: averaged over the parties, kept by each party, or never changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One tensor's place in the flat buffer: ``values[start:stop].view(shape)``; ``dtype`` is the module's
-    own.
+    """The position of one tensor in the flat buffer: ``values[start:stop].view(shape)``.
+
+    ``dtype`` is the tensor's dtype in the module; the flat buffer is always float32.
     """
 
     name: str
@@ -53,42 +53,52 @@ class Segment:
     dtype: torch.dtype
 
     def of(self, flat: Tensor) -> Tensor:
-        """This segment of ``flat`` (..., n) as a view of shape (..., *shape)."""
+        """Return this segment of ``flat`` (..., n) as a view of shape (..., *shape)."""
         return flat[..., self.start : self.stop].view((*flat.shape[:-1], *self.shape))
 
 
 class FlatModel:
-    """A module laid out in one float32 buffer; made on every rank from the same module.
+    """A module whose trainable parameters and averaged buffers are views of one float32 vector.
 
-    ``values`` (n,) holds the trainable parameters, then the buffers whose rule is ``mean``; ``params`` is its
-    trainable part. ``grads`` (trainable,) is filled by :meth:`collect_grads`. Tied weights count once;
-    parameters with ``requires_grad=False`` are left where they are and never travel.
+    Create it on every rank from an identical module. Tied weights are stored once. Parameters with
+    ``requires_grad=False`` stay where they are and are never sent.
 
-    ``changing``: the names of the buffers that training changes (:func:`hpc_fl.models.checks.try_out` finds
-    them); None: the running statistics of torch's normalisation layers. Of these, floating-point ones are
-    ``mean``, integer ones ``local``; all other buffers are ``constant``: masks, tables, counts of classes.
-    ``rules`` (name patterns as in :mod:`fnmatch`, first match wins) says otherwise. An integer buffer with
-    rule ``mean`` is rounded to nearest.
+    By default, a floating-point buffer that training changes has the rule ``mean``, an integer one ``local``,
+    and every other buffer (masks, tables, class counts) ``constant``.
 
-    ``personal``: name patterns of the parameters, and of the buffers that change, of which each party keeps
-    its own: they train, but do not travel. They come last in the trainable part; ``shared`` elements are
-    before them.
+    Args:
+        module: The module to flatten. It is modified in place.
+        rules: Buffer rules that override the defaults, by :mod:`fnmatch` pattern; the first match wins. An
+            integer buffer with the rule ``mean`` is rounded to nearest.
+        changing: The names of the buffers that training changes, as found by
+            :func:`hpc_fl.models.checks.try_out`. The default is the running statistics of torch's
+            normalisation layers.
+        share: The part of the module that this rank trains, if other ranks hold the rest. ``values`` and the
+            rules then cover only this part. A callable share also computes the forward pass.
+        personal: Name patterns of the parameters and changing buffers that each party keeps for itself. They
+            are trained but never sent, and come last among the trainable parameters.
+        autocast: The dtype for mixed precision in the forward pass. The tensors keep their own dtypes.
+        matrices: The names of the parameters that an optimiser such as Muon updates; see
+            :func:`hpc_fl.models.hidden_matrices`.
 
-    ``share``: the part of the module that is trained here, which is all that ``values`` and the rules are
-    about; other ranks hold the rest. A share that is callable computes the forward pass.
+    Attributes:
+        values: The flat vector (n,): the trainable parameters, then the buffers with the rule ``mean``.
+        params: The trainable part of ``values``, of shape (trainable,).
+        shared: The number of elements before the personal parameters.
+        layout: The device of each element of ``values``.
+        device: The first device of ``layout``, where batches and scalars belong.
+        devices: All devices on which this rank has tensors of the module.
 
-    ``layout`` says on which device each element of ``values`` is. ``device`` is the first of them, and is
-    where data and scalars belong; ``devices`` are all on which this rank has tensors of the module.
+    Raises:
+        ModelError: If the module has no trainable parameter, a tensor is sparse, quantised or without data, a
+            complex tensor changes in training, or a pattern in ``rules`` or ``personal`` matches nothing. See
+            :meth:`require_joined` for errors that are detected later.
 
-    ``autocast``: what torch calculates in where that is safe; the tensors stay what they are.
-
-    ``matrices``: the names of the parameters that an optimiser for hidden matrices is to move, see
-    :func:`hpc_fl.models.hidden_matrices`.
-
-    Raises :class:`ModelError` for a module without trainable parameters, one whose tensors have no data or
-    are complex where they change, or for a rule that matches no buffer; later, where the module has
-    parted from ``values`` (``load_state_dict(assign=True)``, ``module.double()``) or has changed a constant.
-    A pattern of ``personal`` that matches nothing is refused, too.
+    Example:
+        >>> model = FlatModel(nn.Linear(3, 2))
+        >>> model.load(torch.zeros(model.n))
+        >>> model(torch.ones(1, 3)).tolist()
+        [[0.0, 0.0]]
     """
 
     def __init__(
@@ -105,21 +115,23 @@ class FlatModel:
         self.matrices = matrices
         self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices
         holds = self.share.holds
-        own = personal_names(personal, module)
+        personal_tensors = personal_names(personal, module)
         trained = [(k, p) for k, p in module.named_parameters() if p.requires_grad and holds(k)]
-        parameters = dict(sorted(trained, key=lambda pair: pair[0] in own))
+        parameters = dict(sorted(trained, key=lambda pair: pair[0] in personal_tensors))
         buffers = {k: b for k, b in module.named_buffers() if holds(k)}
         if changing is None:
             changing = running_statistics(module)
         _check_rules(rules or {}, module)
-        everywhere = buffers_by_rule(dict(module.named_buffers()), rules or {}, changing, own)
-        by_rule = {rule: {k: b for k, b in named.items() if holds(k)} for rule, named in everywhere.items()}
-        self._has_local_buffers = bool(everywhere["local"])
+        on_all_ranks = buffers_by_rule(dict(module.named_buffers()), rules or {}, changing, personal_tensors)
+        by_rule = {rule: {k: b for k, b in named.items() if holds(k)} for rule, named in on_all_ranks.items()}
+        self._has_local_buffers = bool(on_all_ranks["local"])
         averaged = by_rule["mean"]
         _check_tensors(parameters, buffers, by_rule["constant"])
         self.segments = _layout(parameters)
         self.trainable = self.segments[-1].stop
-        self.shared_segments = tuple(segment for segment in self.segments if segment.name not in own)
+        self.shared_segments = tuple(
+            segment for segment in self.segments if segment.name not in personal_tensors
+        )
         self.shared = self.shared_segments[-1].stop if self.shared_segments else 0
         self.buffer_segments = _layout(averaged, self.trainable)
         self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
@@ -150,7 +162,7 @@ class FlatModel:
         self.keep_constants()
 
     def _adopt(self, tensors: Mapping[str, Tensor]) -> None:
-        """Copies all tensors into ``values``, and makes float32 ones views of it."""
+        """Copy the tensors into ``values``, and turn the float32 ones into views of it."""
         sharded: dict[str, Tensor] = {}
         with torch.no_grad():
             for segment in (*self.segments, *self.buffer_segments):
@@ -176,7 +188,7 @@ class FlatModel:
         return tensor if isinstance(tensor, MultiDeviceTensor) else tensor.to(self.device)
 
     def __call__(self, x: Tensor) -> Tensor:
-        """The module's output, as float32, for ``x`` cast to the dtype of the first parameter."""
+        """Cast floating-point ``x`` to the first parameter's dtype, and return the output as float32."""
         if x.is_floating_point():
             x = x.to(self._first.dtype)
         with self.casting():
@@ -184,11 +196,11 @@ class FlatModel:
         return output.float()
 
     def casting(self) -> AbstractContextManager[object]:
-        """Within it operations are cast as ``autocast`` says."""
+        """Return a ``torch.autocast`` context for the ``autocast`` dtype, or a no-op if it is None."""
         return nullcontext() if self.autocast is None else torch.autocast(self.device.type, self.autocast)
 
     def twin(self) -> FlatModel:
-        """Another model of a copy of the module, to be used beside this one."""
+        """Return an independent FlatModel of a deep copy of the module, with the same options."""
         return FlatModel(deepcopy(self.module), *self._options)
 
     @property
@@ -198,12 +210,12 @@ class FlatModel:
 
     @property
     def hidden(self) -> tuple[bool, ...]:
-        """Of each of ``segments``, whether it is among ``matrices``."""
+        """For each of ``segments``, whether it is a hidden matrix (named in ``matrices``)."""
         return tuple(segment.name in self.matrices for segment in self.segments)
 
     @property
     def plain(self) -> bool:
-        """Whether every tensor that travels is float32, and so a view of ``values``."""
+        """Whether all trainable parameters and averaged buffers are float32, and so views of ``values``."""
         return all(s.dtype == torch.float32 for s in (*self.segments, *self.buffer_segments))
 
     @property
@@ -215,14 +227,14 @@ class FlatModel:
 
     @torch.no_grad()
     def load(self, source: Tensor) -> None:
-        """Copies ``source`` (n,) float32 into the model."""
+        """Copy the float32 vector ``source`` (n,) into the model's parameters and averaged buffers."""
         self.require_joined()
         self.values.copy_(source)
         self.publish()
 
     @torch.no_grad()
     def publish(self) -> None:
-        """Writes what is not a view of ``values`` (half weights, integer counters) from it."""
+        """Copy ``values`` to the module's tensors that are not views of it, such as fp16 weights."""
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
             if segment.dtype != torch.float32:
                 parameter.copy_(segment.of(self.values))
@@ -233,8 +245,9 @@ class FlatModel:
 
     @torch.no_grad()
     def collect_buffers(self) -> None:
-        """Reads the averaged buffers that are no views of ``values`` back into it after local training: those
-        of other dtypes, and those that the module has replaced.
+        """Copy the averaged buffers that are not views of ``values`` back into it after local training.
+
+        These are the buffers of other dtypes, and those that the module has replaced with new tensors.
         """
         for segment, slot in self._statistics:
             view, tensor = segment.of(self.values), slot.tensor
@@ -243,7 +256,7 @@ class FlatModel:
 
     @torch.no_grad()
     def collect_grads(self) -> Tensor:
-        """Moves every parameter's ``.grad`` into ``grads`` (float32), zeros where there is none."""
+        """Move every parameter's ``.grad`` into ``grads`` and return it; a missing gradient gives zeros."""
         self.require_joined()
         self.has_grad = [parameter.grad is not None for parameter in self._parameters]
         for segment, parameter in zip(self.segments, self._parameters, strict=True):
@@ -256,19 +269,26 @@ class FlatModel:
         return self.grads
 
     def grads_by_parameter(self) -> list[Tensor | None]:
-        """Views of ``grads``; None, which torch's optimisers skip where zeros would let momentum go on, for a
-        parameter without one at the last :meth:`collect_grads` (``has_grad``) and zero since.
+        """Return one view of ``grads`` per parameter, or None for an unused parameter.
+
+        A parameter is unused if it had no gradient at the last :meth:`collect_grads` and its view is still
+        zero. torch's optimisers skip None, whereas with zeros their momentum would keep moving it.
         """
         parts = zip(self.segments, self.has_grad, strict=True)
         return [view if has or view.any() else None for s, has in parts for view in (s.of(self.grads),)]
 
     def clear_grads(self) -> None:
-        """Forgets every parameter's ``.grad`` so that the next backward pass writes instead of adding."""
+        """Set every parameter's ``.grad`` to None, so that the next backward pass does not accumulate."""
         for parameter in self._parameters:
             parameter.grad = None
 
     def require_joined(self) -> None:
-        """Raises :class:`ModelError` where the module no longer computes with ``values``."""
+        """Check that the module still uses the flat buffer and has not changed a constant buffer.
+
+        Raises:
+            ModelError: If a parameter was replaced, for example by ``load_state_dict(assign=True)`` or
+                ``module.double()``, or a buffer with the rule ``constant`` has changed.
+        """
         for slot, parameter, first_part, address in self._places:
             if slot.tensor is not parameter or first_part.data_ptr() != address:
                 raise ModelError(
@@ -280,19 +300,17 @@ class FlatModel:
             constant.require_unchanged()
 
     def keep_constants(self) -> None:
-        """Takes the constant buffers as they are now for what they are to stay."""
+        """Record the current values of the constant buffers as the reference for :meth:`require_joined`."""
         self._constants = [Constant(slot) for slot in self._unchanged]
 
     def local_state(self) -> dict[str, Tensor]:
-        """Copies of what a party keeps for itself between rounds: its personal parameters, and the buffers
-        whose rule is ``local``.
-        """
+        """Return copies of a party's own state: its personal parameters and its ``local`` buffers."""
         personal = {segment.name: segment.of(self.values).clone() for segment in self._personal_segments}
         return personal | {name: slot.tensor.detach().clone() for name, slot in self._local.items()}
 
     @torch.no_grad()
     def load_local_state(self, state: Mapping[str, Tensor]) -> None:
-        """Puts what a party keeps for itself (from :meth:`local_state`) back into the module."""
+        """Load a party's own state, as returned by :meth:`local_state`, into the module."""
         for segment in self._personal_segments:
             segment.of(self.values).copy_(state[segment.name])
         if self._personal_segments:
@@ -302,7 +320,7 @@ class FlatModel:
 
     @property
     def has_local_state(self) -> bool:
-        """Whether parties keep tensors for themselves; the same on all ranks that share the module."""
+        """Whether the model has personal parameters or ``local`` buffers; equal on all of a party's ranks."""
         return self._has_local_buffers or bool(self._personal_segments)
 
     @property
@@ -310,7 +328,7 @@ class FlatModel:
         return self.segments[len(self.shared_segments) :]
 
     def state_dict(self) -> dict[str, Tensor]:
-        """See :func:`tensors_of`."""
+        """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
         return tensors_of(self.module)
 
     @torch.no_grad()
@@ -332,21 +350,24 @@ class FlatModel:
             replace_tensors(self.module, moved)
 
     def frozen(self) -> dict[str, Tensor]:
-        """The parameters and buffers that neither train nor travel: the tensors themselves."""
+        """Return the frozen parameters and the constant buffers by name, without copying them."""
         parameters = {k: p for k, p in self.module.named_parameters() if not p.requires_grad}
         return {**parameters, **{slot.name: slot.tensor for slot in self._unchanged}}
 
     def why_left_out(self, *updates: Tensor) -> str:
-        """Which tensor of a party's ``updates``, (n,) each, holds a NaN or an infinity; if none, its loss."""
+        """Return the reason why a party with these ``updates``, each (n,), was excluded as not finite.
+
+        The text names the first tensor with a NaN or an infinity, and otherwise the party's loss.
+        """
         for update in updates:
             for segment in (*self.segments, *self.buffer_segments):
                 if not segment.of(update).isfinite().all():
                     return f"{segment.name} is not finite"
-        return f"its loss{' or a part of its own' if self.has_local_state else ''} is not finite"
+        return f"its loss{' or its local state' if self.has_local_state else ''} is not finite"
 
 
 def tensors_of(module: nn.Module) -> dict[str, Tensor]:
-    """The tensors of the module's own ``state_dict``, without what its get_extra_state returns."""
+    """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
     return {k: v for k, v in module.state_dict().items() if isinstance(v, Tensor)}
 
 
@@ -354,8 +375,8 @@ def _check_rules(rules: Mapping[str, Rule], module: nn.Module) -> None:
     names = [name for name, _ in module.named_buffers()]
     for pattern in rules:
         if not any(fnmatchcase(name, pattern) for name in names):
-            there = ", ".join(names) or "none"
-            raise ModelError(f"buffer rule {pattern!r} matches no buffer of the model (buffers: {there})")
+            available = ", ".join(names) or "none"
+            raise ModelError(f"buffer rule {pattern!r} matches no buffer of the model (buffers: {available})")
 
 
 def personal_names(patterns: Sequence[str], module: nn.Module) -> frozenset[str]:
@@ -396,11 +417,11 @@ def _check_tensors(
             raise ModelError(f"{name} is on the meta device and has no values; load or initialise it first")
         if tensor.layout != torch.strided or tensor.is_quantized:
             raise ModelError(
-                f"{name} is sparse or quantised, which cannot be carried; make it a dense tensor"
+                f"{name} is sparse or quantised, which the flat buffer cannot store; make it dense"
             )
         if tensor.is_complex() and name not in constants:
             raise ModelError(
-                f"{name} is {tensor.dtype} and changes in training, which float32 cannot carry; hold its "
+                f"{name} is {tensor.dtype} and changes in training, but the flat buffer is float32; keep its "
                 "real and imaginary parts instead (torch.view_as_real)"
             )
 

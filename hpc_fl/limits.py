@@ -1,4 +1,4 @@
-"""Numbers within limits, as types for options: configurations and specifications are checked against them."""
+"""Bounded number types, with which pydantic validates configuration options."""
 
 from typing import Annotated
 

@@ -1,8 +1,8 @@
-"""Random numbers that are a function of a key and a position: any of them can be made alone, in any order.
+"""Counter-based random numbers: each is a function of a key and a position, so any subset can be drawn.
 
-Integer arithmetic up to the last scaling, so that every machine and instruction set makes the same bits. The
-mixer is the output function of SplitMix64 (Steele, Lea, Flood: Fast Splittable Pseudorandom Number
-Generators, OOPSLA 2014).
+All arithmetic before the final scaling is on integers, so the results are bitwise identical on every machine
+and instruction set. The hash is the output function of SplitMix64 (Steele, Lea, Flood: Fast Splittable
+Pseudorandom Number Generators, OOPSLA 2014).
 """
 
 from functools import lru_cache
@@ -24,7 +24,7 @@ _LOW: Final = np.uint64(0xFFFFFFFF)
 
 
 def key(*names: int) -> int:
-    """A 64-bit key for the stream named by these integers; their order counts."""
+    """Hash a sequence of integers, such as (seed, round, party), into the 64-bit key of a random stream."""
     state = 0
     for name in names:
         state = (state + _GOLDEN + (name & _MASK)) & _MASK
@@ -35,17 +35,17 @@ def key(*names: int) -> int:
 
 
 def extend_keys(keys: Words, names: Int64Array) -> Words:
-    """``key(*before, name)`` for arrays: ``keys`` are the keys of ``before``; the two broadcast."""
+    """Return ``key(*prefix, name)`` elementwise, given ``keys`` = ``key(*prefix)``; the arrays broadcast."""
     return mix_in_place(keys + _STEP + names.astype(np.uint64))
 
 
 def mix(z: Words) -> Words:
-    """The mixer on an array of any shape (a new array)."""
+    """Return the SplitMix64 hash of each element as a new array."""
     return mix_in_place(z.copy())
 
 
 def mix_in_place(z: Words) -> Words:
-    """The mixer on the caller's own array, which it gives back."""
+    """Replace each element of ``z`` with its SplitMix64 hash, and return ``z``."""
     for shift, factor in _MIX:
         z ^= z >> np.uint64(shift)
         z *= np.uint64(factor)
@@ -54,13 +54,13 @@ def mix_in_place(z: Words) -> Words:
 
 
 def words(stream: int, rows: Int64Array, columns: int) -> Words:
-    """Uniform 64-bit words of shape (len(rows), columns)."""
+    """Return uniform random uint64 of shape (len(rows), columns): the given rows of the keyed ``stream``."""
     start = mix((rows.astype(np.uint64) + np.uint64(1)) * _STEP + np.uint64(stream))
     return columns_of(start, columns)
 
 
 def columns_of(keys: Words, columns: int) -> Words:
-    """Uniform 64-bit words of shape (len(keys), columns): row i depends on keys[i] alone."""
+    """Return uniform random uint64 of shape (len(keys), columns); row i depends only on ``keys[i]``."""
     return mix_in_place(keys[:, None] + _offsets(columns))
 
 
@@ -70,16 +70,16 @@ def _offsets(columns: int) -> Words:
 
 
 def below(bound: int, stream: int, rows: Int64Array, columns: int) -> Int64Array:
-    """Uniform integers in 0..bound-1 (bound < 2^32) of shape (len(rows), columns)."""
+    """Return uniform random integers in [0, bound) of shape (len(rows), columns), for bound < 2^32."""
     high = words(stream, rows, columns) >> np.uint64(32)
     return ((high * np.uint64(bound)) >> np.uint64(32)).astype(np.int64)
 
 
 def normal(stream: int, rows: Int64Array, columns: int) -> Float32Array:
-    """Float32 of mean 0 and variance 1, shape (len(rows), columns): the scaled sum of four uniform 16-bit
-    numbers.
+    """Return approximately standard normal float32 numbers of shape (len(rows), columns).
 
-    Close to a Gaussian within three deviations, and never beyond 3.47 (Irwin and Hall).
+    Each is the scaled sum of four uniform 16-bit numbers (the Irwin-Hall distribution). It has mean 0 and
+    variance 1, is close to a Gaussian within three standard deviations, and never exceeds 3.47 in magnitude.
     """
     bits = words(stream, rows, columns)
     sums = bits & _PAIRS

@@ -1,6 +1,4 @@
-"""Where a module holds its tensors, which of them a rank trains, and whether those that are to stay as they
-are do.
-"""
+"""Access a module's tensors by name, track which of them a rank trains, and detect changed constants."""
 
 from __future__ import annotations
 
@@ -20,24 +18,24 @@ LARGE_BUFFER: Final = 1 << 16
 
 
 class Share(Protocol):
-    """What a rank trains of a module whose other layers are on other ranks."""
+    """The part of a module that this rank trains when the other layers are on other ranks."""
 
     @property
     def ranks(self) -> int:
-        """How many share the module."""
+        """The number of ranks that share the module."""
 
     def holds(self, name: str) -> bool:
-        """Whether the parameter or buffer of that name is trained on this rank."""
+        """Return whether this rank trains the named parameter or buffer."""
 
     def together(self, x: Tensor) -> Tensor:
-        """The sum of ``x`` over the ranks that share the module, each of which must call it."""
+        """Return the sum of ``x`` over the ranks that share the module. Every rank must call this."""
 
     def gather(self) -> None:
-        """Brings the module's tensors up to date on all of these ranks, each of which must call it."""
+        """Update this rank's copies of the tensors that other ranks train. Every rank must call this."""
 
 
 class Whole:
-    """All of it: nothing is shared."""
+    """The :class:`Share` of a rank that trains the whole module alone."""
 
     ranks = 1
 
@@ -52,7 +50,7 @@ class Whole:
 
 
 class Slot:
-    """Where a module holds a tensor: it may put another one there at any time."""
+    """A reference to a module's parameter or buffer by name, which stays valid if the tensor is replaced."""
 
     __slots__ = ("_key", "_registry", "name")
 
@@ -114,8 +112,10 @@ def _refresh_weight_list(layer: nn.RNNBase) -> None:
 
 
 class Constant:
-    """A buffer that stays as it is. What says so at once is torch's count of changes; where that has grown,
-    the contents decide, as some modules write the same values again and again.
+    """A watcher that detects changes to a buffer that must stay constant.
+
+    The tensor's version counter is checked first. If it has advanced, a checksum of the contents decides,
+    because some modules rewrite the same values in every pass.
     """
 
     def __init__(self, slot: Slot) -> None:
@@ -123,14 +123,15 @@ class Constant:
         self._digest = _digest(slot.tensor)
 
     def require_unchanged(self) -> None:
+        """Raise ModelError if the buffer's contents differ from those at construction."""
         tensor = self.slot.tensor
         version = _version(tensor)
         if tensor is self._tensor and version == self._version:
             return
         if _digest(tensor) != self._digest:
             raise ModelError(
-                f"buffer {self.slot.name} has changed, though the model's first pass left it as it was: say "
-                "how parties share it by training.buffers, or FlatModel's rules: "
+                f"buffer {self.slot.name} has changed, but it is treated as constant because the model's "
+                "first pass did not change it. Give it a rule in training.buffers or FlatModel's rules: "
                 f"{{{self.slot.name}: mean}}, or local"
             )
         self._tensor, self._version = tensor, version
@@ -145,16 +146,14 @@ def _digest(tensor: Tensor) -> int:
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
-    """The contents of a tensor of any dtype, shape and strides as uint8, one after the other; a copy where it
-    is not contiguous.
-    """
+    """Return any tensor's bytes as a flat uint8 tensor: a view if it is contiguous, otherwise a copy."""
     whole = tensor.detach().contiguous()
     # flatten() would keep whatever stride a dimension of one element has, and view() needs a stride of 1.
     return whole.as_strided((whole.numel(),), (1,)).view(torch.uint8)
 
 
 def running_statistics(module: nn.Module) -> set[str]:
-    """The names of the buffers that torch's own normalisation layers change in training."""
+    """Return the names of the running-statistics buffers of torch's own normalisation layers."""
     return {
         f"{name}.{key}" if name else key
         for name, layer in module.named_modules()
@@ -164,6 +163,6 @@ def running_statistics(module: nn.Module) -> set[str]:
 
 
 def fitting_input(module: nn.Module, x: Tensor) -> Tensor:
-    """``x`` in the dtype of the module's first parameter; integers as they are."""
+    """Cast floating-point ``x`` to the dtype of the module's first parameter; leave other dtypes alone."""
     dtype = next(module.parameters()).dtype
     return x.to(dtype) if x.is_floating_point() else x

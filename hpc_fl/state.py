@@ -1,6 +1,4 @@
-"""What must go into a checkpoint: tensors by name, of one object or by party, put together under the names of
-their owners and taken apart again.
-"""
+"""Merge the named tensors of several components into one dict for a checkpoint, and split them again."""
 
 from __future__ import annotations
 
@@ -12,29 +10,30 @@ State = Mapping[str, Tensor]
 """Tensors by name."""
 
 PartyStates = dict[int, dict[str, Tensor]]
-"""What the parties hosted on this rank keep, by party id and name."""
+"""The state of the parties hosted on this rank, by party id and tensor name."""
 
 
 def flatten_state(parts: Mapping[str, State]) -> dict[str, Tensor]:
-    """The tensors of all ``parts``, each named PART.NAME."""
-    return {f"{part}.{name}": tensor for part, of in parts.items() for name, tensor in of.items()}
+    """Merge the states of all ``parts`` into one dict whose keys are ``PART.NAME``."""
+    return {f"{part}.{name}": tensor for part, state in parts.items() for name, tensor in state.items()}
 
 
 def substate(state: State, part: str) -> dict[str, Tensor]:
-    """The inverse of :func:`flatten_state` for one part; empty where it has none."""
+    """Return the tensors whose names start with ``PART.``, without that prefix; see :func:`flatten_state`."""
     prefix = f"{part}."
     return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
 
 
 def flatten_party_states(parts: Mapping[str, PartyStates]) -> PartyStates:
-    """:func:`flatten_state` for each party that some part has a state of."""
-    parties = sorted({party for of in parts.values() for party in of})
+    """Apply :func:`flatten_state` to each party that has state in any of ``parts``."""
+    parties = sorted({party for states in parts.values() for party in states})
     return {
-        party: flatten_state({part: of.get(party, {}) for part, of in parts.items()}) for party in parties
+        party: flatten_state({part: states.get(party, {}) for part, states in parts.items()})
+        for party in parties
     }
 
 
 def party_substates(states: PartyStates, part: str) -> PartyStates:
-    """:func:`substate` for each party; those that have none are absent."""
+    """Apply :func:`substate` to each party, omitting the parties that have no state for ``part``."""
     found = {party: substate(state, part) for party, state in states.items()}
     return {party: state for party, state in found.items() if state}

@@ -19,11 +19,25 @@ def cnn(
     hidden: int = 128,
     dropout: float = 0.0,
 ) -> nn.Module:
-    """x float32 (b, channels, height, width) -> logits (b, classes).
+    """Build a small convolutional network that maps images (b, channels, height, width) to logits.
 
-    A convolution and a ReLU for each of `channels`, max-pooling by 2, a hidden layer with a ReLU, the output;
-    dropout before the hidden layer and before the output where it is not 0. Raises ModelError where x is no
-    image, where nothing would be left of it after the pooling, or where a size makes no sense.
+    The layers are a convolution and a ReLU for each of ``channels``, 2x2 max-pooling, one hidden layer with a
+    ReLU, and the output layer.
+
+    Args:
+        input_shape: The shape of one image: (channels, height, width).
+        classes: The number of outputs.
+        channels: The output channels of each convolution.
+        kernel: The kernel size of the convolutions.
+        padding: The zero padding of the convolutions.
+        hidden: The width of the hidden layer.
+        dropout: The dropout probability before the hidden layer and before the output layer.
+
+    Returns:
+        A module whose output has the shape (b, classes).
+
+    Raises:
+        ModelError: If the samples are not images or are too small to pool, or an option is out of range.
     """
     check_image("cnn", input_shape)
     check_outputs(classes)
@@ -45,11 +59,11 @@ def cnn(
 
 
 def _pooled(size: int, convolutions: int, kernel: int, padding: int) -> int:
-    """Pixels along one side after the convolutions and the pooling; ModelError where none would be left."""
-    loss = convolutions * (kernel - 1 - 2 * padding)
-    if size - loss < 2:
+    """Return an image side's length after the convolutions and pooling; raise ModelError if it is 0."""
+    lost = convolutions * (kernel - 1 - 2 * padding)
+    if size - lost < 2:
         raise ModelError(
-            f"cnn: {convolutions} convolutions of kernel={kernel}, padding={padding} leave {size - loss} of "
-            f"{size} pixels, pooling needs 2: use images of {loss + 2} pixels a side or more, or more padding"
+            f"cnn: {convolutions} convolutions of kernel={kernel}, padding={padding} leave {size - lost} of "
+            f"{size} pixels, pooling needs 2: use images of {lost + 2} pixels a side or more, or more padding"
         )
-    return (size - loss) // 2
+    return (size - lost) // 2

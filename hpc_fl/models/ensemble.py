@@ -1,4 +1,4 @@
-"""Many models as one, which gives the mean of their outputs or counts their votes."""
+"""An ensemble of models that averages their outputs or counts their votes."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ Combine = Literal["mean", "vote"]
 
 
 def ballot(outputs: Tensor, combine: Combine) -> Tensor:
-    """What one model adds to the sum for ``outputs`` (..., C): themselves, or a 1 for the largest."""
+    """Return one member's contribution: its ``outputs`` (..., C), or their one-hot argmax for "vote"."""
     if combine == "mean":
         return outputs
     return F.one_hot(outputs.argmax(-1), outputs.shape[-1]).to(outputs.dtype)
 
 
 def verdict(ballots: Tensor, members: int, combine: Combine) -> Tensor:
-    """What so many ``members`` give together: the mean, or the logarithm of each class's share of the votes,
-    each class having one more than were cast for it.
+    """Turn the sum of all members' contributions into the ensemble's output.
+
+    This is the mean output, or for "vote" the logarithm of each class's vote share with add-one smoothing.
     """
     if combine == "mean":
         return ballots / members
@@ -32,7 +33,13 @@ def verdict(ballots: Tensor, members: int, combine: Combine) -> Tensor:
 
 
 class EnsembleModule(nn.Module):
-    """``members``: modules by name, of which each sees every sample."""
+    """A module that runs every member on the input and combines their outputs.
+
+    Args:
+        members: The member modules by name.
+        combine: "mean" averages the outputs. "vote" returns the logarithm of each class's share of the votes,
+            with add-one smoothing.
+    """
 
     def __init__(self, members: Mapping[str, nn.Module], combine: Combine = "mean") -> None:
         super().__init__()
@@ -48,9 +55,14 @@ class EnsembleModule(nn.Module):
 
     @classmethod
     def load(cls, file: Path | str, make: Callable[[], nn.Module]) -> EnsembleModule:
-        """What ``hpc-fl export`` has written; ``make`` gives a module like those that were trained."""
+        """Load an ensemble that ``hpc-fl export`` wrote.
+
+        Args:
+            file: The exported file.
+            make: A function that builds one member with the architecture that was trained.
+        """
         state = load_weights(file)
         names = dict.fromkeys(key.split(".")[1] for key in state if key.startswith("members."))
-        made = cls({name: make() for name in names})
-        made.load_state_dict(state)
-        return made
+        ensemble = cls({name: make() for name in names})
+        ensemble.load_state_dict(state)
+        return ensemble

@@ -1,4 +1,4 @@
-"""Which of a module's parameters are hidden matrices, for optimisers that are made for these alone."""
+"""Find the weight matrices of a module's hidden layers, for optimisers such as Muon."""
 
 from typing import Final
 
@@ -9,25 +9,25 @@ from torch.autograd.graph import Node
 from hpc_fl.slots import fitting_input
 
 _NO_MATRICES: Final = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm)
-"""Layers whose weights multiply element by element, or are looked up."""
+"""Layers whose weights are looked up or multiplied elementwise."""
 
 _PRODUCTS: Final = ("mmBackward", "MmBackward", "LinearBackward")
-"""In the names by which autograd knows matrix products: AddmmBackward0, say."""
+"""Substrings of the names of autograd's matrix-product nodes, such as AddmmBackward0."""
 
 
 def hidden_matrices(module: nn.Module, x: Tensor) -> frozenset[str]:
-    """The names of the trainable weights that ``torch.optim.Muon`` is made for: two-dimensional parameters
-    with "weight" in their own name (``weight``, ``in_proj_weight``, ``weight_hh_l0``), none of one row or
-    column, but for
+    """Return the names of the hidden weight matrices, which ``torch.optim.Muon`` is designed to update.
 
-    - embeddings, and what is tied to one,
-    - the layer that makes the outputs: the last matrix on the way to them, of each head where there are
-      several.
+    These are the trainable two-dimensional parameters with more than one row and column and with "weight" in
+    their own name (``weight``, ``in_proj_weight``, ``weight_hh_l0``). Embeddings, weights tied to them, and
+    the output layer (the last matrix before the outputs, in each head) are excluded.
 
-    ``x``: samples (b, ...), which go through the module once, in evaluation mode.
+    Args:
+        module: The module to inspect.
+        x: A batch (b, ...), which is passed through the module once in evaluation mode.
     """
     training, parameters = module.training, dict(module.named_parameters())
-    # A frozen output layer is one, too, so all of them enter autograd's graph.
+    # Unfreeze everything for this pass, so that a frozen output layer also appears in the autograd graph.
     frozen = [p for p in parameters.values() if p.is_floating_point() and not p.requires_grad]
     with torch.enable_grad():
         for p in frozen:
@@ -37,33 +37,33 @@ def hidden_matrices(module: nn.Module, x: Tensor) -> frozenset[str]:
         p.requires_grad = False
     module.train(training)
     layers = (layer for layer in module.modules() if isinstance(layer, _NO_MATRICES))
-    other = _last_factors(outputs) | {id(p) for layer in layers for p in layer.parameters(recurse=False)}
+    excluded = _last_factors(outputs) | {id(p) for layer in layers for p in layer.parameters(recurse=False)}
     return frozenset(
         name
         for name, p in parameters.items()
         if p.requires_grad and p.dim() == 2 and min(p.shape) > 1
-        if "weight" in name.rpartition(".")[2] and id(p) not in other
+        if "weight" in name.rpartition(".")[2] and id(p) not in excluded
     )
 
 
 def _last_factors(outputs: Tensor) -> set[int]:
-    """The ids of the leaves that are factors of a matrix product after which no other such product comes."""
-    found, seen, ways = set[int](), set[object](), [outputs.grad_fn]
-    while ways:
-        node = ways.pop()
+    """Return the ids of the parameters in the last matrix product on each path to ``outputs``."""
+    found, seen, pending = set[int](), set[object](), [outputs.grad_fn]
+    while pending:
+        node = pending.pop()
         if node is None or node in seen:
             continue
         seen.add(node)
-        before = [one for one, _ in node.next_functions]
+        parents = [one for one, _ in node.next_functions]
         product = any(kind in node.name() for kind in _PRODUCTS)
-        factors = {id(leaf) for one in before if (leaf := _leaf(one)) is not None} if product else set()
+        factors = {id(leaf) for one in parents if (leaf := _leaf(one)) is not None} if product else set()
         found |= factors
-        ways += [] if factors else before
+        pending += [] if factors else parents
     return found
 
 
 def _leaf(node: Node | None) -> Tensor | None:
-    """The leaf that becomes the result of ``node`` without any other: transposed, or cast."""
+    """Return the leaf tensor that reaches ``node`` through unary operations alone, such as a transpose."""
     while node is not None and len(node.next_functions) == 1:
         node = node.next_functions[0][0]
     return getattr(node, "variable", None)

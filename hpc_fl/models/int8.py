@@ -1,4 +1,4 @@
-"""Weights of 8 bits: a quarter of the bytes of a model's file."""
+"""Quantise weights to int8, which makes a float32 model file about four times smaller, and load them."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,30 +9,32 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 _SCALE: Final = ".scale"
-_MOST: Final = 127
+_INT8_MAX: Final = 127
 
 
 def quantize_int8(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Every float tensor of two or more dimensions as int8, with a ``NAME.scale`` (rows, 1, ...) that makes
-    it what it was, to half a step of its row's largest value / 127. Others stay as they are.
+    """Quantise each floating-point tensor of two or more dimensions to int8, with one scale per row.
+
+    The scale is the row's largest magnitude / 127, and the error is at most half of it. It is stored as
+    ``NAME.scale`` with the shape (rows, 1, ...). Other tensors are returned unchanged.
     """
-    found = {}
+    quantized = {}
     for name, tensor in state.items():
         if tensor.dim() < 2 or not tensor.is_floating_point():
-            found[name] = tensor
+            quantized[name] = tensor
             continue
         rows = tensor.float()
-        scale = rows.abs().amax(tuple(range(1, rows.dim())), keepdim=True) / _MOST
-        found[name] = (rows / scale.clamp(min=torch.finfo(torch.float32).tiny)).round().to(torch.int8)
-        found[name + _SCALE] = scale
-    return found
+        scale = rows.abs().amax(tuple(range(1, rows.dim())), keepdim=True) / _INT8_MAX
+        quantized[name] = (rows / scale.clamp(min=torch.finfo(torch.float32).tiny)).round().to(torch.int8)
+        quantized[name + _SCALE] = scale
+    return quantized
 
 
 def load_weights(file: Path | str) -> dict[str, Tensor]:
-    """What ``module.load_state_dict`` takes, from a file that ``hpc-fl export`` wrote, of 8 bits or not."""
+    """Load a ``state_dict`` from a file that ``hpc-fl export`` wrote, dequantising int8 tensors."""
     path = Path(file)
     state = torch.load(path, weights_only=True) if path.suffix == ".pt" else load_file(path)
-    small = [name for name, tensor in state.items() if tensor.dtype == torch.int8 and name + _SCALE in state]
-    for name in small:  # other parameters may be called scale, too
+    int8 = [name for name, tensor in state.items() if tensor.dtype == torch.int8 and name + _SCALE in state]
+    for name in int8:  # ordinary parameters may also be named "scale"
         state[name] = state[name] * state.pop(name + _SCALE)
     return dict(state)

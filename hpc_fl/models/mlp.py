@@ -10,15 +10,32 @@ from hpc_fl.models.checks import check_outputs, check_widths
 
 
 def mlp(input_shape: tuple[int, ...], classes: int, *, hidden: Sequence[int] = (64,)) -> nn.Module:
-    """x float32 (b, *input_shape), flattened -> logits (b, classes), with a ReLU after each hidden layer."""
+    """Build a multi-layer perceptron that flattens its input and has a ReLU after each hidden layer.
+
+    Args:
+        input_shape: The shape of one sample.
+        classes: The number of outputs.
+        hidden: The width of each hidden layer.
+
+    Returns:
+        A module that maps float32 (b, *input_shape) to logits (b, classes).
+
+    Raises:
+        ModelError: If ``classes`` or a width is less than 1.
+    """
     check_outputs(classes)
     check_widths("hidden", hidden)
     layers: list[nn.Module] = [nn.Flatten()]
-    for width, wider in pairwise((prod(input_shape), *hidden)):
-        layers += [nn.Linear(width, wider), nn.ReLU()]
+    for inputs, outputs in pairwise((prod(input_shape), *hidden)):
+        layers += [nn.Linear(inputs, outputs), nn.ReLU()]
     return nn.Sequential(*layers, nn.Linear((prod(input_shape), *hidden)[-1], classes))
 
 
 def logistic(input_shape: tuple[int, ...], classes: int) -> nn.Module:
-    """Multinomial logistic regression; with one output, linear regression."""
+    """Build a multinomial logistic regression, or a linear regression if ``classes`` is 1.
+
+    Args:
+        input_shape: The shape of one sample, which is flattened.
+        classes: The number of outputs.
+    """
     return mlp(input_shape, classes, hidden=())

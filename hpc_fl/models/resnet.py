@@ -17,24 +17,32 @@ from hpc_fl.errors import ModelError
 from hpc_fl.models.checks import check_image, check_outputs, check_widths
 
 _BLOCKS_PER_STAGE: Final = 2
-_MOST_GROUPS: Final = 32
+_MAX_GROUPS: Final = 32
 
 
 NORMS: Final[dict[str, Callable[[int], nn.Module]]] = {
     "batch": nn.BatchNorm2d,
-    "group": lambda channels: nn.GroupNorm(gcd(_MOST_GROUPS, channels), channels),
+    "group": lambda channels: nn.GroupNorm(gcd(_MAX_GROUPS, channels), channels),
 }
 
 
 def resnet18(
     input_shape: tuple[int, ...], classes: int, *, norm: str = "batch", width: int = 64
 ) -> nn.Module:
-    """x float32 (b, channels, height, width) -> logits (b, classes); four stages of width, 2, 4 and 8 times
-    width.
+    """Build a ResNet-18 for small images.
 
-    norm: "batch", or "group" (32 groups, fewer where 32 does not divide the channels), which torch.func.vmap
-    needs in training since batch normalisation updates its statistics in place. Raises ModelError for an
-    unknown norm, samples that are no images, or sizes below 1.
+    Args:
+        input_shape: The shape of one image: (channels, height, width).
+        classes: The number of outputs.
+        norm: "batch", or "group" (32 groups, or fewer if 32 does not divide the channels). Training under
+            ``torch.func.vmap`` needs "group", because BatchNorm updates its statistics in place.
+        width: The channels of the first of four stages. Each later stage doubles them.
+
+    Returns:
+        A module that maps float32 (b, channels, height, width) to logits (b, classes).
+
+    Raises:
+        ModelError: If ``norm`` is unknown, the samples are not images, or a size is less than 1.
     """
     check_image("resnet18", input_shape)
     check_outputs(classes)

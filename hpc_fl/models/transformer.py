@@ -12,10 +12,10 @@ from torch.nn import functional
 from hpc_fl.errors import ModelError
 from hpc_fl.models.checks import check_outputs, check_widths
 
-_DEVIATION: Final = 0.02
+_INIT_STD: Final = 0.02
 
-# Under vmap on CPUs the fused attention runs the parties one by one, with a warning; a plain one, batched
-# over them, takes 20% to 40% longer (10 parties, T = 128 and 32).
+# Under vmap on CPUs, fused attention warns that it runs the parties one by one. Unfused attention, batched
+# over the parties, still takes 20% to 40% longer (10 parties, T = 128 and 32).
 warnings.filterwarnings("ignore", message=".*batching rule for aten::_scaled_dot_product")
 
 
@@ -30,11 +30,23 @@ def transformer(
     context: int | None = None,
     tied: bool = True,
 ) -> nn.Module:
-    """x int64 tokens (b, T) -> logits (b, T, vocabulary); position t sees the tokens up to t.
+    """Build a GPT-2-style causal language model, which also runs under ``torch.func.vmap``.
 
-    vocabulary: None takes `classes`. context: the longest T; None takes input_shape[0]. tied: the output
-    layer is the transposed embedding. Runs under torch.func.vmap. Raises ModelError where the sizes do not
-    fit.
+    Args:
+        input_shape: The shape of one sample: (length,).
+        classes: The number of distinct tokens in the data.
+        vocabulary: The size of the embedding table. The default is ``classes``.
+        width: The embedding dimension, a multiple of ``heads``.
+        depth: The number of blocks.
+        heads: The number of attention heads.
+        context: The longest sequence. The default is the samples' length.
+        tied: Whether the output layer shares the token embedding's weights.
+
+    Returns:
+        A module that maps int64 tokens (b, T) to logits (b, T, vocabulary).
+
+    Raises:
+        ModelError: If the sizes contradict each other or are too small for the data.
     """
     vocabulary = classes if vocabulary is None else vocabulary
     if len(input_shape) != 1:
@@ -78,13 +90,13 @@ class _Transformer(nn.Module):
     def _initialise(self, depth: int) -> None:
         for module in self.modules():
             if isinstance(module, nn.Linear | nn.Embedding):
-                nn.init.normal_(module.weight, std=_DEVIATION)
+                nn.init.normal_(module.weight, std=_INIT_STD)
             if isinstance(module, nn.Linear) and module.bias is not None:
                 nn.init.zeros_(module.bias)
         for block in self.blocks:
             assert isinstance(block, _Block)
             for layer in (block.attention.output, block.contract):
-                nn.init.normal_(layer.weight, std=_DEVIATION * (2 * depth) ** -0.5)
+                nn.init.normal_(layer.weight, std=_INIT_STD * (2 * depth) ** -0.5)
 
 
 class _Block(nn.Module):

@@ -5,9 +5,14 @@ random generators advance as usual and data-dependent initialisers work, but old
 parameter keeps only the steps that produce it, which are replayed whenever its value is needed.
 """
 
-from hpc_fl.models.deferred.build import build_deferred as build_deferred
-from hpc_fl.models.deferred.build import deferred_tensors as deferred_tensors
-from hpc_fl.models.deferred.build import host_bytes as host_bytes
-from hpc_fl.models.deferred.build import host_memory_reason as host_memory_reason
-from hpc_fl.models.deferred.tensor import DeferredTensor as DeferredTensor
-from hpc_fl.models.deferred.tensor import materialize as materialize
+from hpc_fl.models.deferred.build import build_deferred, deferred_tensors, host_bytes, host_memory_reason
+from hpc_fl.models.deferred.tensor import DeferredTensor, materialize
+
+__all__ = [
+    "DeferredTensor",
+    "build_deferred",
+    "deferred_tensors",
+    "host_bytes",
+    "host_memory_reason",
+    "materialize",
+]

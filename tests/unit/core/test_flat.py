@@ -69,7 +69,7 @@ def test_tied_weights_count_once() -> None:
     assert flat.collect_grads().shape == (15,)
 
 
-def test_frozen_parameters_stay_and_do_not_travel() -> None:
+def test_frozen_parameters_are_unchanged_and_not_sent() -> None:
     module = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
     weight = module.get_parameter("0.weight").requires_grad_(False)
     frozen = weight.detach().clone()
@@ -133,7 +133,7 @@ def test_what_a_float32_buffer_cannot_hold_is_refused() -> None:
     with pytest.raises(ModelError, match="no trainable parameter"):
         FlatModel(nn.ReLU())
     module = nn.ParameterList([torch.zeros(2, dtype=torch.complex64)])
-    with pytest.raises(ModelError, match="float32 cannot carry"):
+    with pytest.raises(ModelError, match="the flat buffer is float32"):
         FlatModel(module)
 
 

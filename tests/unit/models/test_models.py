@@ -1,4 +1,4 @@
-"""Laws of the models: shapes, published sizes, gradients, determinism, vmap, causality, clear refusals."""
+"""Properties of the built-in models: shapes, sizes, gradients, determinism, vmap, causality and errors."""
 
 import warnings
 from collections.abc import Callable
@@ -60,7 +60,7 @@ def test_logits_have_one_row_per_label(name: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_the_seed_makes_the_parameters(name: str) -> None:
+def test_the_seed_determines_the_parameters(name: str) -> None:
     made = []
     for _ in range(2):
         torch.manual_seed(7)
@@ -78,7 +78,7 @@ def test_every_parameter_gets_a_gradient(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_parties_at_once_under_vmap_are_parties_one_by_one(name: str) -> None:
+def test_vmap_over_parties_matches_a_loop(name: str) -> None:
     # In float64: normalised groups of two channels magnify rounding.
     torch.manual_seed(0)
     model, parties = MODELS[name]().double(), 3
@@ -98,7 +98,7 @@ def test_parties_at_once_under_vmap_are_parties_one_by_one(name: str) -> None:
             torch.testing.assert_close(together[key][party], value)
 
 
-def test_an_untrained_model_is_undecided() -> None:
+def test_untrained_transformer_predicts_nearly_uniformly() -> None:
     torch.manual_seed(0)
     logits = transformer((6,), 50)(torch.randint(50, (4, 6)))
     assert (
@@ -107,7 +107,7 @@ def test_an_untrained_model_is_undecided() -> None:
     )
 
 
-def test_published_sizes() -> None:
+def test_parameter_counts_match_published_models() -> None:
     assert count(logistic((1, 28, 28), 10)) == 7850
     assert count(cnn((3, 32, 32), 10)) == 1_626_442
     assert count(resnet18((3, 32, 32), 10)) == 11_173_962
@@ -128,7 +128,7 @@ def test_dropout_acts_in_training_only() -> None:
     assert torch.equal(model(x), model(x))
 
 
-def test_a_token_changes_no_logits_before_it() -> None:
+def test_transformer_is_causal() -> None:
     torch.manual_seed(0)
     model = transformer((6,), 5, width=8, heads=2)
     x = torch.randint(5, (2, 6))
