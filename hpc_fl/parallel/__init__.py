@@ -1,4 +1,5 @@
-"""One party's model over several devices."""
+"""Pipeline parallelism and tensor parallelism: one party's model split over several devices and ranks."""
 
-from hpc_fl.parallel.split import Split as Split
-from hpc_fl.parallel.split import split as split
+from hpc_fl.parallel.split import Split, split
+
+__all__ = ["Split", "split"]

@@ -1,4 +1,4 @@
-"""Where to cut a chain of layers so that the slowest stage is as fast as it can be."""
+"""Partition a chain of layers into pipeline stages so that the slowest stage is as fast as possible."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -8,8 +8,8 @@ from typing import Final
 
 from hpc_fl.errors import ModelError
 
-_EXACT: Final = 1e-9
-"""Relative: how near the slowest stage is to the best possible."""
+_TOLERANCE: Final = 1e-9
+"""The relative precision to which the slowest stage's time is minimised."""
 
 
 def balance(
@@ -20,54 +20,64 @@ def balance(
     memory: Sequence[Sequence[float]] | None = None,
     limits: Sequence[float] | None = None,
 ) -> tuple[int, ...]:
-    """The ends of the stages, (stages,): stage s holds the layers from the end of the one before it to its
-    own.
+    """Choose the stage boundaries that minimise the time of the slowest stage within memory limits.
 
-    ``seconds`` (n,): of each layer; ``speeds`` (stages,): how much faster each stage's device is. ``memory``
-    (stages, n): the bytes that a layer takes in each stage, ``limits`` (stages,): the bytes that there are.
+    Among the optimal partitions, the result has the most even stages. A stage is empty only if it must be.
 
-    The result has the smallest possible time of the slowest stage. Of all such results it is one whose stages
-    are as even as they can be; a stage is empty only where it has to be. Raises :class:`ModelError` where the
-    layers do not fit, or are fewer than the stages.
+    Args:
+        seconds: The time of each of the n layers.
+        stages: The number of stages.
+        speeds: The relative speed of each stage's device.
+        memory: The bytes that each layer would take in each stage, of shape (stages, n).
+        limits: The bytes available to each stage.
+
+    Returns:
+        For each stage, the index after its last layer.
+
+    Raises:
+        ModelError: If the layers do not fit, or there are fewer layers than stages.
     """
     n = len(seconds)
     if n < stages:
         raise ModelError(f"{stages} stages for {n} layers that can be separated: use {n} stages at most")
-    speeds, times = speeds or [1.0] * stages, _sums(seconds)
-    limits, held = limits or [inf] * stages, [_sums(of) for of in memory or [seconds] * stages]
+    speeds, times = speeds or [1.0] * stages, _prefix_sums(seconds)
+    limits, memory_sums = (
+        limits or [inf] * stages,
+        [_prefix_sums(row) for row in memory or [seconds] * stages],
+    )
 
-    def reached(slowest: float) -> list[int]:
-        """The layers that the first 0, 1, 2, ... stages hold at most, if none takes longer than that."""
+    def greedy_ends(slowest: float) -> list[int]:
+        """Return how many layers the first 0, 1, 2, ... stages can hold if none exceeds ``slowest``."""
         ends = [0]
-        for speed, limit, sums in zip(speeds, limits, held, strict=True):
+        for speed, limit, sums in zip(speeds, limits, memory_sums, strict=True):
             in_time = bisect_right(times, times[ends[-1]] + slowest * speed)
             ends.append(min(in_time, bisect_right(sums, sums[ends[-1]] + limit)) - 1)
         return ends
 
-    if reached(inf)[-1] < n:
-        raise ModelError(_too_large(memory or (), limits))
+    if greedy_ends(inf)[-1] < n:
+        raise ModelError(_does_not_fit_message(memory or (), limits))
     low, high = 0.0, 2 * times[-1] / min(speeds)
-    while high - low > _EXACT * high:
+    while high - low > _TOLERANCE * high:
         middle = (low + high) / 2
-        low, high = (low, middle) if reached(middle)[-1] == n else (middle, high)
-    most, slowest = reached(high), high * (1 + _EXACT)
+        low, high = (low, middle) if greedy_ends(middle)[-1] == n else (middle, high)
+    max_ends, slowest = greedy_ends(high), high * (1 + _TOLERANCE)
     ends = [n]
     for stage in range(stages - 1, 0, -1):
-        end, sums = ends[0], held[stage]
-        least = max(
+        end, sums = ends[0], memory_sums[stage]
+        earliest = max(
             bisect_left(times, times[end] - slowest * speeds[stage]),
             bisect_left(sums, sums[end] - limits[stage]),
         )
         even = times[end] * sum(speeds[:stage]) / sum(speeds[: stage + 1])
-        last = min(most[stage], end)
-        places = range(min(least, last), last + 1)
+        last = min(max_ends[stage], end)
+        places = range(min(earliest, last), last + 1)
         ends.insert(0, min(places, key=lambda at: (not stage <= at < end, abs(times[at] - even))))
     return tuple(ends)
 
 
 def relaxed_limits(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> list[float]:
     """Raise ``limits`` in steps of 2% until the layers fit with no stage empty; see :func:`balance`."""
-    held, layers = [_sums(row) for row in memory], len(memory[0])
+    held, layers = [_prefix_sums(row) for row in memory], len(memory[0])
     relaxed = [max(1.0, limit) for limit in limits]
     while layers >= len(limits):
         ends = [0]
@@ -79,14 +89,15 @@ def relaxed_limits(memory: Sequence[Sequence[float]], limits: Sequence[float]) -
     return relaxed
 
 
-def _sums(values: Iterable[float]) -> list[float]:
+def _prefix_sums(values: Iterable[float]) -> list[float]:
     return list(accumulate(values, initial=0.0))
 
 
-def _too_large(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> str:
-    needed, there = sum(memory[0]) / 1e6, sum(limits) / 1e6
+def _does_not_fit_message(memory: Sequence[Sequence[float]], limits: Sequence[float]) -> str:
+    needed, available = sum(memory[0]) / 1e6, sum(limits) / 1e6
     largest = max(max(row) for row in memory) / 1e6
     return (
         f"the model does not fit: its layers need {needed:.0f} MB in all and {largest:.0f} MB for the "
-        f"largest, devices have {there:.0f} MB: use more stages, more micro-batches, or checkpointing: always"
+        f"largest, devices have {available:.0f} MB: use more stages, more micro-batches, or "
+        "checkpointing: always"
     )

@@ -1,8 +1,8 @@
-"""A module's forward pass as a chain of operations, which can be cut at any place.
+"""Trace a module's forward pass into a sequence of operations that can be cut into pipeline stages.
 
-``torch.export`` runs the module once on an example and writes down what is computed, whatever Python code
-decides it; where it cannot, ``torch.fx`` follows the code. Either way parameters and buffers are inputs of
-operations like any other value, so that an operation needs nothing but what it is given.
+``torch.export`` runs the module on an example and records the operations, whatever Python code chooses them.
+If that fails, ``torch.fx`` traces the code symbolically. In both cases parameters and buffers become ordinary
+inputs of the operations, so an operation depends only on its arguments.
 """
 
 import warnings
@@ -26,20 +26,26 @@ from hpc_fl.parallel.samples import by_sample, divide, size_of, sizes_of
 from hpc_fl.slots import named_tensors, replace_tensors
 
 Arguments = tuple[Any, ...]
-"""What a module is called with."""
+"""The positional arguments of a module call."""
 
 TRACING: Final = RLock()
-"""torch.export patches all modules of the process, so ranks that are threads may run none meanwhile."""
+"""A lock around tracing. torch.export patches all modules of the process, so thread ranks must take turns."""
 
 
 @dataclass(frozen=True, eq=False)
 class Capture:
-    """``operations`` in their order; ``inputs``: the tensors of a call, in the order in which
-    ``torch.utils._pytree`` flattens its arguments; ``tensors``: by node, the name of the parameter or buffer
-    that it stands for, or a constant; ``outputs``: what the module returns, with nodes in place of tensors.
-    ``lengths``: of the first dimension of each input in the example, 0 where there is none; ``samples``:
-    the names of those that have an element for each sample, where the user has said so. ``device``: the
-    device on which the module was traced.
+    """A traced forward pass.
+
+    Attributes:
+        operations: The operations in execution order.
+        inputs: The nodes of the call's arguments, in the order in which ``torch.utils._pytree`` flattens
+            them.
+        tensors: For each other input node, the name of its parameter or buffer, or a constant tensor.
+        outputs: The module's return value, with nodes in place of tensors.
+        root: The graph module that owns the nodes.
+        lengths: The size of each example input's first dimension, or 0 if it has none.
+        samples: The names of the inputs that have a batch dimension, if the user gave them.
+        device: The device on which the module was traced.
     """
 
     operations: tuple[fx.Node, ...]
@@ -52,16 +58,16 @@ class Capture:
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
 
     def path(self, node: fx.Node) -> str:
-        """The name of the innermost submodule in which the operation stands; empty for the module itself."""
+        """Return the name of the innermost submodule that contains the operation; "" for the root module."""
         stack = [str(path) for path, _ in (node.meta.get("nn_module_stack") or {}).values()]
         return stack[-1] if stack and not stack[-1].startswith("_") else ""
 
-    def weighs(self, node: fx.Node) -> bool:
-        """Whether the operation uses parameters or buffers of the module."""
+    def uses_weights(self, node: fx.Node) -> bool:
+        """Return whether the operation uses a parameter or buffer of the module."""
         return any(isinstance(self.tensors.get(given), str) for given in node.all_input_nodes)
 
     def named(self, arguments: Arguments) -> Iterator[tuple[str, Any]]:
-        """The tensors and numbers of a call, each with the name of its node."""
+        """Pair the flattened arguments of a call with the names of their input nodes."""
         return zip((node.name for node in self.inputs), pytree.tree_leaves(arguments), strict=True)
 
     @property
@@ -74,34 +80,34 @@ class Capture:
         return pytree.tree_leaves(self.outputs)
 
     @cached_property
-    def apart(self) -> tuple[bool, ...]:
-        """For each input, whether micro-batches have a part of it each."""
+    def batched_inputs(self) -> tuple[bool, ...]:
+        """For each input, whether it has a batch dimension and is therefore split into micro-batches."""
         results = [one for one in self._results if isinstance(one, fx.Node)]
         return by_sample(self.inputs, results, self.lengths, self.samples)
 
     @cached_property
-    def rows(self) -> tuple[bool, ...]:
-        """For each output, whether it has rows for each sample."""
+    def batched_outputs(self) -> tuple[bool, ...]:
+        """For each output, whether it has a batch dimension."""
         return tuple(
             isinstance(one, fx.Node) and ("val" not in one.meta or bool(size_of(one)))
             for one in self._results
         )
 
     def divide(self, arguments: Arguments, number: int) -> tuple[list[int], list[Arguments]]:
-        """The numbers of samples, and the arguments, of so many micro-batches."""
+        """Split a call into at most ``number`` micro-batches; return their sizes and arguments."""
         if number == 1:
             return [1], [arguments]
-        sizes = sizes_of(arguments, self.apart, number)
-        return sizes, divide(arguments, self.apart, sizes)
+        sizes = sizes_of(arguments, self.batched_inputs, number)
+        return sizes, divide(arguments, self.batched_inputs, sizes)
 
     def outputs_of(self, values: Mapping[str, Any]) -> Any:
-        """What the module returns, given the :attr:`returned` values by name."""
+        """Rebuild the module's return value from the :attr:`returned` values, given by name."""
         return pytree.tree_map(
             lambda one: values[one.name] if isinstance(one, fx.Node) else one, self.outputs
         )
 
     def differentiable(self, module: nn.Module) -> frozenset[str]:
-        """The names of the values through which gradients get to the parameters that are trained now."""
+        """Return the names of the values that depend on a parameter that currently requires gradients."""
         parameters = module.named_parameters(remove_duplicate=False)
         trained = {name for name, parameter in parameters if parameter.requires_grad}
         found = {node for node, which in self.tensors.items() if isinstance(which, str) and which in trained}
@@ -112,25 +118,29 @@ class Capture:
 
 
 def capture(module: nn.Module, example: Arguments, samples: Sequence[str] = ()) -> Capture:
-    """The operations of ``module`` in its present mode (training or not) for arguments like ``example``,
-    whose tensors may have any number of samples in their first dimension. ``samples``: the names of the
-    arguments that have samples, where the module's code does not tell.
+    """Trace ``module`` in its current mode (training or evaluation), for any batch size.
 
-    Raises :class:`ModelError`, naming the line of the module's code, where neither way leads through it.
+    Args:
+        module: The module to trace.
+        example: The arguments of a typical call.
+        samples: The names of the arguments that have a batch dimension, if tracing cannot tell.
+
+    Raises:
+        ModelError: If both torch.export and torch.fx fail. The message quotes both errors.
     """
     leaves = pytree.tree_leaves(example)
     lengths = tuple(len(leaf) if isinstance(leaf, Tensor) and leaf.dim() else 0 for leaf in leaves)
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
     reasons = []
-    for way in (_exported, _followed):
+    for trace in (_trace_with_export, _trace_with_fx):
         try:
             with TRACING, _placeholders(module):
-                return replace(way(module, example), lengths=lengths, samples=tuple(samples), device=device)
-        except Exception as error:  # whatever it says: it is for the user
+                return replace(trace(module, example), lengths=lengths, samples=tuple(samples), device=device)
+        except Exception as error:  # tracing raises many types; the user sees the message
             reasons.append(str(error).strip().partition("\n")[0])
     raise ModelError(
         f"the model cannot be split: torch.export says: {reasons[0]}; torch.fx says: {reasons[1]}. Put "
-        "that part into a module of its own that takes and gives tensors, or train without parallel.stages"
+        "that part into a module of its own that takes and returns tensors, or train without parallel.stages"
     )
 
 
@@ -146,17 +156,17 @@ def _placeholders(module: nn.Module) -> Iterator[None]:
         replace_tensors(module, deferred)
 
 
-def _exported(module: nn.Module, example: Arguments) -> Capture:
+def _trace_with_export(module: nn.Module, example: Arguments) -> Capture:
     shapes = pytree.tree_map(
         lambda x: {0: Dim.AUTO} if isinstance(x, Tensor) and x.dim() and len(x) > 1 else None, example
     )
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of what export does to recurrent layers, and undoes
+        warnings.simplefilter("ignore")  # export warns about its temporary changes to recurrent layers
         program = export(
             module, example, dynamic_shapes=shapes, strict=False
         )  # torch 2.6 has another default
     if program.graph_signature.buffers_to_mutate:
-        raise ModelError("it writes buffers in a way that cannot be divided")
+        raise ModelError("the module mutates buffers in a way that cannot be split into stages")
     nodes, names = list(program.graph.nodes), _first_names(module)
     placeholders = dict(zip((node.name for node in nodes), nodes, strict=True))
     inputs, tensors = [], dict[fx.Node, str | Tensor]()
@@ -186,8 +196,8 @@ def _exported(module: nn.Module, example: Arguments) -> Capture:
     return Capture(operations, tuple(inputs), tensors, outputs, program.graph_module)
 
 
-class _Through(fx.Tracer):
-    """Follows the code of all modules, torch's own included, down to functions of tensors."""
+class _InliningTracer(fx.Tracer):
+    """A tracer that also enters torch's own modules, so that the graph has only tensor functions."""
 
     proxy_buffer_attributes = True
 
@@ -195,8 +205,8 @@ class _Through(fx.Tracer):
         return False
 
 
-def _followed(module: nn.Module, example: Arguments) -> Capture:
-    graph = _Through().trace(module)
+def _trace_with_fx(module: nn.Module, example: Arguments) -> Capture:
+    graph = _InliningTracer().trace(module)
     nodes, names = list(graph.nodes), _first_names(module)
     held = [node for node in nodes if node.op == "get_attr"]
     return Capture(
@@ -209,7 +219,7 @@ def _followed(module: nn.Module, example: Arguments) -> Capture:
 
 
 def _first_names(module: nn.Module) -> dict[str, str]:
-    """By every name of a parameter or buffer, the first one: tied weights have several."""
+    """Map every name of a parameter or buffer to the tensor's first name; tied weights have several."""
     found: dict[int, str] = {}
     tensors = (
         *module.named_parameters(remove_duplicate=False),

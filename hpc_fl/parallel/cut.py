@@ -1,8 +1,8 @@
-"""A captured module -> layers that can be told apart -> stages, each a function of what it is given.
+"""Group a traced module's operations into layers, and compile runs of layers into pipeline stages.
 
-A chain of operations can be cut at any place; it is best cut where it is narrow, where fewer values cross
-than around it. Inside a residual block two do, x and the branch; between blocks, one. Values that are used
-further on (skips, masks, rotary tables) are handed to every stage that uses them.
+A sequence of operations can be cut anywhere, but the best cuts are where few values are live. Inside a
+residual block two are (x and the branch); between blocks, one. Values that are used later, such as skip
+connections, masks and rotary tables, are sent to every stage that uses them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,14 +19,16 @@ from hpc_fl.errors import ModelError
 from hpc_fl.parallel.capture import Capture
 
 Rewrites = Callable[[Sequence[fx.Node]], Mapping[Any, Callable[..., Any]]]
-"""For the operations of a stage, by operation or by its target, what takes its place:
-``replacement(context, number, *args, **kwargs)``, with the number of the operation in the capture.
+"""A function that maps a stage's operations to their replacements, keyed by node or by node target.
+
+A replacement is called as ``replacement(context, number, *args, **kwargs)``, where ``number`` is the
+operation's index in the capture.
 """
 
 
 @dataclass(frozen=True)
 class Layer:
-    """The operations ``begin`` to ``end`` of a capture, which stay together; ``name``: their module."""
+    """The operations ``begin:end`` of a capture, which are never separated; ``name`` is their submodule."""
 
     name: str
     begin: int
@@ -35,11 +37,16 @@ class Layer:
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """One stage as a function: ``run(context, *taken, *tensors)`` returns a tuple in the order of ``gives``.
+    """The compiled graph of one pipeline stage.
 
-    ``takes``: the names of the values that it uses of the call's and of earlier stages'; ``gives``: of its
-    own that later stages or the caller use. ``tensors``: names of parameters and buffers, or constants
-    themselves. ``device``: the device on which ``run`` creates new tensors.
+    Attributes:
+        name: The stage's first and last layer, for messages.
+        run: The graph, called as ``run(context, *inputs, *tensors)``. It returns a tuple ordered as
+            ``gives``.
+        takes: The names of its inputs: arguments of the module, and outputs of earlier stages.
+        gives: The names of its outputs, which later stages or the caller use.
+        tensors: The names of its parameters and buffers, or constant tensors.
+        device: The device on which ``run`` creates new tensors.
     """
 
     name: str
@@ -81,54 +88,59 @@ def _retargeted(module: fx.GraphModule, old: torch.device, new: torch.device) ->
 
 
 def layers_of(capture: Capture) -> list[Layer]:
-    """The finest layers between which the model is narrow; each but the first begins with weights."""
-    crossing, barred = _crossing(capture)
-    _, *weighing = [place for place, node in enumerate(capture.operations) if capture.weighs(node)] or [0]
-    places = [place for place in weighing if not barred[place]]
-    on_hill = _on_hills([crossing[place] for place in places])
-    narrow = [place for place, wide in zip(places, on_hill, strict=True) if not wide]
-    return _between(capture, [0, *narrow, len(capture.operations)])
+    """Return the finest layers, cut before operations with weights, except where live values peak locally."""
+    crossing, barred = _count_live_values(capture)
+    _, *with_weights = [
+        place for place, node in enumerate(capture.operations) if capture.uses_weights(node)
+    ] or [0]
+    places = [place for place in with_weights if not barred[place]]
+    is_peak = _local_maxima([crossing[place] for place in places])
+    narrow = [place for place, wide in zip(places, is_peak, strict=True) if not wide]
+    return _layers_between(capture, [0, *narrow, len(capture.operations)])
 
 
-def _between(capture: Capture, ends: Sequence[int]) -> list[Layer]:
-    """The layers from each place to the next, named after the module in which their first weights are; that
-    of the first operation where none has any.
-    """
+def _layers_between(capture: Capture, ends: Sequence[int]) -> list[Layer]:
+    """Return the layers between consecutive ``ends``, each named after its first submodule with weights."""
     layers = []
     for begin, end in pairwise(ends):
         nodes = capture.operations[begin:end]
-        first = next((node for node in nodes if capture.weighs(node)), nodes[0])
+        first = next((node for node in nodes if capture.uses_weights(node)), nodes[0])
         layers.append(Layer(capture.path(first), begin, end))
     return layers
 
 
-def _crossing(capture: Capture) -> tuple[list[int], list[int]]:
-    """By place between operations: how many values cross it; and of how many of them a later operation
-    changes the contents, as ReLU(inplace=True) does: there the model must not be cut.
+def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
+    """Count, at each position between operations, the live values and those later modified in place.
+
+    The model must not be cut where the second count is positive, as it is before ``ReLU(inplace=True)``.
     """
     number = {node: place for place, node in enumerate(capture.operations)}
     crossing, barred = ([0] * (len(number) + 1) for _ in range(2))
     for node, place in number.items():
         uses = [number[user] for user in node.users if user in number]
-        changes = [number[user] for user in node.users if node in _changed_by(user)]
+        changes = [number[user] for user in node.users if node in _mutated_arguments(user)]
         for counts, last in ((crossing, max(uses, default=place)), (barred, max(changes, default=place))):
             counts[place + 1] += 1
             counts[last + 1] -= 1
     return list(accumulate(crossing)), list(accumulate(barred))
 
 
-def _changed_by(node: fx.Node) -> list[Any]:
-    """The arguments whose contents the operation changes."""
+def _mutated_arguments(node: fx.Node) -> list[Any]:
+    """Return the arguments that the operation modifies in place."""
     schema = getattr(node.target, "_schema", None)
     if schema is None:
         name = str(getattr(node.target, "__name__", node.target))
         return list(node.args[:1]) if name.endswith("_") or node.kwargs.get("inplace") else []
     pairs = zip(node.args, schema.arguments, strict=False)
-    return [given for given, said in pairs if said.alias_info is not None and said.alias_info.is_write]
+    return [
+        argument
+        for argument, declared in pairs
+        if declared.alias_info is not None and declared.alias_info.is_write
+    ]
 
 
-def _on_hills(heights: Sequence[int]) -> list[bool]:
-    """Which places lie on a hill: going either way from them, the first height that differs is lower."""
+def _local_maxima(heights: Sequence[int]) -> list[bool]:
+    """Return for each position whether it is a local maximum, or on a plateau that is one."""
     runs = [(height, len(list(run))) for height, run in groupby(heights)]
     found: list[bool] = []
     for at, (height, length) in enumerate(runs):
@@ -138,54 +150,58 @@ def _on_hills(heights: Sequence[int]) -> list[bool]:
 
 
 def layers_by_hand(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
-    """The layers that begin with the modules named in ``cuts``. Raises :class:`ModelError` for a name that is
-    not there, or a place that cannot be cut.
+    """Return the layers that start at the submodules named in ``cuts``.
+
+    Raises:
+        ModelError: If a submodule does not start after the previous cut, or modifies its input in place.
     """
-    barred, ends = _crossing(capture)[1], [0]
+    barred, ends = _count_live_values(capture)[1], [0]
     paths = [capture.path(node) + "." for node in capture.operations]
     for name in cuts:
         place = next((at for at, path in enumerate(paths) if path.startswith(f"{name}.")), 0)
         if place <= ends[-1]:
             known = dict.fromkeys(path.partition(".")[0] for path in paths)
             raise ModelError(
-                f"parallel.cuts: no module {name!r} begins behind the cut before it; there are {known}"
+                f"parallel.cuts: no module {name!r} starts after the previous cut; the modules are {known}"
             )
         if barred[place]:
             raise ModelError(
                 f"parallel.cuts: {name} changes its input in place: cut elsewhere, or use inplace=False"
             )
         ends.append(place)
-    return _between(capture, [*ends, len(paths)])
+    return _layers_between(capture, [*ends, len(paths)])
 
 
 def parts_of(
     capture: Capture, layers: Sequence[Layer], ends: Sequence[int], rewrites: Rewrites
 ) -> list[Part]:
-    """The stages that hold the ``layers`` up to each of ``ends``."""
+    """Compile one :class:`Part` per stage; ``ends`` has the index after each stage's last layer."""
     returned = {node for node in pytree.tree_leaves(capture.outputs) if isinstance(node, fx.Node)}
     parts, begin = [], 0
     for first, last in pairwise([0, *ends]):
         end = layers[last - 1].end if last else 0
         names = dict.fromkeys(layers[at].name or "(top)" for at in (first, last - 1) if last > first)
-        parts.append(_part(capture, " to ".join(names), (begin, end), returned, rewrites))
+        parts.append(_compile_part(capture, " to ".join(names), (begin, end), returned, rewrites))
         begin = end
     return parts
 
 
-def _part(
-    capture: Capture, name: str, place: tuple[int, int], returned: set[fx.Node], rewrites: Rewrites
+def _compile_part(
+    capture: Capture, name: str, bounds: tuple[int, int], returned: set[fx.Node], rewrites: Rewrites
 ) -> Part:
-    mine = dict.fromkeys(capture.operations[slice(*place)])
-    used = dict.fromkeys(given for node in mine for given in node.all_input_nodes if given not in mine)
+    nodes = dict.fromkeys(capture.operations[slice(*bounds)])
+    used = dict.fromkeys(
+        operand for node in nodes for operand in node.all_input_nodes if operand not in nodes
+    )
     takes = [node for node in used if node not in capture.tensors]
     tensors = [node for node in used if node in capture.tensors]
-    gives = [node for node in mine if node in returned or node.users.keys() - mine.keys()]
-    graph, found = fx.Graph(), rewrites(list(mine))
+    gives = [node for node in nodes if node in returned or node.users.keys() - nodes.keys()]
+    graph, replacements = fx.Graph(), rewrites(list(nodes))
     context = graph.placeholder("context")
     copies = {node: graph.placeholder(node.name) for node in (*takes, *tensors)}
-    for number, node in enumerate(mine, place[0]):
+    for number, node in enumerate(nodes, bounds[0]):
         copy = graph.node_copy(node, copies.__getitem__)
-        if replacement := found.get(node, found.get(node.target)):
+        if replacement := replacements.get(node, replacements.get(node.target)):
             copy.target, copy.args = replacement, (context, number, *copy.args)
         copies[node] = copy
     graph.output(tuple(copies[node] for node in gives))

@@ -1,4 +1,4 @@
-"""How values and gradients get from one stage of a party to another: between threads, and between ranks."""
+"""Send activations and gradients between a party's pipeline stages, across threads and across ranks."""
 
 from collections.abc import Sequence
 from threading import Condition
@@ -13,7 +13,10 @@ from hpc_fl.parallel.messages import receive_value, send_value
 
 
 class Parcel(NamedTuple):
-    """``value`` on its way from stage ``source`` to ``to``, for a micro-batch; with ``back`` its gradient."""
+    """The address of one message: a named ``value`` of a micro-batch from stage ``source`` to stage ``to``.
+
+    If ``back`` is true, the message is the value's gradient.
+    """
 
     value: str
     source: int
@@ -23,22 +26,22 @@ class Parcel(NamedTuple):
 
 
 class AbandonedError(HpcFlError):
-    """Another stage has failed, and its error is the one to read."""
+    """Raised in a waiting stage when another stage has failed; the other stage's error is the cause."""
 
 
-class _Copy:
-    """A tensor on its way to another GPU, on streams of its own: both compute meanwhile."""
+class _AsyncCopy:
+    """An asynchronous copy between GPUs on side streams, so that both GPUs can compute meanwhile."""
 
     def __init__(self, value: Tensor, device: torch.device) -> None:
-        here, there = (torch.cuda.Stream(one) for one in (value.device, device))  # type: ignore[no-untyped-call]
-        here.wait_stream(torch.cuda.current_stream(value.device))
-        with torch.cuda.stream(here), torch.cuda.stream(there):
+        source_stream, target_stream = (torch.cuda.Stream(one) for one in (value.device, device))  # type: ignore[no-untyped-call]
+        source_stream.wait_stream(torch.cuda.current_stream(value.device))
+        with torch.cuda.stream(source_stream), torch.cuda.stream(target_stream):
             self._moved = value.to(device, non_blocking=True)
-        value.record_stream(here)  # its memory is not used again before
-        self._done = there.record_event()
+        value.record_stream(source_stream)  # keeps its memory from being reused before the copy ends
+        self._done = target_stream.record_event()
 
     def wait(self) -> Tensor:
-        """The tensor there; what is computed next on its device waits for it, this thread does not."""
+        """Return the copy; the target device's current stream waits for it, but the host does not."""
         current = torch.cuda.current_stream(self._moved.device)
         current.wait_event(self._done)
         self._moved.record_stream(current)
@@ -46,47 +49,52 @@ class _Copy:
 
 
 class Links:
-    """Parcels between the threads of one rank. ``devices``: that of each stage, and of the loss."""
+    """A mailbox between one rank's stage threads; ``devices`` has each stage's device, then the loss's."""
 
     def __init__(self, devices: Sequence[torch.device]) -> None:
         self._devices = devices
         self._changed = Condition()
-        self._parcels: dict[Parcel, Any] = {}
+        self._messages: dict[Parcel, Any] = {}
         self._failed = False
 
-    def put(self, parcel: Parcel, content: Any) -> None:
-        """Leaves ``content`` for the stage that the parcel goes to; returns at once."""
-        to = self._devices[parcel.to]
+    def put(self, key: Parcel, content: Any) -> None:
+        """Post ``content`` for the destination stage, moving it to that stage's device, without waiting."""
+        to = self._devices[key.to]
         if isinstance(content, Tensor) and content.device != to:
-            content = _Copy(content, to) if content.is_cuda and to.type == "cuda" else content.to(to)
+            content = _AsyncCopy(content, to) if content.is_cuda and to.type == "cuda" else content.to(to)
         with self._changed:
-            self._parcels[parcel] = content
+            self._messages[key] = content
             self._changed.notify_all()
 
-    def take(self, parcel: Parcel) -> Any:
-        """The content, once it is there. Raises :class:`AbandonedError` where it will not come."""
+    def take(self, key: Parcel) -> Any:
+        """Wait for a message and return its content. Raise :class:`AbandonedError` if a stage has failed."""
         with self._changed:
-            self._changed.wait_for(lambda: parcel in self._parcels or self._failed)
-            if parcel not in self._parcels:
+            self._changed.wait_for(lambda: key in self._messages or self._failed)
+            if key not in self._messages:
                 raise AbandonedError("another stage has failed")
-            content = self._parcels.pop(parcel)
-        return content.wait() if isinstance(content, _Copy) else content
+            content = self._messages.pop(key)
+        return content.wait() if isinstance(content, _AsyncCopy) else content
 
     def fail(self) -> None:
-        """Wakes all threads that wait: what they wait for will not come."""
+        """Mark the step as failed, and wake all threads that wait for a message."""
         with self._changed:
             self._failed = True
             self._changed.notify_all()
 
     def end(self) -> None:
-        """Ends a step, and forgets what nobody has taken."""
-        self._parcels.clear()
+        """Finish a step, and discard the messages that were not received."""
+        self._messages.clear()
         self._failed = False
 
 
 class RankLinks(Links):
-    """Parcels between the ranks of ``transport`` as well. ``rank_of``: the rank of each stage; ``streams``:
-    the values that go from one stage to another, with the two; the same on every rank.
+    """A mailbox that also sends messages to stages on other ranks.
+
+    Args:
+        devices: The device of each stage, then that of the loss.
+        transport: The party's ranks.
+        rank_of: The rank of each stage.
+        streams: Every (value name, source stage, destination stage), identical on all ranks.
     """
 
     def __init__(
@@ -101,25 +109,25 @@ class RankLinks(Links):
         self._tags = {stream: 2 * number for number, stream in enumerate(streams)}
         self._sent: list[tuple[Request, Buffer]] = []
 
-    def put(self, parcel: Parcel, content: Any) -> None:
-        to = self._rank_of[parcel.to]
+    def put(self, key: Parcel, content: Any) -> None:
+        to = self._rank_of[key.to]
         if to == self._transport.rank:
-            return super().put(parcel, content)
-        return send_value(content, lambda buffer: self._send(buffer, to, self._tag(parcel)))
+            return super().put(key, content)
+        return send_value(content, lambda buffer: self._send(buffer, to, self._tag(key)))
 
     def _send(self, buffer: Buffer, to: int, tag: int) -> None:
         self._sent.append((self._transport.isend(buffer, to, tag), buffer))
 
-    def take(self, parcel: Parcel) -> Any:
-        source = self._rank_of[parcel.source]
+    def take(self, key: Parcel) -> Any:
+        source = self._rank_of[key.source]
         if source == self._transport.rank:
-            return super().take(parcel)
-        tag, device = self._tag(parcel), self._devices[parcel.to]
+            return super().take(key)
+        tag, device = self._tag(key), self._devices[key.to]
         return receive_value(lambda buffer: self._transport.recv(buffer, source, tag, "no"), device)
 
-    def _tag(self, parcel: Parcel) -> int:
-        ends = (parcel.to, parcel.source) if parcel.back else (parcel.source, parcel.to)
-        return self._tags[parcel.value, *ends] + parcel.back
+    def _tag(self, key: Parcel) -> int:
+        ends = (key.to, key.source) if key.back else (key.source, key.to)
+        return self._tags[key.value, *ends] + key.back
 
     def end(self) -> None:
         for request, _ in self._sent:

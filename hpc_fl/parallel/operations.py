@@ -1,5 +1,8 @@
-"""Operations that a stage computes in another way than the module did: random ones, whose numbers must not
-depend on the order in which devices come to them; and those with weights, whose gradients may wait.
+"""Replacements for traced operations inside a pipeline stage.
+
+Random operations get their own seeds, so that they do not depend on the order in which devices run. Linear
+and
+convolution layers can postpone their weight gradients, which the zero-bubble schedule needs.
 """
 
 import math
@@ -17,11 +20,14 @@ aten: Final = torch.ops.aten
 
 
 class Context:
-    """One pass of a micro-batch through a stage. ``seed`` names its random numbers: with the same seed it
-    draws the same ones, however the model is divided. ``deferred``: what is left to do for the gradients of
-    weights. ``statistics``: what BatchNorm adds to; None where the batch has been counted already.
-    ``devices``: those over which layers are divided, the stage's own first. ``placed``: whether the weights
-    are stored on these devices, so that one which is not sharded should be used where it is.
+    """The state of one micro-batch's pass through a stage.
+
+    Attributes:
+        seed: The seed of the pass's random numbers, which do not depend on how the model is split.
+        statistics: The collector of BatchNorm statistics; None during recomputation.
+        devices: The stage's devices for tensor parallelism, its main device first.
+        placed: Whether the weights are stored on ``devices``, so that an unsharded one is used where it is.
+        deferred: The postponed computations of weight gradients.
     """
 
     def __init__(
@@ -34,8 +40,8 @@ class Context:
         self.seed, self.statistics, self.devices, self.placed = seed, statistics, devices, placed
         self.deferred: list[Callable[[], None]] = []
 
-    def kept(self, number: int, like: Tensor, p: float) -> Tensor:
-        """What dropout multiplies with, for the operation of this ``number``: 0, or 1 / (1 - p)."""
+    def dropout_mask(self, number: int, like: Tensor, p: float) -> Tensor:
+        """Return the scaled dropout mask of operation ``number``: each element is 0 or 1 / (1 - p)."""
         generator = torch.Generator(like.device).manual_seed(key(self.seed, number) >> 1)
         return torch.empty_like(like).bernoulli_(1 - p, generator=generator).div_(1 - p)
 
@@ -43,7 +49,7 @@ class Context:
 def _dropout(
     context: Context, number: int, x: Tensor, p: float = 0.5, training: bool = True, *_: Any
 ) -> Tensor:
-    return x * context.kept(number, x, p) if training and p > 0 else x
+    return x * context.dropout_mask(number, x, p) if training and p > 0 else x
 
 
 def attention(
@@ -57,7 +63,7 @@ def attention(
     is_causal: bool = False,
     **options: Any,
 ) -> Tensor:
-    """Scaled dot-product attention, by torch's formula where it drops weights, and else by torch itself."""
+    """Compute scaled dot-product attention: with torch's kernel, or explicitly if there is seeded dropout."""
     if not dropout:
         return functional.scaled_dot_product_attention(query, key_, value, mask, 0.0, is_causal, **options)
     if options.get("enable_gqa"):
@@ -70,11 +76,11 @@ def attention(
     if mask is not None:
         scores = scores.masked_fill(~mask, -math.inf) if mask.dtype == torch.bool else scores + mask
     weights = scores.softmax(-1)
-    return weights * context.kept(number, weights, dropout) @ value
+    return weights * context.dropout_mask(number, weights, dropout) @ value
 
 
 class _Linear(torch.autograd.Function):
-    """y = x W^T + b, whose backward pass leaves the gradients of W and b to the context."""
+    """y = x W^T + b, whose backward pass postpones the gradients of W and b to ``context.deferred``."""
 
     @staticmethod
     def forward(ctx: Any, context: Context, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -87,53 +93,53 @@ class _Linear(torch.autograd.Function):
         (x,), weight, bias = ctx.saved_tensors, ctx.weight, ctx.bias
         rows, x = grad.flatten(0, -2), x.to(grad.dtype)  # Under autocast, the output has another dtype.
 
-        def later() -> None:
-            add_gradient(weight, rows.t() @ x.flatten(0, -2))  # addmm_ takes longer than both, with MKL
+        def add_weight_gradients() -> None:
+            add_gradient(weight, rows.t() @ x.flatten(0, -2))  # faster than addmm_ with MKL
             if bias is not None:
                 add_gradient(bias, rows.sum(0))
 
-        ctx.context.deferred.append(later)
+        ctx.context.deferred.append(add_weight_gradients)
         return None, grad @ weight.to(grad.dtype) if ctx.needs_input_grad[1] else None, None, None
 
 
 class _Convolution(torch.autograd.Function):
-    """``torch.convolution`` without transposition, whose backward pass leaves the weights' gradients too."""
+    """A non-transposed ``torch.convolution`` whose backward pass postpones the weight and bias gradients."""
 
     @staticmethod
     def forward(
-        ctx: Any, context: Context, x: Tensor, weight: Tensor, bias: Tensor | None, form: Sequence[Any]
+        ctx: Any, context: Context, x: Tensor, weight: Tensor, bias: Tensor | None, conv_args: Sequence[Any]
     ) -> Tensor:
-        ctx.context, ctx.weight, ctx.bias, ctx.form = context, weight, bias, form
+        ctx.context, ctx.weight, ctx.bias, ctx.conv_args = context, weight, bias, conv_args
         ctx.save_for_backward(x)
-        return torch.convolution(x, weight, bias, *form)
+        return torch.convolution(x, weight, bias, *conv_args)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        (x,), weight, bias, form = ctx.saved_tensors, ctx.weight, ctx.bias, ctx.form
+        (x,), weight, bias, conv_args = ctx.saved_tensors, ctx.weight, ctx.bias, ctx.conv_args
         sizes, x = None if bias is None else bias.shape, x.to(grad.dtype)
 
         def gradients(*wanted: bool) -> Any:
-            return aten.convolution_backward(grad, x, weight.to(grad.dtype), sizes, *form, wanted)
+            return aten.convolution_backward(grad, x, weight.to(grad.dtype), sizes, *conv_args, wanted)
 
-        def later() -> None:
-            _, of_weight, of_bias = gradients(False, True, bias is not None)
-            add_gradient(weight, of_weight)
+        def add_weight_gradients() -> None:
+            _, weight_grad, bias_grad = gradients(False, True, bias is not None)
+            add_gradient(weight, weight_grad)
             if bias is not None:
-                add_gradient(bias, of_bias)
+                add_gradient(bias, bias_grad)
 
-        ctx.context.deferred.append(later)
-        of_x = gradients(True, False, False)[0] if ctx.needs_input_grad[1] else None
-        return None, of_x, None, None, None
+        ctx.context.deferred.append(add_weight_gradients)
+        input_grad = gradients(True, False, False)[0] if ctx.needs_input_grad[1] else None
+        return None, input_grad, None, None, None
 
 
 def add_gradient(weight: Tensor, grad: Tensor) -> None:
-    """Adds to ``weight.grad``, as a backward pass does; nothing for weights that are frozen."""
+    """Accumulate ``grad`` into ``weight.grad``, unless the weight is frozen."""
     if weight.requires_grad:
         weight.grad = grad.to(weight.dtype) if weight.grad is None else weight.grad.add_(grad)
 
 
 def _linear(context: Context, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    if not _waits(weight, bias):
+    if not _can_defer(weight, bias):
         return functional.linear(x, weight, bias)
     result: Tensor = _Linear.apply(context, x, weight, bias)  # type: ignore[no-untyped-call]
     return result
@@ -154,15 +160,15 @@ def _convolution(
     stride, padding, dilation = (
         list(one) * (dims if len(one) == 1 else 1) for one in (stride, padding, dilation)
     )
-    form = stride, padding, dilation, False, [0] * dims, groups
-    if not _waits(weight, bias):
-        return torch.convolution(x, weight, bias, *form)
-    result: Tensor = _Convolution.apply(context, x, weight, bias, form)  # type: ignore[no-untyped-call]
+    conv_args = stride, padding, dilation, False, [0] * dims, groups
+    if not _can_defer(weight, bias):
+        return torch.convolution(x, weight, bias, *conv_args)
+    result: Tensor = _Convolution.apply(context, x, weight, bias, conv_args)  # type: ignore[no-untyped-call]
     return result
 
 
-def _waits(weight: Tensor, bias: Tensor | None) -> bool:
-    """Whether the gradients can be added up later: those of weights that are computed from others cannot."""
+def _can_defer(weight: Tensor, bias: Tensor | None) -> bool:
+    """Return whether the weight gradients can be postponed, which requires leaf tensors."""
     return weight.is_leaf and (bias is None or bias.is_leaf)
 
 
@@ -181,6 +187,6 @@ WEIGHTS_LATER: Final[Replacements] = {
     aten.conv2d.default: _convolution,
     aten.conv3d.default: _convolution,
 }
-"""For schedules in which the gradients of weights are tasks of their own."""
+"""The replacements for schedules that compute weight gradients as separate tasks."""
 WHOLE_BATCHES: Final[Replacements] = {aten.batch_norm.default: batch_norm, aten.add_.Tensor: add_}
-"""For running statistics of whole batches instead of micro-batches."""
+"""The replacements that update BatchNorm's running statistics once per batch."""

@@ -1,4 +1,4 @@
-"""A model in stages for people: a table of the stages, and who does what when in a step."""
+"""Render a pipeline plan as text: a table of the stages, and a timeline of one step."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WIDTH: Final = 72
 
 
 class Shown(NamedTuple):
-    """What a device does from ``begin`` to ``end``, in seconds since the step began."""
+    """One task on a device's timeline; ``begin`` and ``end`` are seconds since the step began."""
 
     device: int
     kind: str
@@ -29,33 +29,36 @@ class Shown(NamedTuple):
 
 
 def planned(plan: Plan) -> list[Shown]:
-    """A step as the plan expects it."""
-    return _shown(plan.timeline, len(plan.options.devices))
+    """Return the timeline of one step as the plan predicts it."""
+    return _timeline_entries(plan.timeline, len(plan.options.devices))
 
 
 def measured(model: Split) -> list[Shown]:
-    """The last step as it was. Every rank of the party must call it; clocks are those of one machine."""
-    found = _shown(model.pipeline.measured, len(model.plan.options.devices))
+    """Return the measured timeline of the last step. Every rank of the party must call this.
+
+    The times of different ranks are comparable only if the ranks are on one machine.
+    """
+    found = _timeline_entries(model.pipeline.measured, len(model.plan.options.devices))
     if model.party is not None:
         found = [Shown(*one) for theirs in allgather_json(model.party, found) for one in theirs]
     first = min((one.begin for one in found), default=0.0)
     return sorted(one._replace(begin=one.begin - first, end=one.end - first) for one in found)
 
 
-def _shown(when: Timeline, devices: int) -> list[Shown]:
+def _timeline_entries(when: Timeline, devices: int) -> list[Shown]:
     return [
         Shown(task.stage % devices, task.kind.name.lower(), task.microbatch, *at) for task, at in when.items()
     ]
 
 
 def table(plan: Plan) -> Table:
-    """A row for each stage; times and bytes are those of one micro-batch."""
+    """Return a table with one row per stage; times and bytes sent are for one micro-batch."""
     options = plan.options
-    numbers = "parameters", "memory", "free", "forward", "backward", "sends"
-    made = plain_table("stage", "device", *numbers, words=2)
+    columns = "parameters", "memory", "free", "forward", "backward", "sends"
+    rows = plain_table("stage", "device", *columns, words=2)
     for number, layers in enumerate(plan.stages):
         place = number % len(options.devices)
-        made.add_row(
+        rows.add_row(
             str(number),
             f"{place} ({options.devices[place]})",
             f"{sum(cost.parameters for cost in layers):,}",
@@ -65,44 +68,44 @@ def table(plan: Plan) -> Table:
             format_seconds(sum(cost.backward for cost in layers)),
             format_bytes(layers[-1].given),
         )
-    return made
+    return rows
 
 
 def layers(plan: Plan) -> Iterator[str]:
-    """A line for each stage: its first and its last layer."""
+    """Yield one line per stage that names its first and last layer."""
     for number, costs in enumerate(plan.stages):
         ends = dict.fromkeys(cost.layer.name or "forward()" for cost in (costs[0], costs[-1]))
         yield f"stage {number}  {' to '.join(ends)}"
 
 
 def lines(step: Sequence[Shown]) -> Iterator[str]:
-    """A line for each device: 0 1 2 ... are the micro-batches on their way forward, a b c ... back."""
-    whole = max((one.end for one in step), default=0.0) or 1.0
-    signs = {Kind.FORWARD.name.lower(): digits + ascii_lowercase[::-1]}
+    """Yield one timeline row per device: 0 1 2 ... mark forward passes, a b c ... backward passes."""
+    duration = max((one.end for one in step), default=0.0) or 1.0
+    symbols = {Kind.FORWARD.name.lower(): digits + ascii_lowercase[::-1]}
     for device in sorted({one.device for one in step}):
         cells = ["."] * _WIDTH
         for one in step:
             if one.device == device:
-                names = signs.get(one.kind, ascii_lowercase + digits)
-                first, last = (round(_WIDTH * at / whole) for at in (one.begin, one.end))
+                names = symbols.get(one.kind, ascii_lowercase + digits)
+                first, last = (round(_WIDTH * at / duration) for at in (one.begin, one.end))
                 cells[first:last] = names[one.microbatch % len(names)] * (last - first)
         yield f"device {device}  {''.join(cells)}"
 
 
 def advice(plan: Plan, whole: float) -> str:
-    """What a step takes in stages, beside ``whole``, the seconds that it takes in one piece, and beside other
-    cuts.
-    """
-    found = (
+    """Compare the plan's step time with ``whole``, the unsplit model's seconds, and with other cuts."""
+    text = (
         f"a batch: {format_seconds(plan.step_seconds)} in stages, whose devices wait {plan.bubble:.0%} of "
         f"it; {format_seconds(whole)} in one piece"
     )
     if plan.step_seconds < whole:
-        found += f": {whole / plan.step_seconds:.2f}x as fast"
+        text += f": {whole / plan.step_seconds:.2f}x as fast"
     else:
-        found += (
+        text += (
             ". Warning: in stages it is slower. It pays where the model does not fit on one device; else "
             "more micro-batches, larger batches or fewer stages help"
         )
-    others = (f"{format_seconds(seconds)} with {cut}" for cut, seconds in plan.otherwise().items())
-    return f"{found}\ncut in other ways: {', '.join(others)}"
+    others = (
+        f"{format_seconds(seconds)} with {cut}" for cut, seconds in plan.alternative_step_seconds().items()
+    )
+    return f"{text}\ncut in other ways: {', '.join(others)}"

@@ -1,9 +1,9 @@
-"""A step of a model in stages: each device works off its list of tasks, and waits for what others make.
+"""Run one training step with pipeline parallelism: each device executes its scheduled tasks in order.
 
 ::
 
-    stage 0  --h-->  stage 1  --h-->  loss         values go forward, a parcel for every stage that takes them
-       '-------skip-----^  '---------'             gradients come back, a parcel for every value taken
+    stage 0  --h-->  stage 1  --h-->  loss         values are sent to every stage that uses them
+       '-------skip-----^  '---------'             each of those stages sends a gradient back
 """
 
 import time
@@ -29,15 +29,12 @@ from hpc_fl.parallel.workers import Workers
 from hpc_fl.rng import key
 
 Loss = Callable[[dict[str, Any], int], Tensor]
-"""The loss of a micro-batch by its number, a scalar, given the values that the module returns, by name."""
+"""A function from the module's outputs by name and a micro-batch's index to its scalar loss."""
 
 
 @dataclass(frozen=True)
 class _Step:
-    """What a step is given, and by micro-batch what it finds. ``batches``: the values of the call by name;
-    ``differentiable``: the names of those values that gradients come back through; ``seed``: of random
-    numbers.
-    """
+    """The arguments of :meth:`Pipeline.step`, its random seed, and the losses and task times so far."""
 
     batches: Sequence[Mapping[str, Any]]
     loss: Loss
@@ -48,11 +45,18 @@ class _Step:
 
 
 class Pipeline:
-    """The ``stages`` of ``module`` on the devices of ``workers``, run by the ``schedule`` of that name.
-    ``returned``: the names of the values that the module returns; the loss takes them like one stage more.
+    """The executor of a module's pipeline stages.
 
-    ``party``: the ranks that share the stages, each with as many devices; None: this one has them all. Every
-    rank of the party must make the same pipeline, and the same calls.
+    Every rank of the party must create the same pipeline and make the same calls.
+
+    Args:
+        module: The module that is split.
+        stages: All stages, including those of other ranks.
+        workers: This rank's devices. Every rank must have the same number.
+        returned: The names of the module's outputs, which the loss receives like an extra stage.
+        schedule: The name of the schedule.
+        checkpointing: The micro-batches whose activations are recomputed in the backward pass.
+        party: The ranks that share the stages, or None if this rank has all of them.
     """
 
     def __init__(
@@ -68,68 +72,88 @@ class Pipeline:
     ) -> None:
         self.stages, self.workers, self._returned, self._party = stages, workers, returned, party
         self._schedule, self._checkpointing = schedule, checkpointing
-        self._maker = {name: number for number, stage in enumerate(stages) for name in stage.part.gives}
+        self._producer = {name: number for number, stage in enumerate(stages) for name in stage.part.gives}
         takes = [*(stage.part.takes for stage in stages), returned]
-        self._takers = {name: [n for n, taken in enumerate(takes) if name in taken] for name in self._maker}
+        self._consumers = {
+            name: [n for n, taken in enumerate(takes) if name in taken] for name in self._producer
+        }
         if party is not None and len(workers.devices) > 1 and not party.concurrent:
             raise ConfigError(
                 "parallel.devices: a multi-rank party with several devices per rank needs "
                 f"MPI_THREAD_MULTIPLE, but {party.name} was initialised without it. Use one device per rank."
             )
-        ranks, mine = (1, 0) if party is None else (party.size, party.rank)
-        self._devices, own = ranks * len(workers.devices), len(workers.devices)
-        self.rank, self._first = mine, mine * own
-        rank_of = [number % self._devices // own for number in range(len(stages))]
-        self.here = [stage for stage, rank in zip(stages, rank_of, strict=True) if rank == mine]
+        ranks, own_rank = (1, 0) if party is None else (party.size, party.rank)
+        self._devices, devices_per_rank = ranks * len(workers.devices), len(workers.devices)
+        self.rank, self._first_device = own_rank, own_rank * devices_per_rank
+        rank_of = [number % self._devices // devices_per_rank for number in range(len(stages))]
+        self.here = [stage for stage, rank in zip(stages, rank_of, strict=True) if rank == own_rank]
         """The stages of this rank."""
         streams = [
-            (name, self._maker[name], taker) for name, takers in self._takers.items() for taker in takers
+            (name, self._producer[name], consumer)
+            for name, consumers in self._consumers.items()
+            for consumer in consumers
         ]
         uses = [(rank, stage.part.named) for rank, stage in zip(rank_of, stages, strict=True)]
         self.ownership = TensorOwnership(
             module, uses, party, tag=2 * len(streams)
         )  # the links use the tags below
         self.owner = self.ownership.owners
-        self._last = rank_of[-1]
-        on = [*(stage.device for stage in stages), stages[-1].device]
-        self._links = Links(on) if party is None else RankLinks(on, party, [*rank_of, self._last], streams)
+        self._last_rank = rank_of[-1]
+        devices = [*(stage.device for stage in stages), stages[-1].device]
+        self._links = (
+            Links(devices)
+            if party is None
+            else RankLinks(devices, party, [*rank_of, self._last_rank], streams)
+        )
         self.measured: dict[Task, tuple[float, float]] = {}
-        """When each task of this rank's last step began and ended, in seconds; waiting for its needs is
-        apart.
-        """
+        """The start and end, in seconds, of this rank's tasks in the last step, excluding waits."""
 
     def step(
         self, batches: Sequence[Mapping[str, Any]], loss: Loss, differentiable: frozenset[str]
     ) -> Tensor:
-        """The sum of the losses of all micro-batches; its gradients are added to those of the parameters in
-        this rank's stages. For the arguments see :class:`_Step`; they must be the same on all ranks of the
-        party.
+        """Run the forward and backward passes of one batch, and accumulate this rank's parameter gradients.
+
+        Every rank of the party must call this with the same arguments.
+
+        Args:
+            batches: The module's arguments by name, for each micro-batch.
+            loss: The loss of one micro-batch.
+            differentiable: The names of the values that need gradients.
+
+        Returns:
+            The sum of the micro-batches' losses, on every rank.
         """
-        step = _Step(batches, loss, differentiable, int(self._same(torch.randint(1 << 62, (1,)), 0)))
+        step = _Step(
+            batches, loss, differentiable, int(self._broadcast_scalar(torch.randint(1 << 62, (1,)), 0))
+        )
         schedule = make_schedule(self._schedule, len(self.stages), self._devices, len(batches))
         self.ownership.send_tied_weights()
         for stage in self.here:
             stage.begin(differentiable)
         casts = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
-        work = partial(self._work, {kind: torch.get_autocast_dtype(kind) for kind in casts}, schedule, step)
+        work = partial(
+            self._run_tasks, {kind: torch.get_autocast_dtype(kind) for kind in casts}, schedule, step
+        )
         try:
             self.workers.run(work)
         finally:
             self._links.end()
-        self._end()
+        self._collect_gradients()
         self.measured = step.measured
         losses = [step.losses[number] for number in range(len(batches)) if number in step.losses]
-        return self._same(torch.stack(losses).sum() if losses else torch.zeros(()), self._last)
+        return self._broadcast_scalar(
+            torch.stack(losses).sum() if losses else torch.zeros(()), self._last_rank
+        )
 
     @property
     def waiting(self) -> float:
-        """The share of the last step, from 0 to 1, in which this rank's devices waited."""
+        """The fraction of the last step during which this rank's devices were idle."""
         begins, ends = zip(*self.measured.values(), strict=True)
         whole = len(self.workers.devices) * (max(ends) - min(begins))
         return float(1 - (sum(ends) - sum(begins)) / whole)
 
-    def _same(self, value: Tensor, root: int) -> Tensor:
-        """The number of the party's rank ``root``, on all of its ranks."""
+    def _broadcast_scalar(self, value: Tensor, root: int) -> Tensor:
+        """Return the scalar ``value`` of the party's rank ``root`` on all of its ranks."""
         if self._party is None:
             return value
         number = (
@@ -139,80 +163,81 @@ class Pipeline:
         return number[0]
 
     @torch.no_grad()
-    def _end(self) -> None:
-        """Adds the gradients that stages have of copies to those of the parameters. Where stages of several
-        ranks use a parameter, the one that trains it gets the sum of all.
-        """
-        found: dict[str, Tensor] = {}
+    def _collect_gradients(self) -> None:
+        """Add the gradients of the stages' parameter copies to the parameters; owners sum tied weights'."""
+        gradients: dict[str, Tensor] = {}
         for stage in self.here:
-            for name, its in stage.end():
-                gradient = place_like(its, stage.tensor(name))
-                found[name] = found[name].add_(gradient) if name in found else gradient
-        self.ownership.sum_tied_gradients(found)
-        for name, gradient in found.items():
+            for name, copy_gradient in stage.end():
+                gradient = place_like(copy_gradient, stage.tensor(name))
+                gradients[name] = gradients[name].add_(gradient) if name in gradients else gradient
+        self.ownership.sum_tied_gradients(gradients)
+        for name, gradient in gradients.items():
             add_gradient(self.stages[0].tensor(name), gradient)
 
-    def _work(self, casts: Mapping[str, torch.dtype], schedule: Schedule, step: _Step, device: int) -> None:
-        """What one device does in a step; ``casts``: the caller's autocast, which threads do not inherit."""
-        do: dict[Kind, Callable[[Task, _Step, list[Any]], None]] = {
+    def _run_tasks(
+        self, casts: Mapping[str, torch.dtype], schedule: Schedule, step: _Step, device: int
+    ) -> None:
+        """Run one device's tasks. ``casts`` is the caller's autocast state, which threads do not inherit."""
+        handlers: dict[Kind, Callable[[Task, _Step, list[Any]], None]] = {
             Kind.FORWARD: self._forward,
             Kind.BACKWARD: self._backward,
             Kind.INPUTS: self._backward,
             Kind.WEIGHTS: lambda task, _, __: self.stages[task.stage].weights(task.microbatch),
         }
-        with ExitStack() as entered:
-            entered.push(lambda _, error, __: self._links.fail() if error else None)
+        with ExitStack() as stack:
+            stack.push(lambda _, error, __: self._links.fail() if error else None)
             for kind, dtype in casts.items():
-                entered.enter_context(torch.autocast(kind, dtype))
-            for task in schedule[self._first + device]:
-                given = self._awaited(task, step)
+                stack.enter_context(torch.autocast(kind, dtype))
+            for task in schedule[self._first_device + device]:
+                inputs = self._receive_inputs(task, step)
                 begin = time.perf_counter()
                 try:
-                    do[task.kind](task, step, given)
+                    handlers[task.kind](task, step, inputs)
                 except torch.OutOfMemoryError as error:
-                    raise ModelError(_too_large(task.stage, self.stages[task.stage])) from error
+                    raise ModelError(_out_of_memory_message(task.stage, self.stages[task.stage])) from error
                 step.measured[task] = begin, time.perf_counter()
 
-    def _awaited(self, task: Task, step: _Step) -> list[Any]:
-        """The values, or the gradients, that the task needs, once they are there."""
+    def _receive_inputs(self, task: Task, step: _Step) -> list[Any]:
+        """Wait for the task's input values or output gradients, and return them."""
         part = self.stages[task.stage].part
         if task.kind == Kind.FORWARD:
-            return [self._value(name, task.stage, task.microbatch, step) for name in part.takes]
+            return [self._receive_value(name, task.stage, task.microbatch, step) for name in part.takes]
         if task.kind == Kind.WEIGHTS:
             return []
-        return [self._gradient(name, task, step) for name in part.gives]
+        return [self._receive_gradient(name, task, step) for name in part.gives]
 
-    def _value(self, name: str, stage: int, microbatch: int, step: _Step) -> Any:
-        maker = self._maker.get(name)
-        if maker is None:
+    def _receive_value(self, name: str, stage: int, microbatch: int, step: _Step) -> Any:
+        producer = self._producer.get(name)
+        if producer is None:
             return step.batches[microbatch][name]
-        return self._links.take(Parcel(name, maker, stage, microbatch))
+        return self._links.take(Parcel(name, producer, stage, microbatch))
 
-    def _gradient(self, name: str, task: Task, step: _Step) -> Tensor | None:
-        """The sum of the gradients from all that took the value, always in the same order."""
+    def _receive_gradient(self, name: str, task: Task, step: _Step) -> Tensor | None:
+        """Receive a value's gradients from all stages that used it, and sum them in a fixed order."""
         if name not in step.differentiable:
             return None
-        parcels = [
-            Parcel(name, taker, task.stage, task.microbatch, back=True) for taker in self._takers[name]
+        messages = [
+            Parcel(name, consumer, task.stage, task.microbatch, back=True)
+            for consumer in self._consumers[name]
         ]
-        came = [gradient for parcel in parcels if (gradient := self._links.take(parcel)) is not None]
-        return sum(came[1:], start=came[0]) if came else None
+        gradients = [gradient for message in messages if (gradient := self._links.take(message)) is not None]
+        return sum(gradients[1:], start=gradients[0]) if gradients else None
 
     def _forward(self, task: Task, step: _Step, values: list[Any]) -> None:
         _, number, microbatch = task
         stage, last = self.stages[number], microbatch == len(step.batches) - 1
         keep = not keeps_little(self._checkpointing, last)
-        given = stage.forward(microbatch, values, key(step.seed, microbatch), keep=keep)
-        for name, value in zip(stage.part.gives, given, strict=True):
-            for taker in self._takers[name]:
-                self._links.put(Parcel(name, number, taker, microbatch), value)
+        outputs = stage.forward(microbatch, values, key(step.seed, microbatch), keep=keep)
+        for name, value in zip(stage.part.gives, outputs, strict=True):
+            for consumer in self._consumers[name]:
+                self._links.put(Parcel(name, number, consumer, microbatch), value)
         if number == len(self.stages) - 1:
-            self._lose(microbatch, step)
+            self._compute_loss(microbatch, step)
 
-    def _lose(self, microbatch: int, step: _Step) -> None:
-        """The loss of a micro-batch, and its gradients at what the module returns."""
-        after = len(self.stages)
-        values = {name: self._value(name, after, microbatch, step) for name in self._returned}
+    def _compute_loss(self, microbatch: int, step: _Step) -> None:
+        """Compute a micro-batch's loss, and send its gradients to the stages that produced the outputs."""
+        loss_stage = len(self.stages)
+        values = {name: self._receive_value(name, loss_stage, microbatch, step) for name in self._returned}
         leaves = {
             name: value.detach().to(self.stages[-1].device).requires_grad_(name in step.differentiable)
             if isinstance(value, Tensor)
@@ -223,22 +248,22 @@ class Pipeline:
         torch.autograd.backward(loss)
         step.losses[microbatch] = loss.detach().to(self.stages[-1].device)
         for name in self._returned:
-            if name in step.differentiable and name in self._maker:
-                parcel = Parcel(name, after, self._maker[name], microbatch, back=True)
-                self._links.put(parcel, leaves[name].grad)
+            if name in step.differentiable and name in self._producer:
+                message = Parcel(name, loss_stage, self._producer[name], microbatch, back=True)
+                self._links.put(message, leaves[name].grad)
 
     def _backward(self, task: Task, step: _Step, gradients: list[Tensor | None]) -> None:
         kind, number, microbatch = task
         stage = self.stages[number]
-        found = stage.backward(microbatch, gradients)
-        for name, gradient in zip(stage.part.takes, found, strict=True):
-            if name in step.differentiable and name in self._maker:
-                self._links.put(Parcel(name, number, self._maker[name], microbatch, back=True), gradient)
+        input_gradients = stage.backward(microbatch, gradients)
+        for name, gradient in zip(stage.part.takes, input_gradients, strict=True):
+            if name in step.differentiable and name in self._producer:
+                self._links.put(Parcel(name, number, self._producer[name], microbatch, back=True), gradient)
         if kind == Kind.BACKWARD:
             stage.weights(microbatch)
 
 
-def _too_large(number: int, stage: Stage) -> str:
+def _out_of_memory_message(number: int, stage: Stage) -> str:
     return (
         f"stage {number} ({stage.part.name}) does not fit on {stage.device}: use parallel.checkpointing: "
         "always, more micro-batches, a smaller batch, or more stages (hpc-fl plan says what each needs)"

@@ -20,11 +20,9 @@ from hpc_fl.parallel.profile import Cost
 from hpc_fl.parallel.schedule import Kind, Schedule, Task, Timeline, bubble, make_schedule, timeline
 
 Checkpointing = Literal["never", "except_last", "always"]
-"""For which micro-batches a stage keeps only what it took, and computes the rest again before the backward
-pass.
-"""
+"""Activation checkpointing: the micro-batches whose activations are recomputed instead of saved."""
 
-_CUTS: Final = 20
+_RANDOM_PARTITIONS: Final = 20
 _LOSS_TENSORS: Final = 4
 """The logits, the log-probabilities, and the gradients of both."""
 
@@ -100,41 +98,47 @@ class Plan:
 
     @cached_property
     def schedule(self) -> Schedule:
-        """For a whole batch."""
+        """The task order of each device for one batch."""
         options = self.options
         return make_schedule(options.schedule, options.stages, len(options.devices), options.microbatches)
 
     def seconds(self, task: Task) -> float:
-        """What a task is expected to take. A backward pass in two parts takes half of its time for each; one
-        that computes the forward pass again takes that, too.
+        """Return a task's expected time, including any recomputed forward pass.
+
+        If the backward pass is split into input and weight gradients, each takes half of its time.
         """
         layers = self.stages[task.stage]
         forward, backward = sum(cost.forward for cost in layers), sum(cost.backward for cost in layers)
         last = task.microbatch == self.options.microbatches - 1
-        again = keeps_little(self.options.checkpointing, last) and task.kind in (Kind.BACKWARD, Kind.INPUTS)
+        recomputes = keeps_little(self.options.checkpointing, last) and task.kind in (
+            Kind.BACKWARD,
+            Kind.INPUTS,
+        )
         share = {Kind.FORWARD: 0.0, Kind.BACKWARD: 1.0, Kind.INPUTS: 0.5, Kind.WEIGHTS: 0.5}[task.kind]
-        return forward * (task.kind == Kind.FORWARD or again) + backward * share
+        return forward * (task.kind == Kind.FORWARD or recomputes) + backward * share
 
     @cached_property
     def timeline(self) -> Timeline:
-        """The step as it is expected."""
+        """The expected start and end of each task in one step."""
         return timeline(self.schedule, self.seconds)
 
     @property
     def step_seconds(self) -> float:
-        """What a batch is expected to take."""
+        """The expected time of one batch."""
         return max(end for _, end in self.timeline.values())
 
     @property
     def bubble(self) -> float:
-        """The share of the step in which devices wait."""
+        """The pipeline bubble: the expected fraction of a step during which devices are idle."""
         return bubble(self.timeline, len(self.options.devices))
 
-    def otherwise(self) -> Mapping[str, float]:
-        """What a batch would take with the same layers cut into equal numbers, or anywhere."""
+    def alternative_step_seconds(self) -> Mapping[str, float]:
+        """Return the expected step time with equally many layers per stage, and with random cuts."""
         layers, stages, random = len(self.costs), self.options.stages, Random(0)
         equal = tuple(round(layers * stage / stages) for stage in range(1, stages + 1))
-        anywhere = [(*sorted(random.sample(range(1, layers), stages - 1)), layers) for _ in range(_CUTS)]
+        anywhere = [
+            (*sorted(random.sample(range(1, layers), stages - 1)), layers) for _ in range(_RANDOM_PARTITIONS)
+        ]
         seconds = [replace(self, ends=ends).step_seconds for ends in (equal, *anywhere)]
         return {"equal numbers of layers": seconds[0], "cuts at random (mean)": mean(seconds[1:])}
 
@@ -255,7 +259,7 @@ def _on_shard(cost: Cost, place: _Place) -> Cost:
 
 
 def keeps_little(checkpointing: Checkpointing, last: bool) -> bool:
-    """Whether a micro-batch, the ``last`` of its batch or not, is computed again for its backward pass."""
+    """Return whether a micro-batch's activations are recomputed; ``last`` marks the batch's last one."""
     return checkpointing == "always" or (checkpointing == "except_last" and not last)
 
 

@@ -67,22 +67,25 @@ def make_plan(
     if options.cuts and len(options.cuts) != options.stages - 1:
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
     with TRACING:
-        found = capture(module, example, options.samples)
-        layers = layers_by_hand(found, options.cuts) if options.cuts else layers_of(found)
-        microbatch = found.divide(example, options.microbatches)[1][0]
-        require_same(found, module, microbatch)
-        costs = _costs(found, layers, module, microbatch, workers)
-    sizes = tensor_sizes(module, shardable(found, module, workers.shards) if workers.sharded else ())
+        traced = capture(module, example, options.samples)
+        layers = layers_by_hand(traced, options.cuts) if options.cuts else layers_of(traced)
+        microbatch = traced.divide(example, options.microbatches)[1][0]
+        require_same(traced, module, microbatch)
+        costs = _costs_by_device(traced, layers, module, microbatch, workers)
+    sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())
     places, ranks = len(options.devices), len(options.devices) // len(workers.groups)
     available = free or free_per_group(module, workers, solo()) * ranks
     room = [
         available[s % places] / len(range(s % places, options.stages, places)) for s in range(options.stages)
     ]
     plan = Plan(
-        options, found, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
+        options, traced, tuple(costs[0]), tuple(range(1, options.stages + 1)), sizes, workers.groups, room
     )
     if not options.cuts:
-        speeds = [_total(costs[0]) / _total(costs[stage % len(costs)]) for stage in range(options.stages)]
+        speeds = [
+            _total_seconds(costs[0]) / _total_seconds(costs[stage % len(costs)])
+            for stage in range(options.stages)
+        ]
         plan = _balanced(plan, speeds)
     for group in groups:
         agreed = np.array(plan.ends)  # ranks have measured different times
@@ -137,23 +140,21 @@ def _stored_bytes(costs: Sequence[Cost], sizes: Mapping[str, TensorSize], footpr
     return stored
 
 
-def _costs(
-    found: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, workers: Workers
+def _costs_by_device(
+    traced: Capture, layers: Sequence[Layer], module: nn.Module, example: Arguments, workers: Workers
 ) -> list[list[Cost]]:
-    """By device, the costs of the layers; those of devices of one kind are measured once, with a device's
-    threads.
-    """
+    """Return the layers' costs on each device, measuring each kind of device once on its own thread."""
     kinds = [torch.cuda.get_device_name(d) if d.type == "cuda" else d.type for d in workers.devices]
     measured: dict[int, list[Cost]] = {}
 
     def measure(number: int) -> None:
         if kinds.index(kinds[number]) == number:
             devices = workers.groups[number][: None if workers.sharded else 1]
-            measured[number] = measure_layers(found, layers, module, example, *devices)
+            measured[number] = measure_layers(traced, layers, module, example, *devices)
 
     workers.run(measure)
     return [measured[kinds.index(kind)] for kind in kinds]
 
 
-def _total(costs: Sequence[Cost]) -> float:
+def _total_seconds(costs: Sequence[Cost]) -> float:
     return sum(cost.forward + cost.backward for cost in costs)

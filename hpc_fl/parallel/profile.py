@@ -1,4 +1,4 @@
-"""What the layers of a model cost: seconds and memory, measured on a micro-batch."""
+"""Measure the time and memory of each layer of a model on one micro-batch."""
 
 import time
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -21,16 +21,23 @@ from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.slots import named_tensors
 
-_TIMES: Final = 5
+_REPEATS: Final = 5
 
 
 @dataclass(frozen=True)
 class Cost:
-    """Of one layer, for one micro-batch. ``forward``, ``backward``: seconds. ``weights``: bytes of the
-    parameters and buffers that no layer before it uses; ``parameters``: their number; ``kept``: bytes that
-    the backward pass needs; ``given``: bytes that later layers take. ``tensors``: the names of all
-    parameters and buffers that the layer uses. ``kept_by_shard``: the part of ``kept`` on each device, if the
-    layer was measured on several.
+    """The cost of one layer for one micro-batch.
+
+    Attributes:
+        layer: The layer.
+        forward: The seconds of the forward pass.
+        backward: The seconds of the backward pass.
+        parameters: The number of trainable elements that no earlier layer uses.
+        weights: The bytes of the parameters and buffers that no earlier layer uses.
+        kept: The bytes of the activations saved for the backward pass.
+        given: The bytes of the outputs that later layers use.
+        tensors: The names of all parameters and buffers that the layer uses.
+        kept_by_shard: The part of ``kept`` on each device, if the layer was measured on several.
     """
 
     layer: Layer
@@ -142,25 +149,25 @@ def _measure(
     stage.begin(needed)
     with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         outputs = stage.forward(0, inputs, 0)
-    forward, backward = zip(*(_timed(stage, inputs, needed) for _ in range(_TIMES)), strict=True)
+    forward, backward = zip(*(_timed(stage, inputs, needed) for _ in range(_REPEATS)), strict=True)
     activations = [one for address, one in saved.items() if address not in weights]
     kept = tuple(sum(size for on, size in activations if on == shard) for shard in range(len(devices)))
     return median(forward), median(backward), kept, outputs
 
 
-def _timed(stage: Stage, taken: Sequence[Any], needed: frozenset[str]) -> tuple[float, float]:
-    """Seconds of a pass forward and of one back."""
+def _timed(stage: Stage, inputs: Sequence[Any], needed: frozenset[str]) -> tuple[float, float]:
+    """Return the seconds of one forward pass and of one backward pass."""
     stage.begin(needed)
     begin = _now(stage)
-    given = stage.forward(0, taken, 0)
-    between = _now(stage)
+    outputs = stage.forward(0, inputs, 0)
+    forward_end = _now(stage)
     gradients = [
         torch.ones_like(value) if name in needed and isinstance(value, Tensor) else None
-        for name, value in zip(stage.part.gives, given, strict=True)
+        for name, value in zip(stage.part.gives, outputs, strict=True)
     ]
-    begun = _now(stage)
+    backward_begin = _now(stage)
     stage.backward(0, gradients)
-    return between - begin, _now(stage) - begun
+    return forward_end - begin, _now(stage) - backward_begin
 
 
 def _now(stage: Stage) -> float:

@@ -57,7 +57,7 @@ def require_same(capture: Capture, module: nn.Module, example: Arguments) -> Non
     worst = max(errors, key=errors.__getitem__, default="")
     if worst and errors[worst] > max(_TOLERANCE, _ROUNDINGS * epsilon):
         raise ModelError(
-            f"the model cannot be split: the gradients of {worst} would be others. The backward pass of a "
+            f"the model cannot be split: the gradients of {worst} would differ. The backward pass of a "
             "custom autograd.Function is lost, and no_grad() may be: use torch's own operations and detach()"
         )
 

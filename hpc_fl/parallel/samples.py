@@ -1,10 +1,10 @@
-"""Which arguments of a call have an element for each sample: those are divided into micro-batches.
+"""Find the arguments of a call that have a batch dimension, and split them into micro-batches.
 
-torch.export gives a name to the size of each first dimension, and follows it through the module's code::
+torch.export gives each first dimension a symbolic size and propagates it through the module::
 
-    x (s, 5, 6) + m (5, 6)      ->  (s, 5, 6)     m has a size of its own: all micro-batches get it whole
-    x (s, 5, 6) + m (s, 1, 6)   ->  (s, 5, 6)     m has an element for each sample, as the result has
-    x (s, 6) @ m (t, 6)^T       ->  (s, t)        m is whole; where the example has s = t, nobody can tell
+    x (s, 5, 6) + m (5, 6)      ->  (s, 5, 6)     m has its own size: every micro-batch gets all of it
+    x (s, 5, 6) + m (s, 1, 6)   ->  (s, 5, 6)     m has the output's batch dimension: it is split
+    x (s, 6) @ m (t, 6)^T       ->  (s, t)        m is not split; ambiguous if the example has s = t
 """
 
 from collections.abc import Sequence
@@ -17,8 +17,8 @@ from hpc_fl.errors import ModelError
 
 
 def size_of(node: fx.Node) -> frozenset[Any]:
-    """What the size of the value's first dimension depends on; nothing where it is a number, or unknown."""
-    from torch.fx.experimental.symbolic_shapes import free_symbols  # takes 0.4 s, also of runs without stages
+    """Return the symbols in the size of the node's first dimension; empty if it is constant or unknown."""
+    from torch.fx.experimental.symbolic_shapes import free_symbols  # slow to import (0.4 s)
 
     value = node.meta.get("val")
     return frozenset(free_symbols(value.shape[0]) if isinstance(value, Tensor) and value.dim() else ())
@@ -27,10 +27,16 @@ def size_of(node: fx.Node) -> frozenset[Any]:
 def by_sample(
     inputs: Sequence[fx.Node], outputs: Sequence[fx.Node], lengths: Sequence[int], named: Sequence[str]
 ) -> tuple[bool, ...]:
-    """For each of the ``inputs``, whether it has an element for each sample: those in ``named``, or else what
-    follows from the code. ``lengths``: of their first dimensions in the example, 0 where there is none.
+    """Return for each input whether it has a batch dimension.
 
-    Raises :class:`ModelError` where neither tells.
+    Args:
+        inputs: The input nodes of the trace.
+        outputs: The output nodes of the trace.
+        lengths: The size of each example input's first dimension, or 0 if it has none.
+        named: The names of the batched inputs. If empty, they are inferred from the trace.
+
+    Raises:
+        ModelError: If ``named`` has an unknown name, or the example is ambiguous.
     """
     names = [node.name for node in inputs]
     if unknown := set(named).difference(names):
@@ -42,38 +48,40 @@ def by_sample(
     sizes = [size_of(node) for node in inputs]
     batch = next(filter(None, (*map(size_of, outputs), *sizes)), frozenset())
     if batch:
-        found, unsure = [bool(size & batch) for size in sizes], [bool(size - batch) for size in sizes]
-    else:  # torch.fx has followed the code, but no sizes
+        batched, unsure = [bool(size & batch) for size in sizes], [bool(size - batch) for size in sizes]
+    else:  # a torch.fx trace has no symbolic sizes
         first = next(place for place, length in enumerate(lengths) if length)
-        found = [place == first for place in range(len(lengths))]
-        unsure = [not one for one in found]
-    first = found.index(True)
-    for name, length, asked in zip(names, lengths, unsure, strict=True):
-        if asked and length == lengths[first]:
+        batched = [place == first for place in range(len(lengths))]
+        unsure = [not one for one in batched]
+    first = batched.index(True)
+    for name, length, ambiguous in zip(names, lengths, unsure, strict=True):
+        if ambiguous and length == lengths[first]:
             raise ModelError(
                 f"the example has {length} samples, and {name} as many elements: say which arguments have "
                 f"one for each sample: samples=[{names[first]!r}] or samples=[{names[first]!r}, {name!r}]"
             )
-    return tuple(found)
+    return tuple(batched)
 
 
-def sizes_of(arguments: Any, apart: Sequence[bool], number: int) -> list[int]:
-    """The samples of each of so many micro-batches, or of fewer where there are fewer samples."""
-    leaves = zip(pytree.tree_leaves(arguments), apart, strict=True)
+def sizes_of(arguments: Any, batched: Sequence[bool], number: int) -> list[int]:
+    """Return the sizes of ``number`` nearly equal micro-batches, or of fewer if the batch is too small."""
+    leaves = zip(pytree.tree_leaves(arguments), batched, strict=True)
     samples = min(len(leaf) for leaf, divided in leaves if divided)
     number = min(number, samples)
     return [samples // number + (place < samples % number) for place in range(number)]
 
 
-def divide(values: Any, apart: Sequence[bool], sizes: Sequence[int]) -> list[Any]:
-    """``values`` for micro-batches of these ``sizes``; ``apart``: for each of their leaves, whether it is
-    divided. A sample may have several rows, as tokens do. :class:`ModelError` where some are left over.
+def divide(values: Any, batched: Sequence[bool], sizes: Sequence[int]) -> list[Any]:
+    """Split the batched leaves of the pytree ``values`` into micro-batches of the given ``sizes``.
+
+    ``batched`` marks the leaves to split; the others are repeated. A sample may have several rows, as with
+    flattened tokens. Raises :class:`ModelError` if a leaf's length is not a multiple of the batch size.
     """
-    leaves, form = pytree.tree_flatten(values)
+    leaves, spec = pytree.tree_flatten(values)
     parts: list[Sequence[Any]] = []
-    for leaf, divided in zip(leaves, apart, strict=True):
+    for leaf, divided in zip(leaves, batched, strict=True):
         if divided and len(leaf) % sum(sizes):
             raise ModelError(f"one tensor of the batch has {sum(sizes)} samples, another one {len(leaf)}")
         rows = len(leaf) // sum(sizes) if divided else 0
         parts.append(leaf.split([rows * size for size in sizes]) if divided else [leaf] * len(sizes))
-    return [pytree.tree_unflatten(list(batch), form) for batch in zip(*parts, strict=True)]
+    return [pytree.tree_unflatten(list(batch), spec) for batch in zip(*parts, strict=True)]

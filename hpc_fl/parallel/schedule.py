@@ -1,8 +1,8 @@
-"""In which order the devices of a party compute, for a model that is split into stages.
+"""Pipeline schedules: the order in which each device runs its forward and backward passes.
 
 A step takes M micro-batches through S stages. Stage s is on device s mod D: with more stages than devices a
-device holds several, which are far apart in the model (interleaved). Each device works off a list of tasks,
-and waits where what a task needs is not there yet. With D = S = 3 and M = 4, where a backward pass takes
+device holds several, which are far apart in the model (interleaved). Each device runs a list of tasks in order,
+and waits until a task's inputs have arrived. With D = S = 3 and M = 4, where a backward pass takes
 twice as long as a forward pass::
 
                  fill_drain                             1f1b                                   zero_bubble
@@ -10,9 +10,9 @@ twice as long as a forward pass::
     device 1     . 0 1 2 3 . . . 0 0 1 1 2 2 3 3 . .    . 0 1 . . 0 0 2 1 1 3 2 2 . 3 3 . .    . 0 1 . 0 2 1 0 3 2 1 3 2 3
     device 2     . . 0 1 2 3 0 0 1 1 2 2 3 3 . . . .    . . 0 0 0 1 1 1 2 2 2 3 3 3 . . . .    . . 0 0 1 1 2 2 0 3 3 1 2 3
 
-The lists are made by playing the step through, with tasks of such lengths: a device that is free takes a
-forward pass where one is ready, unless it is too far ahead of its backward passes; else the gradients of
-inputs, for which the stage before it waits; else those of weights, for which nobody waits.
+The lists come from simulating a step with these task lengths. An idle device prefers a forward pass, unless it
+is too far ahead of its backward passes. Next it prefers input gradients, which the previous stage waits for,
+and last weight gradients, which no stage waits for.
 
 Huang et al., GPipe, NeurIPS 2019 (fill_drain). Narayanan et al., PipeDream, SOSP 2019 (1f1b), and Efficient
 large-scale language model training on GPU clusters, SC 2021 (interleaved). Qi et al., Zero bubble pipeline
@@ -28,7 +28,7 @@ from hpc_fl.errors import ConfigError
 
 
 class Kind(IntEnum):
-    """What a task computes; a device that has a choice takes the lowest."""
+    """The kind of a task. A device that has a choice runs the kind with the lowest value."""
 
     FORWARD = 0
     BACKWARD = 1
@@ -40,7 +40,7 @@ class Kind(IntEnum):
 
 
 class Task(NamedTuple):
-    """One micro-batch in one stage."""
+    """One forward or backward pass of one micro-batch in one stage."""
 
     kind: Kind
     stage: int
@@ -48,42 +48,51 @@ class Task(NamedTuple):
 
 
 Schedule = tuple[tuple[Task, ...], ...]
-"""By device, its tasks in their order."""
+"""The tasks of each device, in execution order."""
 
 Timeline = Mapping[Task, tuple[float, float]]
 """When each task begins and ends, in seconds from the start of the step."""
 
 TICKS: Final[Mapping[Kind, int]] = {Kind.FORWARD: 1, Kind.BACKWARD: 2, Kind.INPUTS: 1, Kind.WEIGHTS: 1}
-"""How long tasks take beside each other, as schedules are made; for products of matrices this is exact."""
+"""The relative task lengths that schedules assume; they are exact for matrix products."""
 
 ALL: Final = 1 << 62
 
 
 class _Rule(NamedTuple):
-    """What tells schedules apart. ``split``: whether gradients of inputs and of weights are two tasks;
-    ``ahead``: how many forward passes device d of D, with V stages, is ahead of its backward passes at most.
+    """The parameters of a schedule.
+
+    Attributes:
+        split: Whether input gradients and weight gradients are separate tasks.
+        ahead: A function from (device, devices, stages per device) to the most micro-batches in flight.
     """
 
     split: bool
     ahead: Callable[[int, int, int], int]
 
 
-def _until_answered(device: int, devices: int, rounds: int) -> int:
-    """As many forward passes as there is time for until the first gradient comes back to the device."""
-    return devices - device if rounds == 1 else 2 * (devices - device - 1) + (rounds - 1) * devices + 1
+def _warmup_passes(device: int, devices: int, stages_per_device: int) -> int:
+    """Return the number of forward passes that a device runs before its first gradient arrives."""
+    return (
+        devices - device
+        if stages_per_device == 1
+        else 2 * (devices - device - 1) + (stages_per_device - 1) * devices + 1
+    )
 
 
 SCHEDULES: Final[Mapping[str, _Rule]] = {
     "fill_drain": _Rule(False, lambda *_: ALL),
-    "1f1b": _Rule(False, _until_answered),
-    "zero_bubble": _Rule(True, _until_answered),
+    "1f1b": _Rule(False, _warmup_passes),
+    "zero_bubble": _Rule(True, _warmup_passes),
 }
 
 
 @lru_cache(maxsize=256)
 def make_schedule(name: str, stages: int, devices: int, microbatches: int) -> Schedule:
-    """The schedule of that name for a step. Raises :class:`ConfigError` for a name that there is not, and
-    where the devices cannot share the stages evenly.
+    """Build the named schedule for one step.
+
+    Raises:
+        ConfigError: If the name is unknown, or ``stages`` is not a multiple of ``devices``.
     """
     if name not in SCHEDULES:
         raise ConfigError(f"parallel.schedule: got {name!r}, expected one of {', '.join(SCHEDULES)}")
@@ -91,24 +100,27 @@ def make_schedule(name: str, stages: int, devices: int, microbatches: int) -> Sc
         raise ConfigError(
             f"parallel.stages: got {stages}, which {devices} devices cannot share evenly: use a multiple"
         )
-    rule, rounds = SCHEDULES[name], stages // devices
-    ahead = [rule.ahead(device, devices, rounds) for device in range(devices)]
-    return _Play(stages, microbatches, ahead, split=rule.split).lists()
+    rule, stages_per_device = SCHEDULES[name], stages // devices
+    ahead = [rule.ahead(device, devices, stages_per_device) for device in range(devices)]
+    return _Simulation(stages, microbatches, ahead, split=rule.split).lists()
 
 
-class _Play:
-    """A step that is played through tick by tick. ``ahead``: by device, how many forward passes it may be
-    ahead of the gradients of inputs; what is kept for those of weights is never more than on device 0.
+class _Simulation:
+    """A tick-by-tick simulation of one step, which produces the task order of each device.
+
+    ``ahead`` limits, for each device, the micro-batches that wait for their input gradients. Those that wait
+    for their weight gradients are limited to ``ahead[0]``.
     """
 
     def __init__(self, stages: int, microbatches: int, ahead: list[int], *, split: bool) -> None:
-        self._stages, self._microbatches, self._most = stages, microbatches, ahead
+        self._stages, self._microbatches, self._max_in_flight = stages, microbatches, ahead
         self._kinds = (Kind.FORWARD, Kind.INPUTS, Kind.WEIGHTS) if split else (Kind.FORWARD, Kind.BACKWARD)
         self._next = dict.fromkeys(((kind, stage) for kind in self._kinds for stage in range(stages)), 0)
         self._ends: dict[Task, int] = {}
 
     def lists(self) -> Schedule:
-        devices, now = len(self._most), 0
+        """Run the simulation, and return the tasks of each device in the order in which they started."""
+        devices, now = len(self._max_in_flight), 0
         lists: list[list[Task]] = [[] for _ in range(devices)]
         free = [0] * devices
         while len(self._ends) < len(self._next) * self._microbatches:
@@ -123,14 +135,16 @@ class _Play:
         return tuple(map(tuple, lists))
 
     def _ready(self, device: int, now: int) -> Iterator[Task]:
-        """What the device could begin: of each kind and stage the next micro-batch at most."""
-        stages = range(device, self._stages, len(self._most))
-        begun, answered, done = (
+        """Yield the tasks that the device could start now: at most one for each kind and stage."""
+        stages = range(device, self._stages, len(self._max_in_flight))
+        begun, returned, done = (
             sum(self._next[kind, stage] for stage in stages)
             for kind in (Kind.FORWARD, self._kinds[1], self._kinds[-1])
         )
-        may_go_on = begun - answered < self._most[device] and begun - done < self._most[0]
-        for kind in self._kinds[not may_go_on :]:
+        may_run_forward = (
+            begun - returned < self._max_in_flight[device] and begun - done < self._max_in_flight[0]
+        )
+        for kind in self._kinds[not may_run_forward :]:
             for stage in stages:
                 task = Task(kind, stage, self._next[kind, stage])
                 needed = needs(task, self._stages, self._kinds[1])
@@ -140,15 +154,13 @@ class _Play:
                     yield task
 
     def _preference(self, task: Task) -> tuple[int, ...]:
-        """Of one kind, groups of as many micro-batches as there are devices go through all stages of a device
-        before the next group does.
-        """
-        round_, group = task.stage // len(self._most), task.microbatch // len(self._most)
-        return task.kind, group, round_ if task.kind == Kind.FORWARD else -round_, task.microbatch
+        """Return a sort key: by kind, then by group of D micro-batches, then by stage in pass order."""
+        chunk, group = task.stage // len(self._max_in_flight), task.microbatch // len(self._max_in_flight)
+        return task.kind, group, chunk if task.kind == Kind.FORWARD else -chunk, task.microbatch
 
 
 def needs(task: Task, stages: int, backward: Kind) -> list[Task]:
-    """The tasks that must end before this one; ``backward``: the kind that gives the gradients of inputs."""
+    """Return the tasks that must finish before ``task``; ``backward`` is the kind with input gradients."""
     kind, stage, microbatch = task
     if kind == Kind.FORWARD:
         return [Task(kind, stage - 1, microbatch)] if stage else []
@@ -159,7 +171,7 @@ def needs(task: Task, stages: int, backward: Kind) -> list[Task]:
 
 
 def timeline(schedule: Schedule, seconds: Callable[[Task], float]) -> Timeline:
-    """The step if each task takes so many ``seconds``."""
+    """Return the start and end time of every task if each takes ``seconds(task)``."""
     stages = 1 + max(task.stage for tasks in schedule for task in tasks)
     backward = Kind.BACKWARD if any(task.kind == Kind.BACKWARD for task in schedule[0]) else Kind.INPUTS
     when: dict[Task, tuple[float, float]] = {}
@@ -177,6 +189,6 @@ def timeline(schedule: Schedule, seconds: Callable[[Task], float]) -> Timeline:
 
 
 def bubble(when: Timeline, devices: int) -> float:
-    """The share of a step, from 0 to 1, in which its devices wait."""
+    """Return the pipeline bubble: the fraction of a step during which the devices are idle."""
     busy = sum(end - begin for begin, end in when.values())
     return 1 - busy / (devices * max(end for _, end in when.values()))

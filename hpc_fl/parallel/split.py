@@ -1,4 +1,4 @@
-"""A module whose layers are divided over devices, and which otherwise behaves as before."""
+"""The entry point for pipeline parallelism and tensor parallelism: :func:`split` and its result."""
 
 import itertools
 import warnings
@@ -46,7 +46,7 @@ class Split:
     ) -> None:
         self.module, self.plan, self.party = module, plan, party
         options, capture = plan.options, plan.capture
-        usual: dict[Any, Callable[..., Any]] = {
+        replacements: dict[Any, Callable[..., Any]] = {
             **RANDOM,
             **(WEIGHTS_LATER if options.schedule == "zero_bubble" else {}),
             **(WHOLE_BATCHES if options.deferred_batchnorm else {}),
@@ -55,17 +55,17 @@ class Split:
             capture,
             [cost.layer for cost in plan.costs],
             plan.ends,
-            lambda operations: {**usual, **(sharded(operations) if workers.shards > 1 else {})},
+            lambda operations: {**replacements, **(sharded(operations) if workers.shards > 1 else {})},
         )
         trained = {name for name, _ in module.named_parameters()}
         shared = frozenset(name for name in trained if sum(name in part.named for part in parts) > 1)
-        on = itertools.cycle(workers.groups)
+        groups = itertools.cycle(workers.groups)
         self._placed = False
         self.pipeline = Pipeline(
             module,
             [
                 Stage(part, lambda name: Slot(module, name).tensor, devices, shared)
-                for part, devices in zip(parts, on, strict=False)
+                for part, devices in zip(parts, groups, strict=False)
             ],
             workers,
             capture.returned,
@@ -95,21 +95,36 @@ class Split:
         return self.pipeline.stages[-1].device
 
     def backward(self, x: Any, y: Any, loss: Callable[[Any, Any], Tensor]) -> Tensor:
-        """The loss of a batch, a scalar; its gradients are added to those of the parameters.
+        """Run the forward and backward passes of one batch, and accumulate the parameters' gradients.
 
-        ``x``: what the module is called with, a tensor (b, ...) or a tuple of arguments; ``y`` (b, ...): the
-        targets, or a tuple or dict of them; ``loss``: of outputs and targets, a sum or one mean over whatever
-        counts. It is called more often than there are micro-batches: see :mod:`hpc_fl.parallel.shares`.
-        Every rank of the party must call this, with the same batch.
+        Every rank of the party must call this with the same batch.
+
+        Args:
+            x: The module's input: a tensor (b, ...) or a tuple of arguments.
+            y: The targets (b, ...), or a tuple or dict of them.
+            loss: A function of outputs and targets that is a sum or one weighted mean. It is called a few
+                extra times to find each micro-batch's weight.
+
+        Returns:
+            The scalar loss of the batch.
         """
         capture, arguments = self.plan.capture, _arguments(x)
         sizes, batches = capture.divide(arguments, self.plan.options.microbatches)
         y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
         targets = divide(y, [True] * len(pytree.tree_leaves(y)), sizes) if len(sizes) > 1 else [y]
-        return self._step(batches, BatchLoss(loss, targets, sizes, capture.rows))
+        return self._step(batches, BatchLoss(loss, targets, sizes, capture.batched_outputs))
 
     def accumulate(self, x: Any, microbatches: int, loss: Callable[[Any, int], Tensor]) -> Tensor:
-        """The same for a ``loss`` of a micro-batch's outputs and its number; the batch's is their sum."""
+        """Like :meth:`backward`, for a batch loss that is the plain sum of per-micro-batch losses.
+
+        Args:
+            x: The module's input: a tensor (b, ...) or a tuple of arguments.
+            microbatches: The number of micro-batches.
+            loss: A function of one micro-batch's outputs and its index.
+
+        Returns:
+            The sum of the losses.
+        """
         return self._step(self.plan.capture.divide(_arguments(x), microbatches)[1], loss)
 
     def _step(self, batches: Sequence[tuple[Any, ...]], loss: Callable[[Any, int], Tensor]) -> Tensor:
@@ -125,7 +140,7 @@ class Split:
         return (parameter for parameter in self.module.parameters() if not parameter.is_meta)
 
     def state_dict(self) -> Mapping[str, Tensor]:
-        """That of the module."""
+        """Return the module's ``state_dict()``."""
         return self.module.state_dict()
 
     def forward(self, *arguments: Any) -> Any:
@@ -144,15 +159,15 @@ class Split:
 
     @property
     def ranks(self) -> int:
-        """How many ranks share the stages."""
+        """The number of ranks that share the stages."""
         return 1 if self.party is None else self.party.size
 
     def holds(self, name: str) -> bool:
-        """Whether the parameter or buffer of that name is trained on this rank: one is, on exactly one."""
+        """Return whether this rank trains the named parameter or buffer; exactly one rank does."""
         return self.party is None or self.pipeline.owner.get(name, 0) == self.party.rank
 
     def together(self, x: Tensor) -> Tensor:
-        """The sum of ``x`` over the party, each rank of which must call it."""
+        """Return the sum of ``x`` over the party's ranks. Every rank of the party must call this."""
         if self.party is not None:
             x = x.clone()
             self.party.allreduce(x)
@@ -227,6 +242,12 @@ def split(
     Raises:
         ModelError: If the model cannot be traced or does not fit.
         ConfigError: If the options contradict each other.
+
+    Example:
+        >>> module = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2))
+        >>> x, y = torch.randn(32, 8), torch.randint(2, (32,))
+        >>> model = split(module, x, stages=2)
+        >>> loss = model.backward(x, y, nn.functional.cross_entropy)
     """
     ranks = 1 if party is None else party.size
     on = map(torch.device, devices or ["cpu"] * (-(-stages // ranks) * shards))

@@ -1,4 +1,4 @@
-"""One stage at work: micro-batches go forward through it, and their gradients back."""
+"""Run the forward and backward passes of micro-batches through one pipeline stage."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -14,18 +14,16 @@ from hpc_fl.parallel.cut import Part
 from hpc_fl.parallel.operations import Context
 
 Values = Sequence[Any]
-"""Tensors, or numbers that follow from the number of samples."""
+"""Tensors, or integers that depend on the batch size."""
 
 
 @dataclass
 class _Pass:
-    """What is kept of a micro-batch between its tasks: ``taken`` as leaves of the autograd graph, and what
-    the stage gave; None where it is to be computed again.
-    """
+    """A micro-batch's saved state: its inputs as autograd leaves, and its outputs (None if recomputed)."""
 
     context: Context
-    taken: Values
-    given: Values | None
+    inputs: Values
+    outputs: Values | None
 
 
 class Stage:
@@ -54,91 +52,92 @@ class Stage:
         self._tensors: list[Tensor] = []
 
     def begin(self, differentiable: frozenset[str]) -> None:
-        """Takes the parameters and buffers as they are now, for one step. ``differentiable``: the names of
-        the values whose gradients somebody needs.
-        """
+        """Start a step with the current weights; ``differentiable`` names the values that need gradients."""
         self._passes.clear()
-        self._needs = [name in differentiable for name in self.part.takes]
-        self._tensors = [self._working(which) for which in self.part.tensors]
+        self._needs_grad = [name in differentiable for name in self.part.takes]
+        self._tensors = [self._working_tensor(which) for which in self.part.tensors]
         self._versions = [tensor._version for tensor in self._tensors]
         self._statistics = Statistics(self._tensors)
 
-    def _working(self, which: str | Tensor) -> Tensor:
+    def _working_tensor(self, which: str | Tensor) -> Tensor:
+        """Return the tensor to compute with: the module's own, or a copy if it is shared or elsewhere."""
         if not isinstance(which, str):
             return which
-        home = self.tensor(which)
-        if which not in self.shared and home.device == self.device:
-            return home
-        sharded = isinstance(home, MultiDeviceTensor)
-        copy = split_rows(home, self.devices) if sharded else home.detach().to(self.device)
-        return copy.requires_grad_(home.requires_grad)
+        original = self.tensor(which)
+        if which not in self.shared and original.device == self.device:
+            return original
+        sharded = isinstance(original, MultiDeviceTensor)
+        copy = split_rows(original, self.devices) if sharded else original.detach().to(self.device)
+        return copy.requires_grad_(original.requires_grad)
 
     def end(self) -> Iterator[tuple[str, Tensor]]:
-        """Ends a step: writes back the buffers that have changed in copies, and gives the names of parameters
-        of which there were copies, with their gradients.
-        """
+        """Finish a step: write back changed buffers, and yield each parameter copy's name and gradient."""
         self._statistics.apply()
         for which, tensor, version in zip(self.part.tensors, self._tensors, self._versions, strict=True):
-            if not isinstance(which, str) or (home := self.tensor(which)) is tensor:
+            if not isinstance(which, str) or (original := self.tensor(which)) is tensor:
                 continue
             if tensor.grad is not None:
                 yield which, tensor.grad
-            elif tensor._version > version and home.data_ptr() != tensor.data_ptr():
-                home.copy_(tensor)
+            elif tensor._version > version and original.data_ptr() != tensor.data_ptr():
+                original.copy_(tensor)
         self._tensors = []
 
     def forward(self, microbatch: int, values: Values, seed: int, *, keep: bool = True) -> Values:
-        """What the stage gives for ``values``. ``keep``: whether to keep all that the backward pass needs;
-        else it is computed again then.
+        """Run one micro-batch forward, and return the detached outputs.
+
+        If ``keep`` is false, only the inputs are saved, and the backward pass recomputes the activations.
         """
-        taken = [_leaf(value, self.device, needed) for value, needed in zip(values, self._needs, strict=True)]
+        inputs = [
+            _leaf(value, self.device, needed) for value, needed in zip(values, self._needs_grad, strict=True)
+        ]
         context = Context(seed, self._statistics, self.devices, self.placed)
         with torch.set_grad_enabled(keep and torch.is_grad_enabled()):
-            given = self.part.run(context, *map(_alias, taken), *self._tensors)
-        self._passes[microbatch] = _Pass(context, taken, given if keep else None)
-        return [value.detach() if isinstance(value, Tensor) else value for value in given]
+            outputs = self.part.run(context, *map(_alias, inputs), *self._tensors)
+        self._passes[microbatch] = _Pass(context, inputs, outputs if keep else None)
+        return [value.detach() if isinstance(value, Tensor) else value for value in outputs]
 
     def backward(self, microbatch: int, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-        """The gradients of what the micro-batch took, given those of what the stage gave; those of weights
-        are added up in them, or left to :meth:`weights`.
+        """Backpropagate the output ``gradients`` of one micro-batch, and return the gradients of its inputs.
+
+        Weight gradients are accumulated now, or postponed until :meth:`weights`.
         """
-        kept = self._passes[microbatch]
-        given = self._again(kept) if kept.given is None else kept.given
+        saved = self._passes[microbatch]
+        outputs = self._recompute(saved) if saved.outputs is None else saved.outputs
         pairs = [
             (value, gradient)
-            for value, gradient in zip(given, gradients, strict=True)
+            for value, gradient in zip(outputs, gradients, strict=True)
             if gradient is not None and isinstance(value, Tensor) and value.requires_grad
         ]
         if pairs:
-            ends, slopes = zip(*pairs, strict=True)
-            torch.autograd.backward(ends, slopes)
-        found = [value.grad if isinstance(value, Tensor) else None for value in kept.taken]
-        kept.taken, kept.given = (), ()
-        return found
+            tensors_out, grad_outputs = zip(*pairs, strict=True)
+            torch.autograd.backward(tensors_out, grad_outputs)
+        input_gradients = [value.grad if isinstance(value, Tensor) else None for value in saved.inputs]
+        saved.inputs, saved.outputs = (), ()
+        return input_gradients
 
-    def _again(self, kept: _Pass) -> Values:
-        """The forward pass once more, with the same random numbers; statistics have counted it already."""
+    def _recompute(self, saved: _Pass) -> Values:
+        """Repeat the forward pass with the same random numbers, without updating buffers or statistics."""
         tensors = [
             tensor.clone() if isinstance(which, str) and self._is_buffer(which) else tensor
             for which, tensor in zip(self.part.tensors, self._tensors, strict=True)
         ]
-        kept.context = Context(kept.context.seed, None, self.devices, self.placed)
-        outputs: Values = self.part.run(kept.context, *map(_alias, kept.taken), *tensors)
-        return outputs
+        saved.context = Context(saved.context.seed, None, self.devices, self.placed)
+        recomputed: Values = self.part.run(saved.context, *map(_alias, saved.inputs), *tensors)
+        return recomputed
 
     def _is_buffer(self, name: str) -> bool:
         return not isinstance(self.tensor(name), torch.nn.Parameter)
 
     @torch.no_grad()
     def weights(self, microbatch: int) -> None:
-        """Adds what was left of the gradients of weights."""
+        """Compute the micro-batch's postponed weight gradients, and free its saved state."""
         deferred = self._passes.pop(microbatch).context.deferred
-        while deferred:  # what is done is forgotten at once: it holds the graph that holds it
+        while deferred:  # pop each closure: it forms a reference cycle with the autograd graph
             deferred.pop(0)()
 
 
 def _leaf(value: Any, device: torch.device, needed: bool) -> Any:
-    """The value on this device, where an autograd graph of its own begins."""
+    """Move a tensor to ``device`` as the leaf of a new autograd graph; return other values unchanged."""
     if not isinstance(value, Tensor):
         return value
     # A copy to the host must block, because no stream orders it before the operations that read it.
@@ -146,5 +145,5 @@ def _leaf(value: Any, device: torch.device, needed: bool) -> Any:
 
 
 def _alias(value: Any) -> Any:
-    """The same memory as no leaf: the stage may begin with an operation in place."""
+    """Return a non-leaf view of a tensor, because the stage may start with an in-place operation."""
     return value.view_as(value) if isinstance(value, Tensor) and value.requires_grad else value

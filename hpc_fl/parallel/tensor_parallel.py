@@ -1,4 +1,4 @@
-"""One layer over several devices of a rank: columns and rows of linear layers, rows of embeddings, heads.
+"""Tensor parallelism: split linear layers, embeddings and attention heads over the devices of one rank.
 
 ::
 
@@ -45,34 +45,40 @@ class ShardedValue(list[Tensor]):
 
 
 def sharded(operations: Sequence[fx.Node]) -> Mapping[Any, Callable[..., Any]]:
-    """What takes the place of the ``operations`` of a stage, by operation or by what it computes."""
-    apart = {node for node in operations if node.target in ELEMENTWISE or node.target == aten.linear.default}
+    """Return tensor-parallel replacements for a stage's ``operations``, keyed by node or by node target."""
+    sharded_nodes = {
+        node for node in operations if node.target in ELEMENTWISE or node.target == aten.linear.default
+    }
     here, before = frozenset(operations), None
-    while before != len(apart):
-        before = len(apart)
+    while before != len(sharded_nodes):
+        before = len(sharded_nodes)
         for node in operations:
-            if node in apart and not (here.issuperset(node.users) and _stays(node, apart)):
-                apart.remove(node)
-    linear = {node: _columns for node in apart if node.target == aten.linear.default}
-    each = {node: _EACH[node.target] for node in apart if node.target in ELEMENTWISE}
-    return {**_WHOLE, **linear, **each}
+            if node in sharded_nodes and not (
+                here.issuperset(node.users) and _can_stay_sharded(node, sharded_nodes)
+            ):
+                sharded_nodes.remove(node)
+    linear = {node: _columns for node in sharded_nodes if node.target == aten.linear.default}
+    each = {node: _PER_SHARD[node.target] for node in sharded_nodes if node.target in ELEMENTWISE}
+    return {**_GATHERED, **linear, **each}
 
 
-def _stays(node: fx.Node, apart: set[fx.Node]) -> bool:
-    """Whether the node's value need not be put together: linear layers can take it up as it is, and only from
-    whole values can they make it.
+def _can_stay_sharded(node: fx.Node, sharded_nodes: set[fx.Node]) -> bool:
+    """Return whether the node's output can stay sharded, given the other nodes that are assumed to.
+
+    It must come from a linear layer with an unsharded input or from sharded operands, and be used only by
+    linear layers and by sharded elementwise operations.
     """
     if node.target == aten.linear.default:
-        made = node.args[0] not in apart
+        produced_sharded = node.args[0] not in sharded_nodes
     else:
-        made = all(given in apart for given in node.all_input_nodes)
-    used = all(
-        user in apart
+        produced_sharded = all(given in sharded_nodes for given in node.all_input_nodes)
+    consumed_sharded = all(
+        user in sharded_nodes
         if user.target in ELEMENTWISE
         else user.target == aten.linear.default and user.args[0] is node
         for user in node.users
     )
-    return made and used and bool(node.users)
+    return produced_sharded and consumed_sharded and bool(node.users)
 
 
 def shardable(capture: Capture, module: nn.Module, shards: int = 2) -> frozenset[str]:
@@ -101,6 +107,7 @@ def _is_undivided(context: Context, weight: Tensor) -> bool:
 def _columns(
     context: Context, number: int, x: Tensor, weight: Tensor, bias: Tensor | None = None
 ) -> ShardedValue:
+    """Compute a column-parallel linear layer whose output stays sharded."""
     if _is_undivided(context, weight):
         return ShardedValue(scatter(_linear(context, number, x, weight, bias), -1, context.devices))
     return ShardedValue(column_parallel(context.devices, x, weight, bias))
@@ -139,7 +146,7 @@ def _embedding(
     return vocabulary_parallel(context.devices, weight, ids, padding)
 
 
-def _heads(
+def _sharded_attention(
     context: Context,
     number: int,
     query: Tensor,
@@ -149,7 +156,7 @@ def _heads(
     *more: Any,
     **options: Any,
 ) -> Tensor:
-    """Each device has some of the heads; all of them are on the first where they cannot be told apart."""
+    """Compute attention with the heads split over the devices, or on the first if they cannot be split."""
     count = len(context.devices)
     one_mask = mask is None or mask.dim() < 3 or mask.shape[-3] == 1
     if (
@@ -170,7 +177,9 @@ def _heads(
     return join_on(found, -3, context.devices[0])
 
 
-def _each(target: Callable[..., Tensor]) -> Callable[..., ShardedValue]:
+def _per_shard(target: Callable[..., Tensor]) -> Callable[..., ShardedValue]:
+    """Wrap an elementwise operation so that it runs on each shard of its operands."""
+
     def apply(_: Context, __: int, *given: Any, **options: Any) -> ShardedValue:
         count = next(len(one) for one in given if isinstance(one, ShardedValue))
         rows = zip(*(one if isinstance(one, ShardedValue) else [one] * count for one in given), strict=True)
@@ -179,10 +188,10 @@ def _each(target: Callable[..., Tensor]) -> Callable[..., ShardedValue]:
     return apply
 
 
-_EACH: Final[Replacements] = {target: _each(target) for target in ELEMENTWISE}
-_WHOLE: Final[Replacements] = {
+_PER_SHARD: Final[Replacements] = {target: _per_shard(target) for target in ELEMENTWISE}
+_GATHERED: Final[Replacements] = {
     aten.linear.default: _linear,
     aten.addmm.default: _addmm,
     aten.embedding.default: _embedding,
-    aten.scaled_dot_product_attention.default: _heads,
+    aten.scaled_dot_product_attention.default: _sharded_attention,
 }

@@ -15,9 +15,12 @@ from hpc_fl.parallel.links import AbandonedError
 
 @dataclass(frozen=True)
 class Workers:
-    """``groups``: the devices of a rank, those together that share the layers of a stage; the same one may be
-    there any number of times. Stage s is on group s mod their number. On CPUs each group has a thread, and an
-    equal share of the cores that this process may use, and of the ``threads`` that it has.
+    """A rank's devices, with one thread for each group of them.
+
+    Attributes:
+        groups: The devices, grouped by the stages whose layers they share (tensor parallelism). A device may
+            appear several times. Stage s runs on group s mod the number of groups.
+        threads: The process's torch threads. CPU groups share these and the process's cores equally.
     """
 
     groups: tuple[tuple[torch.device, ...], ...]
@@ -25,8 +28,10 @@ class Workers:
 
     @classmethod
     def on(cls, devices: Iterable[torch.device], shards: int = 1) -> Self:
-        """``devices`` in groups of so many. Raises :class:`ConfigError` where they do not fit, or are not
-        there.
+        """Create workers from ``devices``, in consecutive groups of ``shards``.
+
+        Raises:
+            ConfigError: If the number of devices is not a multiple of ``shards``, or a GPU does not exist.
         """
         here = tuple(devices)
         if len(here) % shards:
@@ -42,12 +47,12 @@ class Workers:
 
     @property
     def devices(self) -> tuple[torch.device, ...]:
-        """The first of each group, which has a stage's tensors."""
+        """The first device of each group, which holds the stage's activations and unsharded tensors."""
         return tuple(group[0] for group in self.groups)
 
     @property
     def shards(self) -> int:
-        """How many devices share the layers of a stage."""
+        """The number of devices that share the layers of a stage."""
         return len(self.groups[0])
 
     @property
@@ -61,7 +66,7 @@ class Workers:
 
     @cached_property
     def _cores(self) -> list[set[int]]:
-        """By device, the cores of its thread; where there are too few, several share one."""
+        """The cores of each device's thread. Threads share a core if there are too few."""
         cores, on_cpu = sorted(os.sched_getaffinity(0)), [d.type == "cpu" for d in self.devices]
         share, found = max(1, len(cores) // max(1, sum(on_cpu))), []
         for number, device in enumerate(self.devices):
@@ -70,24 +75,22 @@ class Workers:
         return found
 
     def run(self, work: Callable[[int], None]) -> None:
-        """Calls ``work`` with the number of each device, all at once, and waits for all. Raises the first
-        error that is not about another's.
-        """
+        """Call ``work(index)`` for all groups concurrently and wait; on failure, raise the root cause."""
         if len(self.devices) == 1:
-            self._there(0, work)
+            self._run_on_device(0, work)
             return
-        under_way = [self._pool.submit(self._on, number, work) for number in range(len(self.devices))]
-        errors = [error for one in under_way if (error := one.exception()) is not None]
+        futures = [self._pool.submit(self._run_pinned, number, work) for number in range(len(self.devices))]
+        errors = [error for one in futures if (error := one.exception()) is not None]
         for error in sorted(errors, key=lambda error: isinstance(error, AbandonedError)):
             raise error
 
-    def _on(self, number: int, work: Callable[[int], None]) -> None:
+    def _run_pinned(self, number: int, work: Callable[[int], None]) -> None:
         os.sched_setaffinity(0, self._cores[number])
         torch.set_num_threads(max(1, min(len(self._cores[number]), self.threads // len(self.groups))))
-        self._there(number, work)
+        self._run_on_device(number, work)
 
-    def _there(self, number: int, work: Callable[[int], None]) -> None:
-        """Calls ``work`` with its device as the thread's current one: a new thread has GPU 0."""
+    def _run_on_device(self, number: int, work: Callable[[int], None]) -> None:
+        """Call ``work`` with the group's GPU as the thread's current device; a new thread starts on GPU 0."""
         device = self.devices[number]
         with torch.cuda.device(device if device.type == "cuda" else -1):  # -1 changes nothing
             work(number)

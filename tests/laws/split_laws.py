@@ -1,4 +1,4 @@
-"""What a model in stages must do on any number of ranks. Every rank calls each law with its transport."""
+"""Properties of pipeline parallelism on any number of ranks. Every rank calls each with its transport."""
 
 import torch
 from laws.split_models import gradients, make_case, plain_gradients
@@ -21,7 +21,7 @@ def law_stages_on_ranks_give_the_gradients_of_the_unsplit_model(transport: Trans
         torch.testing.assert_close(found, {key: wanted[key] for key in found}, rtol=1e-12, atol=1e-12)
 
 
-def law_what_ranks_have_learned_is_gathered(transport: Transport) -> None:
+def law_gather_copies_trained_tensors_to_all_ranks(transport: Transport) -> None:
     case = make_case("transformer")
     whole = make_case("transformer")
     model = split(case.module, case.x, stages=transport.size, microbatches=2, party=transport)
@@ -37,4 +37,7 @@ def law_what_ranks_have_learned_is_gathered(transport: Transport) -> None:
     torch.testing.assert_close(case.module.state_dict(), whole.module.state_dict(), rtol=1e-10, atol=1e-10)
 
 
-LAWS = [law_stages_on_ranks_give_the_gradients_of_the_unsplit_model, law_what_ranks_have_learned_is_gathered]
+LAWS = [
+    law_stages_on_ranks_give_the_gradients_of_the_unsplit_model,
+    law_gather_copies_trained_tensors_to_all_ranks,
+]

@@ -1,4 +1,4 @@
-"""Models of the kinds that people split, each with a batch of eight and its loss."""
+"""Typical models to split, each with a batch of eight samples and a loss."""
 
 from collections.abc import Callable
 from typing import NamedTuple

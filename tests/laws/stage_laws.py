@@ -1,5 +1,6 @@
-"""What a run must do whose parties have their model in stages, on one rank or on several each. Every rank
-calls each law with its transport.
+"""Properties of runs with pipeline parallelism, on one or several ranks per party.
+
+Every rank calls each with its transport.
 """
 
 import shutil
@@ -38,7 +39,7 @@ LOSSY: dict[str, dict[str, Any]] = {
 
 
 def ranks_a_party(transport: Transport) -> int:
-    """Two where ranks can be paired, else all."""
+    """Return the ranks per party: two if the ranks can be paired, otherwise all."""
     return 2 if transport.size % 2 == 0 else transport.size
 
 
@@ -77,7 +78,7 @@ def law_a_checkpoint_does_not_depend_on_the_stages(transport: Transport, folder:
 
 
 def _kept(snapshot: Snapshot) -> torch.Tensor:
-    """What codecs have kept back of all parties' updates, by parameter."""
+    """Return all parties' error-feedback residuals, by parameter."""
     states = [state for state in snapshot.parties.values() if state]
     names = {name for state in states for name in state if name.endswith(("residual", "public"))}
     assert len(names) == 1

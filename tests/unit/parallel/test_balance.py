@@ -1,4 +1,4 @@
-"""The cut of a chain is the best there is."""
+"""The partition of layers into pipeline stages is optimal."""
 
 from itertools import combinations_with_replacement, pairwise
 
@@ -48,12 +48,12 @@ def test_stages_are_even_where_that_costs_nothing() -> None:
     assert balance([1.0] * 12, 4) == (3, 6, 9, 12)
 
 
-def test_a_long_chain() -> None:
+def test_a_thousand_layers_are_balanced_within_ten_percent() -> None:
     seconds = np.random.default_rng(0).exponential(size=1000).tolist()
     ends = balance(seconds, 16)
     assert _slowest(seconds, ends, [1.0] * 16) < 1.1 * sum(seconds) / 16
 
 
-def test_more_stages_than_layers() -> None:
+def test_more_stages_than_layers_is_an_error() -> None:
     with pytest.raises(ModelError, match="3 stages for 2 layers"):
         balance([1.0, 1.0], 3)

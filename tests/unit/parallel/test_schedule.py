@@ -1,4 +1,4 @@
-"""Schedules of stages: every task once and after what it needs, bubbles as the papers have them."""
+"""Pipeline schedules run each task once, after its dependencies, with the published bubble sizes."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def _length(schedule: Schedule) -> float:
 
 
 def _most_kept(schedule: Schedule) -> list[int]:
-    """By device, of how many micro-batches it keeps what their backward passes need, at most."""
+    """Return, for each device, the most micro-batches whose activations it holds at once."""
     found = []
     for tasks in schedule:
         finish, kept, most = max(task.kind for task in tasks), 0, 0
@@ -70,12 +70,12 @@ def test_one_forward_one_backward_keeps_as_many_micro_batches_as_there_are_stage
     assert max(_most_kept(make_schedule("zero_bubble", 4, 4, 8))) == 4
 
 
-def test_a_bubble_is_the_share_of_waiting() -> None:
+def test_bubble_is_the_idle_fraction_of_a_step() -> None:
     when = timeline(make_schedule("fill_drain", 2, 2, 3), lambda task: float(TICKS[task.kind]))
     assert bubble(when, 2) == pytest.approx(1 / 4)
 
 
-def test_what_cannot_be_is_named() -> None:
+def test_unknown_schedule_and_uneven_stages_are_rejected() -> None:
     with pytest.raises(ConfigError, match=r"parallel\.schedule: got 'gpipe', expected one of fill_drain"):
         make_schedule("gpipe", 2, 2, 2)
     with pytest.raises(ConfigError, match=r"parallel\.stages: got 3, which 2 devices"):

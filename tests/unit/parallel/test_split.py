@@ -1,4 +1,4 @@
-"""A model in stages is the model: the same losses, gradients, buffers and random numbers."""
+"""A split model has the losses, gradients and buffers of the unsplit one; dropout ignores the cuts."""
 
 from copy import deepcopy
 from functools import cache
@@ -29,7 +29,7 @@ def _captured(name: str) -> tuple[Case, Capture]:
 
 
 def _in_stages(name: str, stages: int, microbatches: int, **options: str) -> Split:
-    """The case in stages of about as many layers each; nothing is measured."""
+    """Split the case into stages with about equally many layers, without measuring them."""
     case, captured = _captured(name)
     costs = tuple(Cost(layer, 1.0, 2.0, 0, 0, 0, 0) for layer in layers_of(captured))
     ends = tuple(round(len(costs) * stage / stages) for stage in range(1, stages + 1))
@@ -122,7 +122,7 @@ def test_running_statistics_are_those_of_whole_batches() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["transformer", "llama", "mlp"])
-def test_layers_over_several_devices_are_the_same_layers(name: str) -> None:
+def test_tensor_parallel_layers_match_the_unsplit_model(name: str) -> None:
     case = make_case(name)
     wanted_loss, wanted = plain_gradients(case, 2)
     for shards in (2, 3):
@@ -179,7 +179,7 @@ def test_the_last_batch_may_be_smaller() -> None:
         torch.testing.assert_close(gradients(case.module), wanted, rtol=1e-12, atol=1e-12)
 
 
-def test_modules_are_cut_by_hand() -> None:
+def test_explicit_cuts_start_stages_at_the_named_modules() -> None:
     case = make_case("unet")
     model = split(case.module, case.x, stages=3, cuts=["bottom", "top"])
     assert [part[0].layer.name for part in model.plan.stages] == ["down.0", "bottom.0", "top.0"]
@@ -190,8 +190,8 @@ def test_modules_are_cut_by_hand() -> None:
         split(case.module, case.x, stages=3, cuts=["top"])
 
 
-@pytest.mark.filterwarnings("ignore:what the loss is a mean over")
-def test_an_error_in_one_stage_ends_all() -> None:
+@pytest.mark.filterwarnings("ignore:the loss's normalisation cannot be inferred")
+def test_an_error_in_one_stage_stops_all_stages() -> None:
     case = make_case("mlp")
     model = split(case.module, case.x, stages=2)
     with pytest.raises(IndexError, match="out of bounds"):
@@ -201,7 +201,7 @@ def test_an_error_in_one_stage_ends_all() -> None:
     torch.testing.assert_close(gradients(case.module), plain_gradients(case, 4)[1], rtol=1e-12, atol=1e-12)
 
 
-def test_a_stage_that_does_not_fit_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_error_names_the_stage(monkeypatch: pytest.MonkeyPatch) -> None:
     case = make_case("mlp")
     model = split(case.module, case.x, stages=2)
 
@@ -238,11 +238,11 @@ class _Binary(nn.Module):
 
 def test_a_backward_pass_that_would_be_lost_is_refused() -> None:
     model = nn.Sequential(nn.Linear(5, 5), _Binary(), nn.Linear(5, 5))
-    with pytest.raises(ModelError, match=r"the gradients of 0\.(weight|bias) would be others"):
+    with pytest.raises(ModelError, match=r"the gradients of 0\.(weight|bias) would differ"):
         split(model, torch.randn(8, 5))
 
 
-def test_what_cannot_be_split_is_refused() -> None:
+def test_unsplittable_models_and_options_are_rejected() -> None:
     x = torch.randn(8, 5)
     with pytest.raises(ModelError, match=r"the model cannot be split: torch\.export says"):
         split(nn.Sequential(nn.Linear(5, 5), _Undecided()), x)

@@ -1,4 +1,4 @@
-"""Losses and arguments that people bring: loss and gradients are those of plain torch on the whole batch."""
+"""With users' own losses and arguments, a split model matches plain torch on the whole batch."""
 
 from collections.abc import Callable
 from typing import Any
@@ -25,7 +25,7 @@ def _squares(outputs: Tensor, y: Tensor) -> Tensor:
 
 
 def _own_mean(outputs: Tensor, y: Tensor) -> Tensor:
-    """Over the tokens that a mask lets through."""
+    """Return the mean loss over the unmasked tokens."""
     each = functional.cross_entropy(outputs.transpose(1, 2), y.clamp(min=0), reduction="none")
     counted = (y != -100) & (y != 2)
     return (each * counted).sum() / counted.sum()
@@ -79,10 +79,10 @@ class _WithLoss(nn.Module):
     ],
     ids=["samples are compared", "the module's own"],
 )
-def test_a_loss_that_does_not_say_what_counts_is_warned_of(loss: Callable[[Any, Tensor], Tensor]) -> None:
+def test_loss_with_unknown_normalisation_warns(loss: Callable[[Any, Tensor], Tensor]) -> None:
     batch = torch.randn(8, 5), torch.arange(8) % 5
     model = split(_WithLoss(), batch)
-    with pytest.warns(UserWarning, match="what the loss is a mean over cannot be told"):
+    with pytest.warns(UserWarning, match="the loss's normalisation cannot be inferred"):
         model.backward(batch, batch[1], loss)
 
 
@@ -99,7 +99,7 @@ class _Attention(nn.Module):
 
 
 @pytest.mark.parametrize("samples", [6, 7])
-def test_only_arguments_with_samples_are_divided(samples: int) -> None:
+def test_only_arguments_with_a_batch_dimension_are_split(samples: int) -> None:
     """A mask of (6, 6) and a scale of (6,) are whole, also where there are six samples."""
     torch.manual_seed(0)
     module, x = _Attention().double(), torch.randn(samples, 6, 6).double()
@@ -127,7 +127,7 @@ class _Bank(nn.Module):
         return found
 
 
-def test_an_argument_that_may_be_either_is_asked_for() -> None:
+def test_ambiguous_batch_dimension_requires_the_samples_option() -> None:
     torch.manual_seed(0)
     module, x, bank = _Bank().double(), torch.randn(8, 6).double(), torch.randn(8, 6).double()
     with pytest.raises(ModelError, match=r"8 samples, and bank as many.* samples=\['x'\] or"):

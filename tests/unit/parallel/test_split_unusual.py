@@ -1,4 +1,4 @@
-"""Modules that people bring: divided as they are, with the gradients of plain torch."""
+"""Unusual modules are split without changes and get the gradients of plain torch."""
 
 from collections.abc import Callable
 from copy import deepcopy
@@ -90,7 +90,7 @@ MODULES: dict[str, Callable[[], nn.Module]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 @pytest.mark.parametrize(("schedule", "shards"), [("zero_bubble", 1), ("1f1b", 2)])
-def test_it_is_divided_as_it_is(name: str, schedule: str, shards: int) -> None:
+def test_unmodified_module_gets_the_gradients_of_plain_torch(name: str, schedule: str, shards: int) -> None:
     torch.manual_seed(0)
     module = MODULES[name]().double()
     x, whole = torch.randn(12, 6, dtype=torch.float64), deepcopy(module)
@@ -104,7 +104,7 @@ def test_it_is_divided_as_it_is(name: str, schedule: str, shards: int) -> None:
 
 
 def test_a_buffer_that_torch_fx_would_differentiate_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It follows code that torch.export cannot, and does not see ``no_grad()``."""
-    monkeypatch.setattr(capture, "_exported", lambda *_: 1 / 0)
-    with pytest.raises(ModelError, match=r"the gradients of first\.(weight|bias) would be others"):
+    """torch.fx traces code that torch.export cannot, but it does not see ``no_grad()``."""
+    monkeypatch.setattr(capture, "_trace_with_export", lambda *_: 1 / 0)
+    with pytest.raises(ModelError, match=r"the gradients of first\.(weight|bias) would differ"):
         split(Moving(), torch.randn(12, 6))
