@@ -1,4 +1,4 @@
-"""Doing something that may fail on one rank, so that every rank learns of it and none waits for ever."""
+"""Run an action that may fail on one rank, and share the outcome so that no rank waits forever."""
 
 import json
 from collections.abc import Callable
@@ -42,7 +42,7 @@ def on_every(transport: Transport, action: Callable[[], T], turn: Turn = nullcon
 def _attempt(action: Callable[[], object]) -> tuple[bytes, Exception | None]:
     try:
         return json.dumps({"value": action(), "error": None}).encode(), None
-    except Exception as error:  # whatever it is: the other ranks wait for the outcome
+    except Exception as error:  # the other ranks wait for the outcome, so every error must reach them
         text = str(error) if isinstance(error, (OSError, CheckpointError)) else repr(error)
         return json.dumps({"value": None, "error": text}).encode(), error
 

@@ -1,15 +1,15 @@
 """Checkpoints written by any number of ranks and read by any other number.
 
-    root/round-00000012/server.safetensors         what all ranks share; written by rank 0
+    root/round-00000012/server.safetensors         the state that all ranks share; written by rank 0
                         model.safetensors          the module's state, for its users (see export)
                         parties-0000.safetensors   the parties of rank 0; tensors are named "PARTY/NAME"
                         parties-0001.safetensors   the parties of rank 1; none for a rank without parties
-                        manifest.json              round, meta, SHA-256 of the files, which holds which party,
+                        manifest.json              round, meta, SHA-256 of the files, the file of each party,
                                                    and the parties without state
 
 All ranks must see the folder (a shared file system), and one run at a time may write there. Everything is
-written to a temporary folder, the manifest last, and takes its name by one rename: a kill at any moment
-leaves the earlier checkpoints and never half a new one. State is kept by party, never by rank.
+written to a temporary folder, the manifest last, which is then renamed atomically. A kill at any moment
+leaves the earlier checkpoints and never a partial new one. State is stored by party, never by rank.
 """
 
 import json
@@ -50,14 +50,21 @@ MODEL: Final = "model.safetensors"
 
 @dataclass
 class Snapshot:
-    """Everything that a run needs to go on after `round` complete rounds, on any number of ranks.
+    """The state from which a run can resume on any number of ranks.
 
-    `tensors`, `model` and `meta` are the same on every rank; rank 0's are written. `model` is the
-    module's state as its users want it, for them alone: no run reads it. `parties` holds the state of
-    parties hosted on this rank, by party id; `hosted` names all that are, with or without state, so that a
-    party that a checkpoint lacks is known to be an error. Tensors may be of any shape (0-d and empty too), on
-    any device, and views of one buffer. `meta` is JSON: keys are text (refused otherwise), tuples come back
-    as lists. `format`: that of the tensors, see hpc_fl/migrations.py.
+    ``tensors``, ``model`` and ``meta`` are equal on every rank, and rank 0's are written. Tensors may have
+    any
+    shape (also 0-d or empty), be on any device, and be views of one buffer.
+
+    Attributes:
+        round: The number of completed rounds.
+        tensors: The state that all ranks share.
+        parties: The state of the parties hosted on this rank, by party id.
+        meta: JSON metadata. Keys must be strings, and tuples are read back as lists.
+        hosted: The ids of all parties on this rank, with or without state, so that a party missing from a
+            checkpoint can be detected.
+        model: The module's ``state_dict`` for export. Resuming does not read it.
+        format: The version of the tensors' format; see :mod:`hpc_fl.migrations`.
     """
 
     round: int
@@ -79,10 +86,16 @@ class Snapshot:
 
 
 class CheckpointStore:
-    """The checkpoints of one run under `root`: the last `keep` and the best one.
+    """A folder with the checkpoints of one run. Creating the store does not touch any file.
 
-    `warn` is called on rank 0 with one line about each checkpoint refused, or removed as superseded. Making a
-    store touches no file. Raises ConfigError when `keep` is less than 1.
+    Args:
+        root: The folder.
+        keep: The number of most recent checkpoints to keep, in addition to the best one.
+        warn: Called on rank 0 with one line for each checkpoint that is rejected, or removed as superseded.
+            The default issues a RuntimeWarning.
+
+    Raises:
+        ConfigError: If ``keep`` is less than 1.
     """
 
     def __init__(self, root: Path, keep: int = 3, *, warn: Callable[[str], None] | None = None) -> None:
@@ -165,7 +178,7 @@ class CheckpointStore:
         return found
 
     def newest_of(self, party_ids: Sequence[int]) -> dict[int, dict[str, Tensor]]:
-        """What each of these parties kept last in this rank's root; those without a state are absent."""
+        """Return each party's most recent state in this rank's root, omitting parties that have none."""
         found: dict[int, dict[str, Tensor]] = {}
         missing = set(party_ids)
         for round in reversed(self.rounds()):
@@ -219,7 +232,7 @@ class CheckpointStore:
     def _newest_intact(
         self, folders: Sequence[Path], load: Callable[[Path], Snapshot], transport: Transport
     ) -> Snapshot:
-        """The first of `folders` in which every rank finds what it reads intact."""
+        """Load the first of `folders` that is intact on every rank."""
         refused: list[str] = []
         for folder in folders:
             snapshot, problem = None, ""
@@ -277,7 +290,7 @@ def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """What the checkpoint in `folder` consists of. Raises DamagedError; ConfigError for a later format."""
+    """Read a checkpoint's manifest. Raise DamagedError if it is invalid, ConfigError for a later format."""
     try:
         manifest = Manifest.decode((folder / MANIFEST).read_bytes(), folder / MANIFEST)
     except FileNotFoundError as error:

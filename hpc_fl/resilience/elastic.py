@@ -1,4 +1,4 @@
-"""Going on without the ranks that die."""
+"""Elastic training: restart on the surviving ranks when ranks die."""
 
 import logging
 from collections.abc import Callable
@@ -19,16 +19,25 @@ _SPARE: Final = 2
 
 
 def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], party_ranks: int = 1) -> T:
-    """What ``attempt(transport, dead)`` returns, once all ranks that are alive have come to its end.
+    """Run ``attempt``, and run it again on the survivors whenever a rank dies. Every rank must call this.
 
-    Every rank must call it. Where a rank dies, the others make a new attempt on a transport of their own,
-    with ``dead`` naming all that have died: it must begin with what is kept outside of it. ``party_ranks``:
-    the ranks of an attempt are a multiple of it. Those left over wait to take the place of the dead; if they
-    need not, they leave at the end, by SystemExit(0).
+    ::
 
         rank 0   attempt ------> error: revoke --> agree: no --> shrink --> attempt, again
         rank 1   attempt --x
         rank 2   attempt --------> has ended ----> agree: no --> shrink --> attempt, again
+
+    Args:
+        transport: All ranks of the run.
+        attempt: A function of the current transport and a description of all ranks that have died so far. It
+            must start from state that is stored outside it, such as a checkpoint.
+        party_ranks: Each attempt uses a multiple of this many ranks. The remaining ranks wait as spares.
+
+    Returns:
+        The result of the attempt that all surviving ranks completed.
+
+    Raises:
+        SystemExit: With status 0, on a spare rank that was not needed.
     """
     dead, members = "", list(range(transport.size))
     everyone = set(members)
@@ -44,10 +53,10 @@ def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], pa
                 state = _ENDED
         except DeadRanksError:
             transport.revoke()  # others may still wait for this rank
-        # This rank may have come to the end just before another died.
+        # This rank may have finished just before another died.
         if transport.agree(state) == _ENDED:
             return results[0]
-        transport, living, states = _living(transport, members, state)
+        transport, living, states = _shrink_to_survivors(transport, members, state)
         if set(states) == {_ENDED, _SPARE}:
             if not results:
                 raise SystemExit(0)
@@ -55,13 +64,17 @@ def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], pa
         if transport.rank == 0:
             now = named(sorted(set(members) - set(living)))
             print_and_log(
-                __name__, logging.WARNING, f"{now} died; going on with {len(living)} of {len(members)} ranks"
+                __name__,
+                logging.WARNING,
+                f"{now} died; continuing with {len(living)} of {len(members)} ranks",
             )
         dead, members = named(sorted(everyone - set(living))), living
 
 
-def _living(transport: Transport, members: list[int], state: int) -> tuple[Transport, list[int], list[int]]:
-    """A transport of the ranks that are alive, whoever dies meanwhile; which ones, and their states."""
+def _shrink_to_survivors(
+    transport: Transport, members: list[int], state: int
+) -> tuple[Transport, list[int], list[int]]:
+    """Shrink the transport until no further rank dies; return it, the surviving ranks and their states."""
     made: list[tuple[Transport, list[int], list[int]]] = []
     while not transport.agree(len(made)):
         made.clear()

@@ -1,8 +1,8 @@
-"""The files of a checkpoint: on the disk when a call returns, and known again by length and SHA-256.
+"""Write checkpoint files durably, and record their size and SHA-256 for verification.
 
-Tensors are kept as safetensors (https://huggingface.co/docs/safetensors). The library's own writer copies
-every tensor and refuses views of one buffer, which is what flat parameters are; ours streams each tensor
-from where it lies. The manifest is written last, so that a folder without an intact one is no checkpoint.
+Tensors are stored as safetensors (https://huggingface.co/docs/safetensors). The library's own writer copies
+every tensor and rejects views of one buffer, such as flat parameters, so this module streams each tensor
+itself. The manifest is written last, so a folder without an intact manifest is not a checkpoint.
 """
 
 import hashlib
@@ -49,7 +49,7 @@ class DamagedError(CheckpointError):
 
 @dataclass(frozen=True, slots=True)
 class FileRecord:
-    """What a file must be: `sha256` in hexadecimal, `size` in bytes."""
+    """The expected SHA-256 (hexadecimal) and size (bytes) of a file."""
 
     sha256: str
     size: int
@@ -73,7 +73,7 @@ def write_durably(path: Path, chunks: Iterable[bytes | memoryview]) -> FileRecor
 
 
 def replace_durably(path: Path, data: bytes) -> None:
-    """Give `path` this content; a kill at any moment leaves the old or the new one. Raises OSError."""
+    """Replace the content of `path` atomically and sync it to disk. Raises OSError."""
     temporary = path.with_name(f"{path.name}.tmp")
     write_durably(temporary, [data])
     temporary.replace(path)
@@ -81,7 +81,7 @@ def replace_durably(path: Path, data: bytes) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Wait until the disk has the names in folder `path` (new files, renames). Raises OSError."""
+    """Sync the directory `path`, so that new files and renames in it are on disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -100,7 +100,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> FileRecord:
 
 
 def require_writable(tensors: Mapping[str, Tensor]) -> None:
-    """Raise CheckpointError, naming it, for a tensor that no checkpoint can hold."""
+    """Raise CheckpointError if a tensor has a dtype or a name that a checkpoint cannot store."""
     for name, tensor in tensors.items():
         if name == RESERVED_NAME or tensor.dtype not in DTYPES:
             allowed = ", ".join(str(dtype) for dtype in DTYPES)
@@ -111,7 +111,7 @@ def require_writable(tensors: Mapping[str, Tensor]) -> None:
 
 
 def _chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
-    """The format: the length of the header, the header as JSON, the tensors one after another."""
+    """Yield a safetensors file in chunks: the header's length, the JSON header, then each tensor's bytes."""
     require_writable(tensors)
     entries: dict[str, dict[str, object]] = {}
     offset = 0
@@ -132,10 +132,15 @@ def _chunks(tensors: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """`files` by name; `parties`: the file that holds each party's state; `stateless`: the other parties, as
-    the arguments of `range`; `round` and `meta` of the snapshot; `run_format`: see hpc_fl/migrations.py.
+    """The index of a checkpoint. On disk it is a JSON object whose first line has the SHA-256 of the rest.
 
-    On disk it is one JSON object whose first line holds the SHA-256 of all bytes after that line.
+    Attributes:
+        round: The snapshot's round.
+        meta: The snapshot's metadata.
+        files: The record of each file, by name.
+        parties: The file that holds each party's state.
+        stateless: The ids of the parties without state, as (start, stop, step) ranges.
+        run_format: The version of the tensors' format; see :mod:`hpc_fl.migrations`.
     """
 
     round: int
@@ -183,7 +188,7 @@ def _first_line(rest: bytes) -> bytes:
 
 
 def _require_string_keys(value: object, where: str) -> None:
-    # JSON would turn other keys into text without a word, and a resumed run would not find them.
+    # JSON would silently turn other keys into strings, and a resumed run would not find them.
     if isinstance(value, dict):
         for key, item in value.items():
             if not isinstance(key, str):

@@ -38,7 +38,7 @@ def rounds(root: Path) -> list[int]:
 
 
 def progressions(numbers: Int64Array) -> list[tuple[int, int, int]]:
-    """Ascending numbers as the arguments of `range`, one for each stretch of equal steps."""
+    """Compress ascending integers into (start, stop, step) ranges, one for each run of equal steps."""
     steps = np.diff(numbers, prepend=numbers[:1] - 1)
     begins = np.flatnonzero(np.diff(steps, prepend=0))
     stops = numbers[np.append(begins[1:], len(numbers))[: len(begins)] - 1] + 1
@@ -57,7 +57,7 @@ def begin(root: Path, round: int) -> Path:
 
 
 def recover(root: Path) -> None:
-    """Finish or undo a replacement that a kill cut in two. Raises OSError."""
+    """Finish or undo a checkpoint replacement that was interrupted by a kill. Raises OSError."""
     for old in root.glob(f"round-*{_REPLACED}"):
         final = old.with_suffix("")
         if final.exists():
@@ -95,10 +95,10 @@ def prune(root: Path, newest: int, keep: int) -> list[int]:
     present = rounds(root)
     kept = [round for round in present if round <= newest]
     superseded = present[len(kept) :]
-    favourite = best(root)
-    if favourite in superseded:
+    best_round = best(root)
+    if best_round in superseded:
         (root / BEST).unlink()
-    for round in superseded + [round for round in kept[:-keep] if round != favourite]:
+    for round in superseded + [round for round in kept[:-keep] if round != best_round]:
         discard(root / folder_name(round))
     return superseded
 

@@ -1,6 +1,7 @@
-"""One job at a time writes a run folder: its first rank holds a file there, and renews it every few seconds.
+"""A lock file that lets only one job write to a run folder. The job's first rank renews it periodically.
 
-The file is made exclusively, also on NFS. Nobody's clock counts: others watch whether it is still renewed.
+The file is created exclusively, which also works on NFS. Clocks are never compared: another job watches
+whether the modification time still changes.
 """
 
 import json
@@ -22,36 +23,41 @@ LOCK: Final = "lock.json"
 BEAT: Final = 3.0
 """Seconds from one renewal to the next."""
 SILENCE: Final = 20.0
-"""Seconds without a renewal after which the holder is taken for dead."""
+"""Seconds without a renewal after which the holder is considered dead."""
 _GLANCE: Final = 0.2
 
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Hold the folder, which is made if need be; for one rank of a job.
+    """Hold the lock on a run folder, creating the folder if needed. Only one rank of a job calls this.
 
-    Waits where the holder is on another machine, until it is seen to live or is silent for 20 seconds. Raises
-    ConfigError, with who it is, where another job holds the folder, and OSError. Should another job take the
-    folder meanwhile, as it may when this process was suspended, this process ends.
+    If a holder exists, this waits until it renews the lock or is found dead. A holder on another machine is
+    considered dead after 20 seconds without a renewal. If another job takes over the lock, which can happen
+    while this process is suspended, this process exits.
+
+    Raises:
+        ConfigError: If a live job holds the folder. The message identifies that job.
+        OSError: If the folder cannot be written.
     """
-    path, me = folder / LOCK, _me()
+    path, me = folder / LOCK, _identity()
     folder.mkdir(parents=True, exist_ok=True)
-    while not _made(path, me):
-        _remove(path, _dead_holder(path, me))
-    over = threading.Event()
-    beating = threading.Thread(target=_renew, args=(path, me, over), name="hpc_fl lock", daemon=True)
-    beating.start()
+    while not _try_create(path, me):
+        _remove(path, _wait_for_dead_holder(path, me))
+    stop = threading.Event()
+    heartbeat = threading.Thread(target=_renew, args=(path, me, stop), name="hpc_fl lock", daemon=True)
+    heartbeat.start()
     try:
         yield
     finally:
-        over.set()
-        beating.join()
+        stop.set()
+        heartbeat.join()
         with suppress(OSError):
             _remove(path, me)
             folder.rmdir()  # only where nothing was written
 
 
-def _me() -> dict[str, Any]:
+def _identity() -> dict[str, Any]:
+    """Return the lock file's content for this process, with a fresh random token."""
     # A process number means something in its own namespace only: containers may share the host's name.
     place = f"{os.uname().nodename} {Path('/proc/self/ns/pid').readlink()}"
     job = os.environ.get("SLURM_JOB_ID")
@@ -59,7 +65,8 @@ def _me() -> dict[str, Any]:
     return {"place": place, "pid": os.getpid(), "job": job, "since": began, "token": secrets.token_hex(8)}
 
 
-def _made(path: Path, me: dict[str, Any]) -> bool:
+def _try_create(path: Path, me: dict[str, Any]) -> bool:
+    """Create the lock file exclusively; return False if it already exists."""
     try:
         with path.open("x") as file:
             json.dump(me, file)
@@ -69,7 +76,7 @@ def _made(path: Path, me: dict[str, Any]) -> bool:
 
 
 def _read(path: Path) -> tuple[dict[str, Any], int]:
-    """Who holds the lock, and when it was renewed; opened, as NFS may keep what `stat` says for a minute."""
+    """Return the lock's holder and modification time. The file is opened because NFS caches `stat`."""
     with path.open() as file:
         renewed = os.fstat(file.fileno()).st_mtime_ns
         try:
@@ -80,8 +87,10 @@ def _read(path: Path) -> tuple[dict[str, Any], int]:
 
 
 def _remove(path: Path, holder: dict[str, Any]) -> None:
-    """Remove the lock of `holder` and no other. One job at a time may do so, which a second file says:
-    between another's look and its removal, a third job could have made its own.
+    """Remove the lock file only if `holder` still owns it.
+
+    A second file serialises removals. Without it, a third job could create a new lock between one job's check
+    and its removal.
     """
     claim = path.with_name(f"{LOCK}.{holder.get('token', 'unknown')}")
     try:
@@ -99,8 +108,8 @@ def _remove(path: Path, holder: dict[str, Any]) -> None:
     claim.unlink(missing_ok=True)
 
 
-def _dead_holder(path: Path, me: dict[str, Any]) -> dict[str, Any]:
-    """Return who held the lock when that job is gone; raise ConfigError when it is seen to live."""
+def _wait_for_dead_holder(path: Path, me: dict[str, Any]) -> dict[str, Any]:
+    """Watch the lock and return its holder once it is dead; raise ConfigError if it renews the lock."""
     end, before, holder = time.monotonic() + SILENCE, None, dict[str, Any]()
     while time.monotonic() < end:
         try:
@@ -122,9 +131,10 @@ def _dead_holder(path: Path, me: dict[str, Any]) -> dict[str, Any]:
     return holder
 
 
-def _renew(path: Path, me: dict[str, Any], over: threading.Event) -> None:
-    while not over.wait(BEAT):
-        with suppress(OSError):  # a file system may be away for a moment; if it stays away, writing raises
+def _renew(path: Path, me: dict[str, Any], stop: threading.Event) -> None:
+    """Touch the lock file until `stop` is set; exit the process if another job has taken the lock."""
+    while not stop.wait(BEAT):
+        with suppress(OSError):  # tolerate a brief outage; a lasting one makes other writes raise
             holder, _ = _read(path)
             if holder.get("token") != me["token"]:
                 print_and_log(

@@ -20,7 +20,7 @@ FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
     "safetensors": write_tensors,
     "pt": write_torch_file,
 }
-"""By the format of an exported model: what writes it."""
+"""The writer of each export format."""
 
 
 def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetensors") -> Path:
@@ -56,11 +56,20 @@ def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetens
 def export_model(
     run_dir: Path, round: int | str | None = None, *, kind: str = "safetensors", output: Path | None = None
 ) -> Path:
-    """Write the model of a checkpoint of the run in `run_dir`, and return the file: `output`, by default one
-    in `run_dir` with the name of the round.
+    """Export the global model from one of a run's checkpoints to a file.
 
-    `round`: see `find_checkpoint`; `kind`: see `write_model`. Raises CheckpointError when there is no such
-    checkpoint, it was altered or the file cannot be written, ConfigError for another format.
+    Args:
+        run_dir: The run folder.
+        round: The checkpoint's round, "best", or None for the newest.
+        kind: The file format: "safetensors" or "pt".
+        output: The file to write. The default is a file in ``run_dir`` named after the round.
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        CheckpointError: If the checkpoint is missing or altered, or the file cannot be written.
+        ConfigError: If ``kind`` is unknown.
     """
     folder = find_checkpoint(run_dir, round)
     if (state := read_model(folder, lazy=True)) is None:
@@ -97,8 +106,9 @@ def _reading(folder: Path) -> Iterator[None]:
 
 
 def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
-    """The folder of a checkpoint of the run in `run_dir`. `round`: its number, "best", or None for the
-    newest. Raises CheckpointError when there is none.
+    """Return the folder of a run's checkpoint: that of `round`, the "best" one, or the newest for None.
+
+    Raises CheckpointError if there is no such checkpoint.
     """
     root = run_dir / "checkpoints"
     present = layout.rounds(root)
@@ -112,7 +122,7 @@ def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
 
 
 _WHOLE: Final = (("strategy.model",), ("own.model", "own.statistics"))
-"""Under which names a party keeps a whole model of its own, laid out in one buffer or two."""
+"""The tensor names under which a party stores a whole model of its own, as one or two flat vectors."""
 
 
 def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Tensor]:
@@ -162,7 +172,7 @@ def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
             found = _unflatten(vectors, snapshot.meta["layout"], state) | found
     if state is None or not found:
         raise CheckpointError(
-            f"party {party} has no model of its own in {folder.name}: it is the agreed one (without --party)"
+            f"party {party} has no model of its own in {folder.name}: omit --party to export the global model"
         )
     aliases = snapshot.meta.get("aliases", {})
     return {name: found.get(aliases.get(name, name), tensor) for name, tensor in state.items()}

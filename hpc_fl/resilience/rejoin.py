@@ -1,8 +1,10 @@
-"""Going on where some sites were away: their folders are behind, or they have none.
+"""Resume a run in which some sites were absent, so that their checkpoints are older or missing.
 
-rank 0   round 100   200   300     what all share: sent to all
-site A               200   300     its parties' own state: of 300
-site B         100                 of 100
+::
+
+    rank 0   round 100   200   300     the shared state of round 300 is sent to all
+    site A               200   300     its parties resume with their state of round 300
+    site B         100                 its parties resume with their state of round 100
 """
 
 from __future__ import annotations
@@ -24,9 +26,7 @@ from hpc_fl.resilience.files import DamagedError
 
 
 def parties_in(checkpoints: Path) -> tuple[list[str], int]:
-    """The parties' names in the newest intact checkpoint of a run, and how many classes they had: none where
-    there is none.
-    """
+    """Return the party names and the number of classes from the newest intact manifest, or ([], 0)."""
     for round_ in reversed(layout.rounds(checkpoints)):
         with suppress(DamagedError):
             meta = read_manifest(checkpoints / layout.folder_name(round_)).meta
@@ -37,9 +37,10 @@ def parties_in(checkpoints: Path) -> tuple[list[str], int]:
 def read_for_rejoin(
     store: CheckpointStore, transport: Transport, party_ids: Sequence[int]
 ) -> Snapshot | None:
-    """Rank 0's newest intact checkpoint, or None where it has none. Every rank must call it; each finds the
-    state of ``party_ids`` in its own ``store``, as they kept it last, and those that it does not know begin
-    anew.
+    """Broadcast rank 0's newest intact checkpoint, and add this rank's own latest party states.
+
+    Every rank must call this. Parties that have no state in this rank's ``store`` start afresh. Returns None
+    if rank 0 has no checkpoint.
     """
     held: list[Snapshot] = []
 
@@ -48,10 +49,10 @@ def read_for_rejoin(
         held.extend([] if found is None else [found])
         return "" if found is None else json.dumps([found.round, found.meta, found.format])
 
-    if not (told := on_root(transport, read)):
+    if not (header := on_root(transport, read)):
         return None
-    contiguous = {name: one.contiguous() for of in held for name, one in of.tensors.items()}
+    contiguous = {name: one.contiguous() for snapshot in held for name, one in snapshot.tensors.items()}
     tensors = load(broadcast_bytes(transport, save(contiguous) if held else None))
-    round_, meta, format_ = json.loads(told)
+    round_, meta, format_ = json.loads(header)
     own = store.newest_of(party_ids)
     return Snapshot(round_, tensors, own, meta, party_ids, format=format_)

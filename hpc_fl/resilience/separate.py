@@ -6,7 +6,7 @@
         server, parties of 0, 1         server, parties of 2
 
 Ranks that see one folder write one checkpoint there, of the usual format, as if they were alone. Each holds
-what all ranks share, and the state of its site's parties, which does not leave the site.
+the shared state, and the state of its site's parties, which does not leave the site.
 """
 
 import os
@@ -32,13 +32,21 @@ _MARK: Final = ".folder-mark"
 def common_folder(
     first: Path, own: Path, transport: Transport, note: Callable[[str], None]
 ) -> tuple[Path, Transport]:
-    """The folder that this rank is to use, and the ranks that see the same one: `transport` if all do.
+    """Choose this rank's run folder, and find the ranks that share it. Every rank must call this.
 
-    first: rank 0's folder, for every rank that sees it; own: for the others. Both are made where they are
-    missing; unless all ranks see one, `note` is called with a line about it. Every rank must call it. Raises
-    CheckpointError on all where a rank cannot write to its folder.
+    Args:
+        first: Rank 0's folder, which every rank that can see it uses. It is created if needed.
+        own: The folder to create and use if this rank cannot see ``first``.
+        transport: All ranks of the run.
+        note: Called with a one-line notice if the ranks do not all share one folder.
+
+    Returns:
+        The folder, and the ranks that share it (``transport`` itself if all do).
+
+    Raises:
+        CheckpointError: On every rank, if any rank cannot write to its folder.
     """
-    # A name that nobody has looked up: network file systems remember for a while what was not there.
+    # Use a fresh name, because network file systems cache failed lookups.
     name = on_root(transport, lambda: _claim(first / f"{_MARK}-{secrets.token_hex(8)}"))
     seen = on_every(transport, lambda: os.access(first / name, os.F_OK))
     on_root(transport, (first / name).unlink)
@@ -57,7 +65,7 @@ def common_folder(
 
 
 def _claim(path: Path) -> str:
-    """One of the ranks that see the file makes it; what it holds then names the file system."""
+    """Create a marker file with a random id of the file system, unless it exists; return its name."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError), path.open("x") as file:
@@ -70,9 +78,11 @@ def _claim(path: Path) -> str:
 
 
 class SeparateStores:
-    """Checkpoints in several folders, to be used like a CheckpointStore.
+    """A checkpoint store for sites without a shared file system, used like :class:`CheckpointStore`.
 
-    `near`: the ranks that see the folder of `store`.
+    Args:
+        store: The store in this rank's folder.
+        near: The ranks that share that folder.
     """
 
     def __init__(self, store: CheckpointStore, near: Transport) -> None:
@@ -117,7 +127,7 @@ class SeparateStores:
     def _read_round(
         self, transport: Transport, party_ids: Sequence[int], round: int, lazy: bool
     ) -> tuple[Snapshot | None, str]:
-        """The checkpoint, or, on every rank, what is wrong with it."""
+        """Return one round's snapshot, and a description of any site's problem with it ("" if none)."""
         snapshot, checksum, problem = None, 0, ""
         try:
             snapshot = self._store.read(self._near, party_ids, round=round, lazy=lazy)

@@ -1,4 +1,4 @@
-"""Whether there is room for what a run leaves behind, before it begins."""
+"""Check before a run starts that the disk has room for its checkpoints."""
 
 from __future__ import annotations
 
@@ -16,9 +16,17 @@ from hpc_fl.telemetry.units import format_bytes
 def require_space(
     folder: Path, nbytes: int, keep: int, transport: Transport, note: Callable[[str], None]
 ) -> None:
-    """Raises CheckpointError on every rank where the file system of one's ``folder`` has no room for a
-    checkpoint of ``nbytes``; calls ``note`` with a line where it has none for those that are kept, ``keep``
-    and the one that is being written. Every rank must call it.
+    """Check the free disk space in each rank's ``folder``. Every rank must call this.
+
+    Args:
+        folder: This rank's run folder.
+        nbytes: The size of one checkpoint.
+        keep: The number of checkpoints that are kept.
+        transport: All ranks of the run.
+        note: Called with a warning if there is no room for ``keep`` checkpoints and the one being written.
+
+    Raises:
+        CheckpointError: On every rank, if any folder has no room for one checkpoint.
     """
 
     def free() -> tuple[str, int]:

@@ -14,7 +14,7 @@ pytest.importorskip("cupy", exc_type=ImportError)
 
 ALL = pytest.mark.parametrize("case", CASES)
 SUMMED = ("onebit", "onebit-segments", "onebit-block", "ternary", "chain-segments-onebit", "lowrank")
-"""Those with a sum, whose order differs."""
+"""The codecs that compute a sum, whose order of additions differs on a GPU."""
 
 
 @ALL
@@ -37,7 +37,7 @@ def test_payloads_are_those_of_the_cpu_and_decode_on_both(case: str) -> None:
 
 
 @ALL
-def test_error_feedback_on_the_gpu_sends_what_came_in(case: str) -> None:
+def test_error_feedback_on_the_gpu_conserves_the_input(case: str) -> None:
     n = 1000
     feedback, sent, total = ErrorFeedback(CASES[case](n)), torch.zeros(n).cuda(), torch.zeros(n).cuda()
     for round_ in range(10):
@@ -54,7 +54,7 @@ def test_error_feedback_on_the_gpu_sends_what_came_in(case: str) -> None:
 
 
 @ALL
-def test_what_is_not_finite_is_refused_on_the_gpu(case: str) -> None:
+def test_non_finite_input_is_rejected_on_the_gpu(case: str) -> None:
     x = torch.ones(33, device="cuda")
     x[7] = float("nan")
     with pytest.raises(NotFiniteError):
@@ -79,7 +79,7 @@ def test_a_hostile_payload_leaves_the_gpu_buffer_as_it_was() -> None:
     assert (out == 7).all()
 
 
-def test_cupy_arrays_are_taken_as_they_are() -> None:
+def test_codecs_accept_cupy_arrays() -> None:
     import cupy
 
     x = cupy.arange(9, dtype=cupy.float32)

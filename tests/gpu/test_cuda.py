@@ -13,7 +13,7 @@ from hpc_fl.telemetry import read_jsonl
 
 
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
-def test_a_run_on_the_gpu_is_the_run_on_the_cpu(tmp_path: Path, executor: str) -> None:
+def test_gpu_run_matches_the_cpu_run(tmp_path: Path, executor: str) -> None:
     training: dict[str, Any] = {"epochs": 2, "batch_size": 8, "executor": executor}
     found = {}
     for device in ("cpu", "cuda"):
@@ -25,7 +25,7 @@ def test_a_run_on_the_gpu_is_the_run_on_the_cpu(tmp_path: Path, executor: str) -
     torch.testing.assert_close(found["cuda"], found["cpu"], rtol=1e-3, atol=1e-4)
 
 
-def test_one_seed_one_result_on_the_gpu(tmp_path: Path) -> None:
+def test_same_seed_gives_the_same_result_on_the_gpu(tmp_path: Path) -> None:
     results = []
     for name in ("first", "again"):
         session = Session(config(device="cuda"), solo(), run_dir=tmp_path / name)

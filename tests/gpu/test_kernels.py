@@ -43,19 +43,19 @@ def subject(to_device: Callable[[Host], Any] = from_cupy) -> Subject:
 @pytest.mark.parametrize("to_device", [from_cupy, from_torch])
 @pytest.mark.parametrize("n", (0, 33) if standin.installed() else SIZES)
 @pytest.mark.parametrize("law", LAWS)
-def test_law(law: str, n: int, to_device: Callable[[Host], Any]) -> None:
+def test_kernel_property_holds_on_the_gpu(law: str, n: int, to_device: Callable[[Host], Any]) -> None:
     LAWS[law](subject(to_device), n)
 
 
 @pytest.mark.parametrize("hostile", HOSTILE)
-def test_what_a_peer_may_send(hostile: str) -> None:
+def test_malformed_payloads_are_handled_safely(hostile: str) -> None:
     HOSTILE[hostile](subject())
 
 
 @pytest.mark.hardware
 @pytest.mark.parametrize("kind", ["gaussian", "heavy", "equal", "ties", "ascending"])
 @pytest.mark.parametrize("shifts", [(0, 0, 0), (1, 2, 3)])
-def test_thousands_of_blocks_at_once(kind: str, shifts: tuple[int, int, int]) -> None:
+def test_topk_is_exact_with_thousands_of_blocks(kind: str, shifts: tuple[int, int, int]) -> None:
     n = (1 << 22) + 77
     g, e = data_of(kind, n, 1), data_of(kind, n, 2) * np.float32(0.5)
     for k in (1, n // 1000, n // 100, n // 10):
@@ -70,7 +70,7 @@ def test_thousands_of_blocks_at_once(kind: str, shifts: tuple[int, int, int]) ->
 
 
 @pytest.mark.hardware
-def test_large_elements_that_no_sample_meets() -> None:
+def test_topk_finds_large_elements_that_the_sample_misses() -> None:
     n = 1 << 20
     g = data_of("gaussian", n)
     g[np.arange(n) % 256 == 255] += 100
@@ -78,7 +78,7 @@ def test_large_elements_that_no_sample_meets() -> None:
 
 
 @pytest.mark.hardware
-def test_one_result_each_time() -> None:
+def test_sign_kernel_is_deterministic() -> None:
     """Whatever order blocks run in: the means too."""
     n = (1 << 22) + 5
     backend, bounds = subject().backend, cupy.asarray([0, 1000, n])
@@ -92,7 +92,7 @@ def test_one_result_each_time() -> None:
 
 
 @pytest.mark.hardware
-def test_work_goes_to_the_current_stream_and_waits_for_nobody() -> None:
+def test_kernels_use_the_current_stream_without_synchronising() -> None:
     """With the stream held up by a long wait, calls come back at once, and errors come at the check."""
     backend, g = subject().backend, from_cupy(data_of("gaussian", 1 << 16))
     g[5] = np.nan

@@ -1,4 +1,4 @@
-"""What holds for checkpoints on every transport and any number of ranks; each law is called by every rank.
+"""Properties of checkpoints on every transport and any number of ranks. Every rank calls each one.
 
 `root` may differ between ranks: rank 0's is the one in use.
 """

@@ -1,4 +1,4 @@
-"""What closes a round, on any number of ranks. Every rank calls each law with its transport."""
+"""Properties of rounds that close after a count or a deadline. Every rank calls each with its transport."""
 
 import json
 import time
@@ -22,7 +22,7 @@ N, PARTIES = 5, 12
 
 
 def train(ids: Sequence[int], begun: list[int], group: int, seconds: float) -> Iterator[Trained]:
-    """Parties that finish ``group`` at a time, each after ``seconds``; party i brings i and weighs i + 1."""
+    """Yield ``group`` trained parties every ``seconds``; party i has the update i and the weight i + 1."""
     for first in range(0, len(ids), group):
         here = ids[first : first + group]
         begun += here
@@ -35,7 +35,7 @@ def train(ids: Sequence[int], begun: list[int], group: int, seconds: float) -> I
 def round_of(
     transport: Transport, clock: RoundDeadline, group: int = 1, seconds: float = 0.0
 ) -> tuple[ExchangeResult, set[int], set[int]]:
-    """A round's result, and of all ranks the parties that count and those that began."""
+    """Run a round; return its result, and the counted and the started parties of all ranks."""
     exchange = DenseExchange(
         transport, DenseAllreduce(transport, Ledger()), lengths={"x": N}, device=torch.device("cpu")
     )
@@ -60,7 +60,7 @@ def round_of(
     return mixed, counted, all_begun
 
 
-def law_exactly_the_first_count(transport: Transport) -> None:
+def law_exactly_the_first_k_parties_are_counted(transport: Transport) -> None:
     """In every round, whether parties finish at the same moment, one by one or in groups."""
     for first in (1, 2, 5, PARTIES):
         clock = RoundDeadline(transport, first=first)
@@ -72,17 +72,17 @@ def law_exactly_the_first_count(transport: Transport) -> None:
         clock.close()
 
 
-def law_nobody_waits_for_more_than_there_are(transport: Transport) -> None:
+def law_count_above_the_cohort_size_closes_with_all_parties(transport: Transport) -> None:
     clock = RoundDeadline(transport, first=PARTIES + 1)
     assert round_of(transport, clock)[1] == set(range(PARTIES))
     clock.close()
 
 
-def law_a_whole_cohort_is_the_rule(transport: Transport) -> None:
+def law_default_waits_for_the_whole_cohort(transport: Transport) -> None:
     assert round_of(transport, RoundDeadline(transport))[1] == set(range(PARTIES))
 
 
-def law_after_the_deadline_nobody_counts_and_nothing_fails(transport: Transport) -> None:
+def law_parties_after_the_deadline_are_dropped_without_error(transport: Transport) -> None:
     """The last rank is slow."""
     slow = transport.rank == transport.size - 1
     clock = RoundDeadline(transport, within=1.0)
@@ -110,7 +110,7 @@ def law_those_that_come_too_late_keep_their_state(transport: Transport, folder: 
 
 
 def law_chance_says_who_is_cut_off(transport: Transport, folder: Path, executor: str) -> None:
-    """Not ids: trained one by one or side by side, every party counts in about every other round."""
+    """The cut-off is random, not by id: with any executor, each party counts in about half of the rounds."""
     changes = {
         "parties": 8,
         "partition": "shuffle",
@@ -126,8 +126,8 @@ def law_chance_says_who_is_cut_off(transport: Transport, folder: Path, executor:
 
 
 LAWS = [
-    law_exactly_the_first_count,
-    law_nobody_waits_for_more_than_there_are,
-    law_a_whole_cohort_is_the_rule,
-    law_after_the_deadline_nobody_counts_and_nothing_fails,
+    law_exactly_the_first_k_parties_are_counted,
+    law_count_above_the_cohort_size_closes_with_all_parties,
+    law_default_waits_for_the_whole_cohort,
+    law_parties_after_the_deadline_are_dropped_without_error,
 ]

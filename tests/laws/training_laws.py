@@ -1,4 +1,4 @@
-"""What a whole run must do, for any number of ranks. Every rank calls each law with its transport."""
+"""Properties of a whole run on any number of ranks. Every rank calls each with its transport."""
 
 import shutil
 from pathlib import Path
@@ -18,7 +18,7 @@ QUIET = {"progress": False, "tensorboard": False, "report": False}
 
 
 def config(**changes: Any) -> Config:
-    """A run of a second: 6 uneven parties, a small MLP."""
+    """Return the configuration of a one-second run: 6 uneven parties and a small MLP."""
     return make_config(
         {
             "name": "law",
@@ -177,7 +177,7 @@ def law_ranks_agree_with_every_reduction_and_resume_it(transport: Transport, fol
         assert torch.equal(resumed, whole), name
 
 
-def law_a_record_a_round(transport: Transport, folder: Path) -> None:
+def law_each_round_writes_one_record(transport: Transport, folder: Path) -> None:
     exchange = {"dense": {"algorithm": "mpi"}}  # charged by the ring's formula, rounded up
     run(transport, folder / "run", evaluate={"every": 2}, rounds=5, exchange=exchange)
     if transport.rank:

@@ -1,5 +1,6 @@
-"""Parties with different features of the same samples train the model that one party with all of them would.
-Every rank calls each law with its transport.
+"""Vertical federated learning trains the same model as one party with all features would.
+
+Every rank calls each property with its transport.
 """
 
 from collections.abc import Callable
@@ -61,7 +62,7 @@ def law_weights_are_those_of_the_undivided_model(transport: Transport, folder: P
                 )
 
 
-def law_only_activations_travel(transport: Transport, folder: Path) -> None:
+def law_only_activations_and_their_gradients_are_sent(transport: Transport, folder: Path) -> None:
     """A step sends 8 bytes for each output of each sample to the judge, and as much back."""
     session = Session(config(**VERTICAL), transport, run_dir=folder / "run")
     samples = len(session.parties.store[session.parties.store.party_ids[0]][1])
@@ -79,7 +80,7 @@ def law_a_vertical_run_is_resumed(transport: Transport, folder: Path) -> None:
     assert torch.equal(again.federation.params, whole.federation.params)
 
 
-def law_what_does_not_fit_is_refused(transport: Transport, folder: Path) -> None:
+def law_incompatible_settings_are_rejected(transport: Transport, folder: Path) -> None:
     with pytest.raises(ModelError, match=r"the model must be one nn\.Linear"):
         run(transport, folder / "a", **VERTICAL | {"model": "mlp"})
     with pytest.raises(ConfigError, match=r"exchange\.codec: got onebit"):
@@ -88,7 +89,7 @@ def law_what_does_not_fit_is_refused(transport: Transport, folder: Path) -> None
 
 LAWS = [
     law_weights_are_those_of_the_undivided_model,
-    law_only_activations_travel,
+    law_only_activations_and_their_gradients_are_sent,
     law_a_vertical_run_is_resumed,
-    law_what_does_not_fit_is_refused,
+    law_incompatible_settings_are_rejected,
 ]

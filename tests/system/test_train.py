@@ -116,9 +116,9 @@ def test_a_failed_run_says_how_to_go_on(tmp_path: Path) -> None:
     rounds = ["rounds=100000", "checkpoint.every=1"]
     code, output = finish(start(tmp_path, "-n", "3", *words, "model=own:make", *rounds), 120)
     assert code not in (0, EXIT_RESUME)
-    (line,) = [line for line in output.splitlines() if line.startswith("hpc-fl: to go on from round ")]
-    done, command = line.removeprefix("hpc-fl: to go on from round ").split(
-        ", once the cause is gone: hpc-fl train "
+    (line,) = [line for line in output.splitlines() if line.startswith("hpc-fl: to resume from round ")]
+    done, command = line.removeprefix("hpc-fl: to resume from round ").split(
+        ", once the cause is fixed: hpc-fl train "
     )
     code, output = finish(start(tmp_path, *command.split(), f"rounds={int(done) + 1}"), 120)
     assert code == 0, output
@@ -131,7 +131,7 @@ def test_an_elastic_run_goes_on_without_a_rank_that_dies(tmp_path: Path) -> None
     rounds = ["rounds=60", "checkpoint.every=1", "--run-dir", "run"]
     code, output = finish(start(tmp_path, "-n", "3", "--elastic", *words, "model=own:make", *rounds), 120)
     assert code == 0, output
-    assert "rank 1 died; going on with 2 of 3 ranks" in output
+    assert "rank 1 died; continuing with 2 of 3 ranks" in output
     records = read_jsonl(tmp_path / "run" / "metrics.jsonl")
     sizes = [record["world_size"] for record in records]
     assert [record["round"] for record in records] == list(range(1, 61))

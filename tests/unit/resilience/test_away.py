@@ -1,4 +1,4 @@
-"""Sites that are not there, in a run that goes on without them: their parties keep number and state."""
+"""A run continues without absent sites, whose parties keep their ids and state."""
 
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ def save(folder: Path, site: str, classes: int = 2) -> None:
 
 
 def meet(folder: Path, sites: str, rounds: int, *, resume: bool = True, **changes: Any) -> list[Any]:
-    """What each of these sites keeps after so many rounds, all in all: its party's number and state."""
+    """Run these sites up to a total number of rounds, and return each one's party id and state."""
 
     def rank(transport: Transport) -> Any:
         site = sites[transport.rank]
@@ -43,7 +43,7 @@ def meet(folder: Path, sites: str, rounds: int, *, resume: bool = True, **change
 @pytest.mark.parametrize(
     "keeps", [{}, {"strategy": "scaffold"}, {"exchange": {"codec": "topk", "collective": "allgather"}}]
 )
-def test_parties_keep_their_numbers_and_what_they_have(keeps: Any, tmp_path: Path) -> None:
+def test_absent_parties_keep_their_ids_and_state(keeps: Any, tmp_path: Path) -> None:
     for site in "abc":
         save(tmp_path, site)
     meet(tmp_path, "ac", 2, resume=False, **keeps)
@@ -57,7 +57,7 @@ def test_parties_keep_their_numbers_and_what_they_have(keeps: Any, tmp_path: Pat
     assert counted == [[0, 1]] * 2 + [[0, 1, 2]] * 2 + [[0, 2]] * 2 + [[0, 1, 2]] * 2
 
 
-def test_new_classes_have_to_be_there_at_the_start(tmp_path: Path) -> None:
+def test_joining_site_with_new_classes_is_rejected(tmp_path: Path) -> None:
     save(tmp_path, "a")
     save(tmp_path, "b")
     save(tmp_path, "c", classes=3)
@@ -66,8 +66,8 @@ def test_new_classes_have_to_be_there_at_the_start(tmp_path: Path) -> None:
         meet(tmp_path, "abc", 2)
 
 
-def test_tables_that_have_grown_are_named(tmp_path: Path) -> None:
-    """Rows are divided anew, and may be held out after they were learned from."""
+def test_resume_reports_tables_that_have_grown(tmp_path: Path) -> None:
+    """The train/test split is drawn again, so rows that were trained on may now be held out."""
     save(tmp_path, "a")
     save(tmp_path, "b")
     meet(tmp_path, "ab", 1, resume=False)

@@ -82,7 +82,7 @@ def test_every_tensor_is_aligned(tmp_path: Path) -> None:
     assert all((start + entry["data_offsets"][0]) % sizes[entry["dtype"]] == 0 for entry in entries.values())
 
 
-def test_a_snapshot_outlives_its_files(tmp_path: Path) -> None:
+def test_a_read_snapshot_stays_valid_without_its_files(tmp_path: Path) -> None:
     write_on(1, tmp_path, 1)
     found = read_all(tmp_path)
     for path in (tmp_path / "round-00000001").iterdir():
@@ -112,7 +112,7 @@ def remove(folder: Path, name: str) -> str:
 @SIZES
 @pytest.mark.parametrize("damage", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["server.safetensors", "manifest.json", "last parties"])
-def test_damage_is_refused_by_name_and_the_one_before_is_used(
+def test_damaged_checkpoint_is_named_and_the_previous_one_is_used(
     size: int, damage: Callable[[Path, str], str], name: str, tmp_path: Path
 ) -> None:
     name = f"parties-{size - 1:04d}.safetensors" if name == "last parties" else name
@@ -136,7 +136,7 @@ def test_no_intact_checkpoint_is_an_error_on_every_rank(size: int, tmp_path: Pat
     assert [line.split()[0] for line in warned] == ["round-00000002", "round-00000001"]
 
 
-def test_a_refusal_is_a_warning_by_default(tmp_path: Path) -> None:
+def test_rejected_checkpoint_warns_by_default(tmp_path: Path) -> None:
     write_on(1, tmp_path, 1, 2)
     truncate(tmp_path / "round-00000002", "manifest.json")
     with pytest.warns(RuntimeWarning, match="round-00000002 is refused"):
@@ -175,7 +175,7 @@ def test_a_round_that_is_not_there_is_an_error(tmp_path: Path) -> None:
         read_all(tmp_path, round=2)
 
 
-def test_the_last_ones_and_the_best_are_kept(tmp_path: Path) -> None:
+def test_pruning_keeps_the_newest_checkpoints_and_the_best(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path, keep=2)
     assert (store.rounds(), store.best()) == ([], None)
     for round in range(1, 8):
@@ -187,12 +187,12 @@ def test_the_last_ones_and_the_best_are_kept(tmp_path: Path) -> None:
     assert (store.rounds(), store.best()) == ([7, 8], 8)
 
 
-def test_at_least_one_is_kept(tmp_path: Path) -> None:
+def test_keep_must_be_at_least_one(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="keep = 0"):
         CheckpointStore(tmp_path, keep=0)
 
 
-def test_a_broken_best_pointer_points_nowhere(tmp_path: Path) -> None:
+def test_unreadable_best_json_means_no_best_checkpoint(tmp_path: Path) -> None:
     store = CheckpointStore(tmp_path)
     store.write(sample(1, 0, 1), solo(), best=True)
     (tmp_path / "best.json").write_text('{"round": ')

@@ -71,7 +71,7 @@ def test_a_root_that_cannot_be_made_fails_everywhere(size: int, tmp_path: Path) 
         (lambda _: {"meta": {"a": Path()}}, "meta cannot be written as JSON"),
     ],
 )
-def test_a_snapshot_that_cannot_be_kept_is_an_error_on_every_rank(
+def test_unwritable_snapshot_is_an_error_on_every_rank(
     change: Callable[[int], dict[str, Any]], message: str, tmp_path: Path
 ) -> None:
     def write(transport: Transport) -> None:

@@ -24,7 +24,7 @@ def _fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock, "SILENCE", 1.0)
 
 
-def test_who_holds_the_folder_is_named(tmp_path: Path) -> None:
+def test_error_names_the_job_that_holds_the_lock(tmp_path: Path) -> None:
     with locked(tmp_path), pytest.raises(ConfigError) as refused, locked(tmp_path):
         pass
     for said in (
@@ -60,12 +60,12 @@ def test_a_holder_on_another_machine_is_watched(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("left", ["here", "elsewhere", "", "[]", '{"place":'])
-def test_a_dead_holder_is_no_hindrance(tmp_path: Path, left: str) -> None:
+def test_lock_of_a_dead_holder_is_taken_over(tmp_path: Path, left: str) -> None:
     """Dead on this machine, silent on another one, or cut short as it wrote."""
     if left == "here":
         process = subprocess.Popen(["true"])
         process.wait()
-        left = json.dumps(lock._me() | {"pid": process.pid})
+        left = json.dumps(lock._identity() | {"pid": process.pid})
     (tmp_path / LOCK).write_text(json.dumps(ELSEWHERE) if left == "elsewhere" else left)
     with locked(tmp_path):
         assert json.loads((tmp_path / LOCK).read_text())["pid"] == os.getpid()
@@ -95,7 +95,9 @@ def test_of_many_that_find_a_dead_holder_one_gets_the_folder(tmp_path: Path) -> 
     assert (most[0], refused[0]) == (1, 7)
 
 
-def test_who_has_lost_the_folder_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_exits_when_another_job_takes_its_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ended = threading.Event()
 
     def end(code: int) -> None:

@@ -1,4 +1,4 @@
-"""The model that a run leaves: a file that torch and safetensors read alone, and a module that is its own."""
+"""A run's result: a file that plain torch or safetensors can load, and a module that owns its tensors."""
 
 import subprocess
 import sys
@@ -57,7 +57,7 @@ def trained(folder: Path, **changes: Any) -> hpc_fl.Result:
     return hpc_fl.train(config(**SIZES | changes), model=Own, run_dir=folder)
 
 
-def test_the_module_owns_its_tensors_and_works_on(tmp_path: Path) -> None:
+def test_result_module_owns_its_tensors_and_can_be_trained_further(tmp_path: Path) -> None:
     module = trained(tmp_path / "run").model
     assert isinstance(module, Own)
     for name, tensor in module.state_dict().items():
@@ -96,7 +96,7 @@ def test_any_checkpoint_is_exported_without_the_module(kind: str, tmp_path: Path
     assert all(torch.equal(found[name], wanted[name]) for name in wanted)
 
 
-def test_what_cannot_be_exported_is_named(tmp_path: Path) -> None:
+def test_export_errors_name_their_cause(tmp_path: Path) -> None:
     trained(tmp_path / "run", rounds=2)
     assert export_model(tmp_path / "run").name == "round-00000002.safetensors"
     assert export_model(tmp_path / "run", "best").exists()
@@ -110,7 +110,7 @@ def test_what_cannot_be_exported_is_named(tmp_path: Path) -> None:
         export_model(tmp_path / "run")
 
 
-def test_statistics_that_parties_keep_are_in_the_model_as_their_mean(tmp_path: Path) -> None:
+def test_model_has_the_mean_of_the_parties_local_statistics(tmp_path: Path) -> None:
     """Also in a checkpoint without an evaluation, and on every rank alike."""
     own = {"training": SIZES["training"] | {"buffers": {"*running*": "local"}}, "evaluate": {"every": 9}}
 

@@ -20,7 +20,7 @@ from hpc_fl.telemetry import read_jsonl
 
 
 def model() -> nn.Module:
-    """Draws nothing: threads that stand for ranks share torch's generator."""
+    """Build a model without random draws, because thread ranks share torch's generator."""
     linear = nn.Linear(5, 3)
     nn.init.zeros_(linear.weight)
     nn.init.zeros_(linear.bias)
@@ -64,7 +64,7 @@ def held(folder: Path) -> set[int]:
 
 
 @pytest.mark.parametrize("topology", [None, "ring"])
-def test_each_site_keeps_its_parties_and_a_resumed_run_is_the_same_run(
+def test_each_site_stores_its_parties_and_resuming_matches_an_uninterrupted_run(
     tmp_path: Path, train: Train, topology: str | None
 ) -> None:
     exchange = {"codec": "topk", "topology": "ring"} if topology else STATE["exchange"]

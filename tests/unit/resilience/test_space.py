@@ -1,4 +1,4 @@
-"""A run that would fill the disk says so before it begins."""
+"""A run that would fill the disk reports this before it starts."""
 
 import shutil
 from pathlib import Path
@@ -15,7 +15,9 @@ from hpc_fl.resilience.space import require_space
     ("free", "said"),
     [(400, ""), (399, "warning: .* and 4 checkpoints"), (99, "a checkpoint takes at least 100")],
 )
-def test_space(free: int, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_low_disk_space_warns_or_raises(
+    free: int, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
     notes: list[str] = []
 

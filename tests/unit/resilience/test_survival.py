@@ -1,4 +1,4 @@
-"""Ranks that die in an attempt: the others make a new one, in whole parties; threads stand in for ranks."""
+"""When ranks die, the survivors restart in whole parties. Threads stand in for ranks."""
 
 import pytest
 
@@ -25,11 +25,12 @@ SPARE = "exit code 0"
         (6, 3, {5: 1, 0: 2, 1: 2}, [DEAD, DEAD, 3, 3, 3, DEAD]),
     ],
 )
-def test_the_living_end_together(
+def test_surviving_ranks_finish_the_same_attempt(
     size: int, party_ranks: int, deaths: dict[int, int], ends_with: list[object]
 ) -> None:
-    """``deaths``: ranks, and from which of its attempts on each dies. ``ends_with``: what comes of each; of
-    those that end, how many the last attempt was of.
+    """``deaths`` maps a rank to the attempt from which it dies. ``ends_with`` has each rank's outcome.
+
+    For a rank that finishes, the outcome is the number of ranks in the last attempt.
     """
 
     def program(first: Transport) -> object:

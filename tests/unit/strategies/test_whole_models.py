@@ -1,4 +1,4 @@
-"""Strategies that deal with parties' whole models: ensembles, distillation, models of one's own."""
+"""Strategies that use the parties' whole models: ensembles, distillation and Ditto."""
 
 from functools import partial
 from pathlib import Path
@@ -156,7 +156,9 @@ def test_ditto_with_no_pull_learns_alone_and_with_much_stays_near(tmp_path: Path
          "100 models on each rank, 40."),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_refused(changes: dict[str, Any], line: str, tmp_path: Path) -> None:
+def test_incompatible_whole_model_settings_are_rejected(
+    changes: dict[str, Any], line: str, tmp_path: Path
+) -> None:
     with pytest.raises(ConfigError) as error:
         Session(config(**changes), solo(), run_dir=tmp_path)
     assert line in str(error.value)
@@ -190,9 +192,9 @@ def test_a_partys_model_is_exported(changes: dict[str, Any], tmp_path: Path) -> 
     assert found["min"] == pytest.approx(min(accuracies), abs=1e-5)
 
 
-def test_a_party_that_has_no_model_of_its_own_is_told(tmp_path: Path) -> None:
+def test_exporting_a_party_without_a_personal_model_is_reported(tmp_path: Path) -> None:
     run(solo(), tmp_path)
-    for party, line in (("2", "it is the agreed one"), ("Ulm", "expected a number from 0"), ("99", "99")):
+    for party, line in (("2", "omit --party"), ("Ulm", "expected a number from 0"), ("99", "99")):
         done = CliRunner().invoke(app, ["export", str(tmp_path), "--party", party])
         assert done.exit_code != 0
         assert line in str(done.exception)
@@ -203,10 +205,10 @@ def several_labels() -> Dataset:
     return from_arrays("labels", x, (x[:, :3] > 0).astype(np.int64), x[:9], (x[:9, :3] > 0).astype(np.int64))
 
 
-def test_answers_to_several_labels_are_not_classes(tmp_path: Path) -> None:
+def test_multi_label_distillation_uses_squared_error(tmp_path: Path) -> None:
     """A softmax would take scores that are all higher for the same answer."""
     data, strategy = {"name": f"{__name__}:several_labels"}, {"name": "distil", "steps": 3}
     session = run(solo(), tmp_path, data=data, partition="shuffle", strategy=strategy)
     distiller, scores = session.federation.callbacks.find(Distillation), torch.zeros(4, 3)
     assert distiller is not None
-    assert distiller._student._distance(scores, scores + 2) == pytest.approx(4 * 4.0)
+    assert distiller._student._distillation_loss(scores, scores + 2) == pytest.approx(4 * 4.0)
