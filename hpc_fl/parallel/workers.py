@@ -36,7 +36,7 @@ class Workers:
         here = tuple(devices)
         if len(here) % shards:
             raise ConfigError(
-                f"parallel.tensor_parallel: {len(here)} devices cannot be divided into groups of {shards}"
+                f"parallel.shards: {len(here)} devices cannot be divided into groups of {shards}"
             )
         gpus = torch.cuda.device_count()
         if missing := [str(one) for one in here if one.type == "cuda" and (one.index or 0) >= gpus]:

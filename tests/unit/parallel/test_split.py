@@ -252,3 +252,8 @@ def test_unsplittable_models_and_options_are_rejected() -> None:
         split(nn.Linear(5, 5), x, devices=["cuda:99"])
     with pytest.raises(ModelError, match="3 stages for 2 layers"):
         split(nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 5)), x, stages=3)
+
+
+def test_devices_that_do_not_form_whole_groups_name_the_shards_key() -> None:
+    with pytest.raises(ConfigError, match=r"^parallel\.shards: 3 devices"):
+        Workers.on([CPU] * 3, shards=2)
