@@ -1,4 +1,4 @@
-"""What is done to an update before it travels: a section for each codec, made of its specification."""
+"""The ``exchange.codec`` section, with one section class generated from each codec's specification."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PERSONAL: Final = "personal"
 
 @dataclass(frozen=True)
 class _Auto(Spec):
-    """What pays between the run's ranks, by measuring their network and kernels when the run starts."""
+    """Choose the codec by measuring the network and the kernels when the run starts."""
 
     name = "auto"
     collectives = ("auto",)
@@ -29,7 +29,7 @@ class _Auto(Spec):
 
 @dataclass(frozen=True)
 class _Own(Spec):
-    """A codec of the user's, of which the configuration knows nothing."""
+    """The placeholder specification of a user's codec, whose properties are unknown until it is built."""
 
     name = "own"
     collectives = ("allgather",)
@@ -41,14 +41,14 @@ class CodecSection(Named):
 
     @model_validator(mode="before")
     @classmethod
-    def _one_percent(cls, given: Any) -> Any:
-        without = "ratio" in cls.model_fields and isinstance(given, dict) and given.get("k") is None
-        return {"ratio": 0.01, **given} if without else given
+    def _default_ratio(cls, given: Any) -> Any:
+        lacks_k = "ratio" in cls.model_fields and isinstance(given, dict) and given.get("k") is None
+        return {"ratio": 0.01, **given} if lacks_k else given
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_options(self) -> Self:
         if any(isinstance(one, CodecSection) and one.own_elements for one in self.options().values()):
-            raise ValueError("personal is said of the whole chain, not of a part")
+            raise ValueError("personal: set it on the chain itself, not on the chain's sparsifier")
         try:
             _ = self.spec  # refuses options that do not go together
         except CodecError as error:
@@ -56,25 +56,32 @@ class CodecSection(Named):
         return self
 
     def options(self) -> dict[str, Any]:
-        """The codec's arguments: every key but the name and ``personal``."""
+        """Return the codec's arguments: every key but the name and ``personal``."""
         return {key: value for key, value in super().options().items() if key != _PERSONAL}
 
     @property
     def own_elements(self) -> bool:
-        """Whether each party sends and takes the elements that matter to it."""
+        """Whether ``personal`` is set: parties keep their own models and exchange selected elements."""
         return bool(getattr(self, _PERSONAL, False))
 
     @property
     def spec(self) -> Spec:
-        """What is true of the codec with these options."""
+        """The codec's specification with these options, which needs neither NumPy nor torch."""
         return self.make(_KINDS, segments=(1,))
 
     def make(self, kinds: Mapping[str, type[S]], segments: specs.Segments, **run: Any) -> S:
-        """The specification, or the codec itself, by the table ``kinds``. ``segments``: the lengths of the
-        model's tensors; ``run``: what else some codecs want to know of a run. Raises :class:`CodecError`.
+        """Instantiate the codec, or its specification, with this section's options.
+
+        Args:
+            kinds: The classes by codec name: either the codecs or their specifications.
+            segments: The lengths of the model's tensors.
+            **run: Values of the run, each passed only to codecs that have a field of that name.
+
+        Raises:
+            CodecError: If the options conflict.
         """
 
-        def made(key: str, option: Any) -> Any:
+        def convert(key: str, option: Any) -> Any:
             if isinstance(option, CodecSection):
                 return option.make(kinds, segments, **run)
             if isinstance(option, WarmUp):
@@ -83,13 +90,14 @@ class CodecSection(Named):
 
         kind = kinds[self.name]
         known = {option.name for option in fields(kind)}
-        given = {key: made(key, option) for key, option in self.options().items()}
+        given = {key: convert(key, option) for key, option in self.options().items()}
         return kind(**given, **{key: value for key, value in run.items() if key in known})
 
 
 class CustomCodec(Custom, CodecSection):
-    """A codec from the user's own code: a function that returns it. Whether it needs error feedback is asked
-    of it when the run is built; which elements it chose cannot be.
+    """A codec that a user's function returns.
+
+    The built codec is asked whether it needs error feedback. The elements that it selects are unknown.
     """
 
     @property
@@ -97,34 +105,38 @@ class CustomCodec(Custom, CodecSection):
         return _Own()
 
 
-def _section(kind: type[Spec]) -> type[CodecSection]:
-    """The section whose keys are the options of a codec, with their limits and defaults."""
-    keys: dict[str, Any] = {option.name: _AS_KEYS.get(option.name) or _key(option) for option in fields(kind)}
-    if kind.selects and not kind.linear:  # by their size, and not at random
+def _section_class(kind: type[Spec]) -> type[CodecSection]:
+    """Build the section class whose keys are a codec's options, with their limits and defaults."""
+    keys: dict[str, Any] = {
+        option.name: _KEY_OVERRIDES.get(option.name) or _key_definition(option) for option in fields(kind)
+    }
+    if kind.selects and not kind.linear:  # selects by magnitude, not at random
         keys[_PERSONAL] = bool, False
     keys = {"name": (Literal[kind.name], kind.name), **keys}
     return create_model(kind.__name__, __base__=CodecSection, __doc__=kind.__doc__, **keys)
 
 
-def _key(option: Field[Any]) -> tuple[Any, Any]:
-    """The type and the default of an option, as a key of the section."""
+def _key_definition(option: Field[Any]) -> tuple[Any, Any]:
+    """Return the pydantic (type, default) pair for a codec's option."""
     if isinstance(option.default, Spec):
-        usual = option.default.name
-        return one_of(usual, *(SECTIONS[kind.name] for kind in get_args(option.type))), SECTIONS[usual]()
+        default_name = option.default.name
+        return one_of(default_name, *(SECTIONS[kind.name] for kind in get_args(option.type))), SECTIONS[
+            default_name
+        ]()
     return option.type, ... if option.default is MISSING else option.default
 
 
 _warm_up: dict[str, Any] = {option.name: (option.type, option.default) for option in fields(limits.WarmUp)}
 WarmUp = create_model("WarmUp", __base__=Section, __doc__=limits.WarmUp.__doc__, **_warm_up)
-_AS_KEYS: Final[dict[str, tuple[Any, Any]]] = {
-    "k": (Count | None, None),  # who sends nothing learns nothing
-    "segments": (bool, False),  # those of the model
+_KEY_OVERRIDES: Final[dict[str, tuple[Any, Any]]] = {
+    "k": (Count | None, None),  # k = 0 would send nothing
+    "segments": (bool, False),  # true stands for the model's tensor lengths
     "schedule": (WarmUp | None, None),
 }
 _KINDS: Final[dict[str, type[Spec]]] = {**SPECS, _Auto.name: _Auto}
 SECTIONS: Final[dict[str, Any]] = {}
-for _name, _kind in _KINDS.items():  # a chain's options are sections of those before it
-    SECTIONS[_name] = _section(_kind)
+for _name, _kind in _KINDS.items():  # a chain's options are the sections of earlier codecs
+    SECTIONS[_name] = _section_class(_kind)
 
 if TYPE_CHECKING:
     Codec = CodecSection

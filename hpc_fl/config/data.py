@@ -1,4 +1,4 @@
-"""Where the samples come from, and which party has which."""
+"""The ``data`` and ``partition`` sections: the data set, and its division among the parties."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpc_fl.limits import Count, Fraction, NotNegative, Positive
 
 
 class Augment(Section):
-    """Parties with fewer than ``size`` samples get as many, made of their own."""
+    """Data augmentation that fills parties with fewer than ``size`` samples up to that number."""
 
     size: Count
     flip: bool = False
@@ -23,15 +23,19 @@ class Augment(Section):
     mix: bool = False
 
     @model_validator(mode="after")
-    def _changes_something(self) -> Augment:
+    def _check_has_augmentation(self) -> Augment:
         if not (self.flip or self.crop or self.noise or self.mix):
-            raise ValueError("plain copies teach nothing: give flip, crop, noise or mix")
+            raise ValueError("no augmentation is selected: give flip, crop, noise or mix")
         return self
 
 
 class DataSection(Named):
-    """``local``: each rank brings its own parties, whose rows never leave it; no partition then. ``online``:
-    the data are read anew before every so many rounds, with all that has come meanwhile.
+    """The keys that every data set has.
+
+    Attributes:
+        local: Each rank loads its own parties, whose rows never leave it. No partition is applied.
+        online: Reload the data at this interval of rounds.
+        augment: Data augmentation for parties with few samples.
     """
 
     local: bool = False
@@ -39,7 +43,7 @@ class DataSection(Named):
     augment: Augment | None = None
 
     def options(self) -> dict[str, Any]:
-        """The arguments of what makes the data: every key but the name and those above."""
+        """Return the data loader's arguments: every key but the name and the keys common to all data sets."""
         return {key: value for key, value in super().options().items() if key not in DataSection.model_fields}
 
 
@@ -63,7 +67,7 @@ class _Published(DataSection):
 
 
 class Synthetic(DataSection):
-    """Made data of any shape, for benchmarks; learnable, the same rows on any number of ranks."""
+    """Learnable synthetic data of any shape, for benchmarks. The rows do not depend on the rank count."""
 
     name: Literal["synthetic"] = "synthetic"
     samples: Count = 10_000
@@ -75,7 +79,7 @@ class Synthetic(DataSection):
 
     @model_validator(mode="before")
     @classmethod
-    def _ten_classes(cls, given: Any) -> Any:
+    def _default_classes(cls, given: Any) -> Any:
         regression = isinstance(given, dict) and given.get("task") == "regression"
         return {"classes": 10, **given} if isinstance(given, dict) and not regression else given
 
@@ -99,12 +103,17 @@ _Category = Annotated[str, BeforeValidator(_category)]
 
 
 class Files(DataSection):
-    """The user's own tables (CSV, Excel, Parquet) or .npz files, a party for each; without ``train`` a rank
-    leads and brings none. ``prepare`` auto: all sites together make numbers of text, dates and gaps, and
-    scale them; null: where a table holds more than numbers. ``least``: so many rows of a site must have a
-    word for the others to hear of it. ``id``: the column by which sites find the rows that all have, of
-    which each has other columns. ``ranges`` and ``categories`` declare the columns publicly, in place of
-    ``prepare``; ``classes`` declares the number of classes of a table of numbers.
+    """The user's own tables (CSV, Excel, Parquet) or .npz files, with one party per file.
+
+    Attributes:
+        train: The training files. Under ``local``, a rank without any coordinates and hosts no party.
+        prepare: With ``auto``, the sites jointly encode text, dates and missing values, and scale the
+            features. None does so if a table has non-numeric cells.
+        least: A site reveals a category only if at least this many of its rows have it.
+        id: The column by which sites with different columns align their rows.
+        classes: The number of classes of a numeric table.
+        ranges: Public bounds of numeric and date columns, used instead of fitted preprocessing.
+        categories: Public categories of categorical columns, used likewise.
     """
 
     name: Literal["files"] = "files"
@@ -124,9 +133,9 @@ class Files(DataSection):
     categories: dict[Text, tuple[_Category, ...]] = Field(default={})
 
     @model_validator(mode="after")
-    def _there(self) -> Files:
+    def _check_files(self) -> Files:
         if self.train is None and not self.local:
-            raise ValueError("train: name the files; only under local can a rank be without any")
+            raise ValueError("train: name the files. Only with data.local may a rank have none")
         if (self.ranges or self.categories) and self.prepare == "none":
             raise ValueError("prepare: got none with ranges or categories, which preprocess; remove it")
         return self
@@ -145,9 +154,9 @@ class TextData(DataSection):
     site: Text | None = None
 
     @model_validator(mode="after")
-    def _of_one_mind(self) -> TextData:
+    def _check_split_and_stride(self) -> TextData:
         if self.test is not None and (self.train is None or self.holdout is not None):
-            raise ValueError("test: got files, expected train: files, too, and no holdout")
+            raise ValueError("test: got files, which need train files and exclude holdout")
         if self.stride is not None and self.stride > self.length:
             raise ValueError(f"stride: got {self.stride}, expected at most {self.length} (length)")
         return self
@@ -197,9 +206,7 @@ class ShardsSection(Named):
 
 
 class Quantity(Named):
-    """Size skew, labels mixed: sizes by a Dirichlet(alpha) draw, or falling as a power ``exponent`` of the
-    party's number.
-    """
+    """Quantity skew: party sizes follow a Dirichlet(alpha) draw, or a power law with ``exponent``."""
 
     name: Literal["quantity"] = "quantity"
     alpha: Positive | None = None
@@ -207,7 +214,7 @@ class Quantity(Named):
     min_samples: Count = 1
 
     @model_validator(mode="after")
-    def _one_rule(self) -> Quantity:
+    def _check_alpha_or_exponent(self) -> Quantity:
         if (self.alpha is None) == (self.exponent is None):
             raise ValueError("give either alpha or exponent")
         return self
@@ -227,7 +234,7 @@ else:
         _Shuffle,
         Named.plain("natural", "Parties are the groups of the data set's group column."),
         Named.plain("features", "Every party sees every sample, but only its own columns."),
-        Named.plain("vertical", "The same, and a linear model's weights are each party's own, too."),
+        Named.plain("vertical", "As features, and each party owns the layers over its columns."),
     )
 
 _Run = TypeVar("_Run", bound=Section)
@@ -253,6 +260,7 @@ def with_private_partition(config: _Run, *, own_data: bool = False) -> _Run:
 
 
 def _is_public(data: DataSection) -> bool:
+    """Return whether the section names a built-in, published data set."""
     if isinstance(data, _Published):
         return data.verify
     return (

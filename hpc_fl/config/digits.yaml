@@ -1,10 +1,10 @@
-# The quick start: 10 parties that have different digits train a small CNN on scikit-learn's 8x8 images.
+# The quick start: 10 parties with non-IID data train a small CNN on scikit-learn's 8x8 images.
 # Needs no download. About 98% on the 360 held-out images after 30 rounds. This is also what `hpc-fl train`
 # does without any configuration; keys that are not here keep the defaults that `hpc-fl config` prints.
 name: digits
-seed: 0 # decides the division of the data, the first model, every batch; same seed and rank count: same bits
+seed: 0 # determines the partition, the initial model and every batch
 rounds: 30
-parties: 10 # parties, not processes: the ranks of -n share them out
+parties: 10 # parties, not processes: they are divided among the ranks of -n
 
 data: digits
 partition:

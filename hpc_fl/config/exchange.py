@@ -1,4 +1,4 @@
-"""How updates travel: what is done to them on the way, and what carries them to a mean or to neighbours."""
+"""The ``exchange`` section: how updates are transformed, compressed, sent and aggregated."""
 
 from __future__ import annotations
 
@@ -20,10 +20,14 @@ else:
 
 
 class ErrorFeedbackSection(Section):
-    """What a payload leaves out of a party's update is added to the party's next one. ``enabled`` null: as
-    the codec needs it. ``momentum`` and ``masking``: those of Deep Gradient Compression. ``decay``: how much
-    of it is added. ``local``: it stays in the party's own model instead, on which that trains on, until some
-    party sends the element.
+    """Error feedback: the part of an update that compression drops is added to the party's next update.
+
+    Attributes:
+        enabled: None turns it on if the codec needs it.
+        decay: The fraction of the residual that is added.
+        momentum: The momentum correction of Deep Gradient Compression.
+        masking: Clear the momentum of the elements that were sent.
+        local: Keep unsent changes in the party's own model instead, until some party sends the element.
     """
 
     enabled: bool | None = None
@@ -33,10 +37,8 @@ class ErrorFeedbackSection(Section):
     local: bool = False
 
 
-def _switch(value: Any) -> Any:
-    """``true``, ``false`` or null as the section that they stand for; options without ``enabled`` switch it
-    on.
-    """
+def _expand_error_feedback(value: Any) -> Any:
+    """Expand ``true``, ``false`` or null into a section. Options without ``enabled`` turn it on."""
     if value is None or isinstance(value, bool):
         return {"enabled": value}
     if isinstance(value, dict):
@@ -47,16 +49,18 @@ def _switch(value: Any) -> Any:
 
 
 class Dense(Section):
-    """How float32 is added up: by MPI's own allreduce, or one of ours. ``algorithm`` auto: the fastest by a
-    short measurement, which is kept for each set of machines.
-    """
+    """The float32 allreduce algorithm. ``auto`` measures them briefly, and caches the fastest per cluster."""
 
     algorithm: Literal["auto", "mpi", "ring", "doubling", "twolevel"] = "auto"
 
 
 class SparseSection(Section):
-    """How chosen elements are added up. ``scheme`` auto: the exact one that costs least. ``global_k``: of the
-    sum, only as many elements as a rank chooses. ``refresh``: rounds for which ``regions`` keeps its bounds.
+    """The sparse allreduce.
+
+    Attributes:
+        scheme: The algorithm. ``auto`` takes the cheapest exact one.
+        global_k: Keep only as many elements of the sum as one rank selects.
+        refresh: The number of rounds for which ``regions`` reuses its boundaries.
     """
 
     scheme: Literal["auto", "gather", "doubling", "split", "regions"] = "auto"
@@ -73,21 +77,21 @@ class _Regular(Named):
 
 
 class Base(Named):
-    """Up to ``degree`` a round; all agree exactly after a few rounds, however many they are."""
+    """The Base-(k+1) graph: at most ``degree`` neighbours a round, and exact consensus in a few rounds."""
 
     name: Literal["base"] = "base"
     degree: Count = 1
 
 
 class ErdosRenyi(Named):
-    """Each pair with probability ``p``, drawn once, until all are connected; null: 2 ln n / n."""
+    """A random graph with edge probability ``p`` (None: 2 ln n / n), redrawn until it is connected."""
 
     name: Literal["erdos_renyi"] = "erdos_renyi"
     p: Share | None = None
 
 
 class SmallWorld(Named):
-    """A ring of ``degree`` neighbours, each edge led elsewhere with probability ``p``."""
+    """A Watts-Strogatz graph: a ring with ``degree`` neighbours, each edge rewired with probability ``p``."""
 
     name: Literal["small_world"] = "small_world"
     degree: Count = 4
@@ -95,7 +99,7 @@ class SmallWorld(Named):
 
 
 class Hierarchical(Named):
-    """The mean of the parties on a machine, or on a rank, then those means by ``between``."""
+    """Average within each machine or rank, then mix the groups' means over the topology ``between``."""
 
     name: Literal["hierarchical"] = "hierarchical"
     group: Literal["machine", "rank"] = "machine"
@@ -116,17 +120,17 @@ else:
         "exponential",
         Named.plain("ring", "Both neighbours in a circle."),
         Named.plain("directed_ring", "The next one in a circle."),
-        Named.plain("star", "All with party 0."),
-        Named.plain("complete", "All with all."),
-        Named.plain("hypercube", "Those whose number differs in one bit: 2^d parties."),
-        Named.plain("exponential", "Those 1, 2, 4, ... further on, in every round."),
-        Named.plain("one_peer_exponential", "One a round: the one 1, then 2, then 4, ... further on."),
+        Named.plain("star", "Every party mixes with party 0."),
+        Named.plain("complete", "Every party mixes with every other party."),
+        Named.plain("hypercube", "The parties whose id differs in one bit. It needs 2^d parties."),
+        Named.plain("exponential", "The parties at distances 1, 2, 4, ..., in every round."),
+        Named.plain("one_peer_exponential", "One neighbour per round, at distance 1, then 2, then 4, ..."),
         Named.plain(
             "one_peer_hypercube",
-            "One a round: the one whose number differs in bit 0, then 1, ...: 2^d parties.",
+            "One neighbour per round, whose id differs in bit 0, then 1, ... It needs 2^d parties.",
         ),
         Base,
-        Named.plain("random_matching", "One a round, drawn anew."),
+        Named.plain("random_matching", "Random pairs, drawn again in every round."),
         _Rectangle.plain("grid", "A rectangle; ``rows`` null: the most square one."),
         _Rectangle.plain("torus", "A rectangle whose opposite sides touch; ``rows`` as for grid."),
         _Regular.plain("random_regular", "``degree`` neighbours each, drawn once."),
@@ -146,11 +150,14 @@ DIRECTED = ("directed_ring", "exponential", "one_peer_exponential")
 
 
 class GossipSection(Section):
-    """How mixing is encoded, where ``exchange.topology`` is given. ``method`` auto: the codec's usual one.
-    ``step``: how far a party goes towards its neighbours in a round, for choco and squeeze; null: by the
-    codec and the topology; codec: by that alone. ``weights`` auto: Metropolis-Hastings, uniform on regular
-    directed graphs, push-sum for sgp. ``radius``: no neighbour pulls a party further than that, times its
-    weight; null: it may say what it likes.
+    """The settings of gossip over ``exchange.topology``.
+
+    Attributes:
+        method: How models are encoded for mixing. ``auto`` takes the codec's default.
+        step: The consensus step size of choco and squeeze. None derives it from the codec and the topology,
+            and ``codec`` from the codec alone.
+        weights: ``auto`` is Metropolis-Hastings, uniform on regular directed graphs, and push-sum for sgp.
+        radius: A neighbour moves a party by at most this distance times its weight. None sets no bound.
     """
 
     method: Literal["auto", "dense", "direct", "choco", "squeeze"] = "auto"
@@ -160,17 +167,23 @@ class GossipSection(Section):
 
 
 class ExchangeSection(Section):
-    """How updates travel. ``collective`` auto: the one that reduces the codec's payloads; allgather where
-    none can, and with momentum or another aggregator than the mean, for which parties count singly.
-    ``warmup``: so many rounds travel as float32 first. ``overlap``: a round travels while the next trains.
-    ``topology``: parties keep their own models and mix them with their neighbours'; null: all agree on one.
-    ``secure``: no rank sees another's updates, only the sum of all.
+    """The settings for compressing, sending and aggregating updates.
+
+    Attributes:
+        collective: ``auto`` takes the collective that reduces the codec's payloads. It takes allgather if
+            there is none, or if momentum or the aggregator needs each party's own update.
+        warmup: The number of initial rounds that are sent as float32.
+        overlap: Exchange a round while the next one trains.
+        topology: The gossip graph. None means that there is one global model.
+        secure: Secure aggregation, under which a rank sees only the sum of all updates.
     """
 
     transforms: tuple[Transform, ...] = ()
     aggregator: Aggregator = Mean()
     codec: Codec = SECTIONS["identity"]()
-    error_feedback: Annotated[ErrorFeedbackSection, BeforeValidator(_switch)] = ErrorFeedbackSection()
+    error_feedback: Annotated[ErrorFeedbackSection, BeforeValidator(_expand_error_feedback)] = (
+        ErrorFeedbackSection()
+    )
     collective: Literal[
         "auto", "dense", "halves", "sharded", "sparse", "vote", "linear", "lowrank", "allgather"
     ] = "auto"
@@ -184,30 +197,30 @@ class ExchangeSection(Section):
 
     @property
     def noise(self) -> NoiseSection | None:
-        """What hides single parties."""
+        """The transform that adds differential-privacy noise to updates, if there is one."""
         return next((one for one in self.transforms if isinstance(one, NoiseSection)), None)
 
     @property
     def method(self) -> str:
-        """What carries the mixing, where there is a topology."""
+        """The gossip method, with ``auto`` resolved to the codec's default."""
         return self.codec.spec.mixed_by[0] if self.gossip.method == "auto" else self.gossip.method
 
     @property
     def own_elements(self) -> str:
-        """The key by which parties keep elements of their own, which they have not sent; empty without."""
+        """The key that makes parties keep unsent elements in their own models, or "" if none is set."""
         if self.codec.own_elements:
             return "exchange.codec.personal"
         return "exchange.error_feedback.local" if self.error_feedback.local else ""
 
     @property
     def carrier(self) -> str:
-        """The collective in use."""
+        """The name of the collective in use, with ``auto`` resolved, or "gossip"."""
         if self.topology is not None:
             return "gossip"
         if self.collective != "auto":
             return self.collective
-        singly = self.error_feedback.momentum or self.aggregator.name != "mean" or self.own_elements
-        return "allgather" if singly else self.codec.spec.carried_by[0]
+        per_party = self.error_feedback.momentum or self.aggregator.name != "mean" or self.own_elements
+        return "allgather" if per_party else self.codec.spec.carried_by[0]
 
     @property
     def keeps(self) -> bool | None:

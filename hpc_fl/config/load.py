@@ -25,31 +25,45 @@ DIGITS: Final = Path(__file__).with_name("digits.yaml")
 
 
 def load_config(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
-    """The configuration of a run: the keys of the file, if there is one, then the overrides.
+    """Load a run's configuration from a YAML file and command-line style overrides.
 
-    Overrides are ``training.optimizer.lr=0.05``, their values in YAML. Keys that are not set have the
-    defaults of :class:`Config`; where neither ``data`` nor ``model`` is set, those of the digits example.
-    Setting ``section.name`` to another component drops the keys that belonged to the one before. Raises
-    :class:`ConfigError` naming the key, what was given, what is allowed.
+    Keys that are not set have the defaults of :class:`Config`. If neither ``data`` nor ``model`` is set, they
+    have the values of the digits example.
+
+    Args:
+        path: The YAML file, or None to start from the defaults.
+        overrides: Settings of the form ``key.sub=value``, with values in YAML. Setting ``section.name`` to
+            another component drops the previous component's keys.
+
+    Returns:
+        The validated configuration.
+
+    Raises:
+        ConfigError: If the file or a setting is invalid. The message names the key and what is allowed.
+
+    Example:
+        ```python
+        config = load_config(overrides=["strategy=fedadam", "training.optimizer.lr=0.05"])
+        ```
     """
     return change({} if path is None else upgrade_config(read_yaml(path), path), overrides)
 
 
 def change(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
-    """The configuration that ``tree`` describes after ``overrides``; see :func:`load_config`."""
+    """Apply ``key.sub=value`` overrides to ``tree`` in place, and validate it as :func:`load_config` does."""
     for override in overrides:
         key, sign, value = override.partition("=")
         if not sign or not key:
             raise ConfigError(f"{override!r}: expected key.sub=value, e.g. training.optimizer.lr=0.05")
-        _set(tree, key.split("."), _value(value))
+        _set_key(tree, key.split("."), _parse_value(value))
     if not tree.keys() & {"data", "model"}:
         example = read_yaml(DIGITS)
         tree = example | {key: _merged(example.get(key), value) for key, value in tree.items()}
     return make_config(tree)
 
 
-def _value(text: str) -> Any:
-    """What YAML makes of it, or the text itself where that is none, as a comma or [ab].csv."""
+def _parse_value(text: str) -> Any:
+    """Parse an override's value as YAML. Text that is not valid YAML, such as [ab].csv, stays text."""
     try:
         return read_value(text)
     except yaml.YAMLError:
@@ -57,12 +71,27 @@ def _value(text: str) -> Any:
 
 
 def make_config(tree: Mapping[str, Any]) -> Config:
-    """The configuration that a nested mapping describes. Raises :class:`ConfigError`."""
+    """Validate a nested mapping as a run's configuration.
+
+    Args:
+        tree: The keys and values, as in a YAML file. Missing keys have the defaults of :class:`Config`.
+
+    Returns:
+        The validated configuration.
+
+    Raises:
+        ConfigError: If a key, a value or a combination of options is invalid.
+
+    Example:
+        ```python
+        config = make_config({"rounds": 10, "strategy": {"name": "fedprox", "mu": 0.1}})
+        ```
+    """
     return with_private_partition(make_section(Config, upgrade_config(tree)))
 
 
 def make_section(kind: type[Made], tree: Mapping[str, Any]) -> Made:
-    """A section of this kind, as a nested mapping describes it. Raises :class:`ConfigError`."""
+    """Validate a nested mapping as a section of class ``kind``, or raise :class:`ConfigError`."""
     try:
         return kind.model_validate(tree)
     except ValidationError as error:
@@ -70,13 +99,20 @@ def make_section(kind: type[Made], tree: Mapping[str, Any]) -> Made:
 
 
 def dump_config(config: Config) -> str:
-    """The resolved configuration as YAML; :func:`load_config` reads it back to an equal one."""
+    """Serialise a configuration as YAML, with every default filled in.
+
+    Args:
+        config: The configuration.
+
+    Returns:
+        YAML text that :func:`load_config` reads back to an equal configuration.
+    """
     dumper = yaml.CSafeDumper if yaml.__with_libyaml__ else yaml.SafeDumper
     return yaml.dump(config.model_dump(mode="json"), Dumper=dumper, sort_keys=False)
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """The keys and values of a YAML file. Raises :class:`ConfigError` where it cannot be read as such."""
+    """Read a YAML file whose top level is a mapping, or raise :class:`ConfigError`."""
     try:
         tree = read_value(path.read_text())
     except OSError as error:
@@ -93,7 +129,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
     return tree
 
 
-def _set(tree: dict[str, Any], path: Sequence[str], value: Any) -> None:
+def _set_key(tree: dict[str, Any], path: Sequence[str], value: Any) -> None:
     *sections, last = path
     for section in sections:
         inner = tree.get(section)
@@ -107,7 +143,7 @@ def _set(tree: dict[str, Any], path: Sequence[str], value: Any) -> None:
 
 
 def _merged(before: Any, value: Any) -> Any:
-    """``value`` in place of ``before``, whose other keys stay unless it names another component."""
+    """Merge ``value`` into ``before`` recursively, or replace ``before`` if it names another component."""
     before = expand(before)
     if not (isinstance(before, dict) and isinstance(value, dict)):
         return value
@@ -117,12 +153,12 @@ def _merged(before: Any, value: Any) -> Any:
 
 
 def _explain(error: ValidationError, root: type[BaseModel]) -> str:
-    """One line for each mistake: the key, what was given, what is allowed, the nearest name."""
-    return "\n".join(dict.fromkeys(_line(item, root) for item in error.errors(include_url=False)))
+    """Format validation errors, one line each: the key, its value, what is allowed and a suggestion."""
+    return "\n".join(dict.fromkeys(_explain_one(item, root) for item in error.errors(include_url=False)))
 
 
-def _line(item: Any, root: type[BaseModel]) -> str:
-    (path, section), kind = _place(item["loc"], root), item["type"]
+def _explain_one(item: Any, root: type[BaseModel]) -> str:
+    (path, section), kind = _locate_key(item["loc"], root), item["type"]
     if kind == "extra_forbidden":
         known = list(section.model_fields)
         return f"{path}: unknown key; allowed here: {', '.join(known)}{nearest(str(item['loc'][-1]), known)}"
@@ -143,11 +179,10 @@ def _line(item: Any, root: type[BaseModel]) -> str:
     return f"{path}: got {item['input']!r}, expected {expected}"
 
 
-def _place(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, type[BaseModel]]:
-    """The dotted path of the key that ``loc`` names under ``root``, and the section in which this key stands.
+def _locate_key(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, type[BaseModel]]:
+    """Return the dotted key for a pydantic error location, and the section class that holds the key.
 
-    Where a key holds one of several components, pydantic puts the component's name behind the key, and the
-    type where there is a choice of types; nobody has written these.
+    Pydantic inserts component names and union member types into ``loc``. They are dropped from the key.
     """
     path: list[str] = []
     members: dict[str, type[BaseModel]] = {}
@@ -165,7 +200,7 @@ def _place(loc: Sequence[str | int], root: type[BaseModel]) -> tuple[str, type[B
 
 
 def sections_in(annotation: Any) -> Iterator[type[BaseModel]]:
-    """The section classes within a (possibly annotated, possibly union) type."""
+    """Yield the section classes within a type annotation, looking inside unions and ``Annotated``."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for inner in get_args(annotation):

@@ -31,7 +31,7 @@ class Declaration:
 
 
 class Mode(StrEnum):
-    """How the rounds of a run are executed. ``Config.mode`` resolves a configuration into one of these."""
+    """The execution mode of a run's rounds. ``Config.mode`` resolves a configuration into one of these."""
 
     SYNCHRONOUS = "synchronous"
     DEADLINE = "deadline"

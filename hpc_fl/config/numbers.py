@@ -1,6 +1,6 @@
-"""YAML whose numbers are those of YAML 1.2 and JSON: in 1.1, which PyYAML reads, 1e-4 without a dot is text.
+"""A YAML reader that parses ``1e-4`` as a number, as YAML 1.2 and JSON do.
 
-What stands in quotes is text, as ever.
+PyYAML implements YAML 1.1, in which an exponent without a dot is a string. Quoted values remain strings.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _EXPONENT: Final = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 
 
 class Written(float):
-    """A number with its ``text``: the name of a run or of a column may look like one."""
+    """A float that remembers its source ``text``, because a run or column name may look like a number."""
 
     text: str
 
@@ -24,30 +24,30 @@ class _Loader(yaml.SafeLoader):
     pass
 
 
-def _written(_: yaml.SafeLoader, node: yaml.ScalarNode) -> Written:
+def _construct_number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> Written:
     number = Written(node.value)
     number.text = node.value
     return number
 
 
 _Loader.add_implicit_resolver("!written", _EXPONENT, list("-+.0123456789"))
-_Loader.add_constructor("!written", _written)
+_Loader.add_constructor("!written", _construct_number)
 
 
 def read_value(text: str) -> Any:
-    """What a YAML text says. Raises :class:`yaml.YAMLError`."""
+    """Parse YAML text, reading ``1e-4`` as a number. Raises :class:`yaml.YAMLError`."""
     return yaml.load(text, _Loader)
 
 
-def _plain(value: Any) -> Any:
+def _to_plain_floats(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _plain(inner) for key, inner in value.items()}
+        return {key: _to_plain_floats(inner) for key, inner in value.items()}
     if isinstance(value, list):
-        return [_plain(inner) for inner in value]
+        return [_to_plain_floats(inner) for inner in value]
     return float(value) if isinstance(value, Written) else value
 
 
 Text = Annotated[str, BeforeValidator(lambda value: value.text if isinstance(value, Written) else value)]
-"""Text, also where it looks like a number."""
-Free = Annotated[Any, AfterValidator(_plain)]
-"""Anything: an argument of a function that the configuration does not know."""
+"""A string field that also accepts text that looks like a number, such as ``1e5``."""
+Free = Annotated[Any, AfterValidator(_to_plain_floats)]
+"""A field of any type, for the arguments of a user's function or of a torch class."""

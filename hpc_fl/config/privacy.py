@@ -1,4 +1,4 @@
-"""What protects parties from each other, and from those who get the model."""
+"""The sections for secure aggregation, clipping and differential privacy."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from hpc_fl.limits import Positive
 
 
 class Secure(Section):
-    """No rank learns more than the sum of all updates. ``threshold``: the share of a round's parties, and of
-    their ranks, without which nothing is summed; ``bits`` of each number, rounded at random below 32.
-    ``elements`` of exchange.codec randomk: random, or by the norms of rows and columns of what parties have
-    not sent, which are summed first. ``by`` masks, or by encryption under a key that a rank without parties
-    does not have, which adds up.
+    """Secure aggregation: no rank learns more than the sum of all updates.
+
+    Attributes:
+        threshold: The fraction of a round's parties, and of their ranks, that must deliver.
+        bits: Bits per element. Below 32, values are rounded stochastically.
+        elements: How ``randomk`` selects the common elements: at random, or by the row and column norms of
+            the parties' residuals, which are summed first.
+        by: Pairwise masks, or homomorphic encryption under a key that the summing rank does not have.
     """
 
     threshold: Annotated[float, Field(gt=0.5, le=1)] = 0.6
@@ -25,9 +28,7 @@ class Secure(Section):
 
 
 class ClipSection(Named):
-    """A party's update is scaled to an L2 norm of at most ``norm``; ``per_segment``: each of the m tensors of
-    the model to norm / sqrt(m).
-    """
+    """Clip each update to the L2 ``norm``, or with ``per_segment`` each of m tensors to norm / sqrt(m)."""
 
     name: Literal["clip"] = "clip"
     made_by = "privacy:Clip"
@@ -36,9 +37,7 @@ class ClipSection(Named):
 
 
 class AdaptiveClipSection(Named):
-    """As clip, but ``norm`` is only the first one: it follows the updates, so that a share ``quantile`` of
-    them is shorter.
-    """
+    """Clip to a norm that starts at ``norm`` and tracks the ``quantile`` of the update norms."""
 
     name: Literal["adaptive_clip"] = "adaptive_clip"
     made_by = "privacy:AdaptiveClip"
@@ -47,9 +46,13 @@ class AdaptiveClipSection(Named):
 
 
 class NoiseSection(Named):
-    """Gaussian noise of ``multiplier`` times the norm of the clip before it; ``where`` local: each party adds
-    it to its update; distributed: each adds a share under ``exchange.secure``; central: rank 0 adds it to the
-    sum, which protects from those who get the model, and not from the other ranks.
+    """Gaussian noise for party-level differential privacy.
+
+    Attributes:
+        multiplier: The standard deviation divided by the norm of the preceding clip.
+        where: ``local``: each party adds the noise. ``distributed``: each adds a share, under
+            ``exchange.secure``. ``central``: rank 0 adds it to the sum, which protects against recipients of
+            the model but not against the other ranks.
     """
 
     name: Literal["noise"] = "noise"

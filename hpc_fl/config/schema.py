@@ -72,7 +72,7 @@ class StudentSection(Section):
 
 
 class Telemetry(Section):
-    """What a run reports.
+    """The progress output, reports and trackers of a run.
 
     Attributes:
         progress: Print a line for each round.

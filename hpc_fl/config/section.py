@@ -1,4 +1,4 @@
-"""What every part of a configuration has in common."""
+"""The base classes of configuration sections, and the choice of a component by name."""
 
 from __future__ import annotations
 
@@ -27,24 +27,25 @@ class Section(BaseModel):
 
 
 class Named(Section):
-    """A section that names one of several components; the other keys are that component's own.
+    """A section that selects a component by ``name``. Its other keys are that component's arguments.
 
-    ``made_by``: the class that it is, ``module:Class`` of hpc_fl; empty where the package of such components
-    has a function of the component's name.
+    Attributes:
+        made_by: The component's class as ``module:Class`` within hpc_fl. It is empty if the component's
+            package has a function with the component's name.
     """
 
     name: Any
     made_by: ClassVar[str] = ""
 
     def options(self) -> dict[str, Any]:
-        """The component's arguments: every key but the name."""
+        """Return the component's arguments: every key but the name."""
         return {k: getattr(self, k) for k in type(self).model_fields if k != "name"} | (
             self.model_extra or {}
         )
 
     @classmethod
     def plain(cls, name: str, doc: str, made_by: str = "") -> Any:
-        """A section with the keys of this one, for the component ``name``."""
+        """Create a subclass for the component ``name`` that adds no keys."""
         keys: dict[str, Any] = {"name": (Literal[name], name)}
         section = create_model(name, __base__=cls, __doc__=doc, **keys)
         section.made_by = made_by or cls.made_by
@@ -69,8 +70,10 @@ class Custom(Named):
 
 
 def one_of(default: str, *sections: type[Named]) -> Any:
-    """The type of a key that holds one of ``sections``, told apart by ``name`` (``default`` where it is not
-    given). A bare string stands for ``{name: string}``; a name with a colon is the user's own function.
+    """Return the field type for a choice among ``sections``, discriminated by ``name``.
+
+    A missing name means ``default``. A bare string stands for ``{name: string}``, and a name with a colon
+    selects the user's own function.
     """
 
     def tag(value: Any) -> str:
@@ -82,15 +85,13 @@ def one_of(default: str, *sections: type[Named]) -> Any:
 
 
 def name_of(section: type[BaseModel]) -> str:
-    """By which name a configuration chooses the section; "custom" for the user's own code, and empty where
-    there is no choice.
-    """
+    """Return the name that selects a section: "custom" for user code, or "" if it is not a choice."""
     named = section.model_fields.get("name")
     return "custom" if issubclass(section, Custom) else "" if named is None else str(named.default)
 
 
 def expand(value: Any) -> Any:
-    """A bare string as the section that it names."""
+    """Expand a bare string into ``{"name": string}``, and return any other value unchanged."""
     return {"name": value} if isinstance(value, str) else value
 
 

@@ -1,4 +1,4 @@
-"""The algorithm over rounds: a section for each, made of its specification."""
+"""The ``strategy`` section, with one section class generated from each strategy's specification."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpc_fl.strategies.specs import SPECS, MixedSpec, StrategySpec
 
 
 class StrategySection(Named):
-    """An algorithm's name and options. ``spec``: what is true of it; of the user's own nothing is known."""
+    """A strategy's name and options. ``spec`` declares its properties, and is generic for user code."""
 
     spec: ClassVar[type[StrategySpec]] = StrategySpec
 
@@ -23,7 +23,7 @@ class CustomStrategy(Custom, StrategySection):
 
 
 def _section(kind: type[StrategySpec]) -> Any:
-    """The section whose keys are the options of an algorithm, with their limits and defaults."""
+    """Build the section class whose keys are a strategy's options, with their limits and defaults."""
     types: dict[Any, Any] = {str | None: Text | None}
     keys: dict[str, Any] = {one.name: (types.get(one.type, one.type), one.default) for one in fields(kind)}
     keys = {"name": (Literal[kind.name], kind.name), **keys}

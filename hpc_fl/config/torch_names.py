@@ -1,5 +1,6 @@
-"""Optimisers and schedules of the installed torch, read from its source: importing torch takes seconds, and a
-mistyped option must be refused before any rank is started.
+"""Validates optimiser and scheduler options by parsing the source of the installed torch.
+
+Importing torch takes seconds, and a mistyped option must be rejected before any rank is started.
 """
 
 from __future__ import annotations
@@ -17,15 +18,13 @@ _OPTIMIZERS: Final = (
     "ASGD", "Adadelta", "Adafactor", "Adagrad", "Adam", "AdamW", "Adamax", "LBFGS", "Muon", "NAdam",
     "RAdam", "RMSprop", "Rprop", "SGD",
 )  # fmt: skip
-"""SparseAdam needs sparse gradients, and cannot be used here."""
+"""The supported optimisers. SparseAdam is missing because it needs sparse gradients."""
 
 MATRIX_WISE: Final = frozenset(("Adafactor", "Muon", "LBFGS"))
-"""Optimisers that need each parameter's own matrix, or each party's own loss: parties cannot be trained side
-by side with them.
-"""
+"""Optimisers that need each parameter's matrix or each party's loss, and so cannot run under vmap."""
 
 WARMUP_COSINE: Final = "warmup_cosine"
-"""A schedule of our own."""
+"""The name of the one schedule that hpc_fl adds to torch's."""
 
 _NO_SCHEDULE: Final = frozenset(("ReduceLROnPlateau", "ChainedScheduler", "SequentialLR", "LRScheduler"))
 """Schedules that need a metric or other schedules."""
@@ -35,8 +34,8 @@ _PARSING: Final = Lock()
 
 
 def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
-    """Raises ValueError for a class or an argument that ``module`` of the installed torch does not have."""
-    if module == "torch.optim" and options.keys() <= set(_optimizer(name)):
+    """Raise ValueError unless the torch ``module`` has a class ``name`` that accepts all ``options``."""
+    if module == "torch.optim" and options.keys() <= set(_optimizer_arguments(name)):
         return  # one file read instead of thirteen
     known = _optimizers() if module == "torch.optim" else _schedules()
     if name not in known:
@@ -51,7 +50,7 @@ def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """``; did you mean 'x'?`` where something is near, else nothing."""
+    """Return the hint ``; did you mean 'x'?`` for the closest known name, or "" if none is close."""
     folded = {k.casefold(): k for k in known}
     match = difflib.get_close_matches(name.casefold(), list(folded), 1, 0.6)
     return f"; did you mean {folded[match[0]]!r}?" if match else ""
@@ -59,25 +58,25 @@ def nearest(name: str, known: Iterable[str]) -> str:
 
 @cache
 def _optimizers() -> dict[str, tuple[str, ...]]:
-    found = {name: _optimizer(name) for name in _OPTIMIZERS}
+    found = {name: _optimizer_arguments(name) for name in _OPTIMIZERS}
     return {name: arguments for name, arguments in found.items() if arguments}
 
 
-def _optimizer(name: str) -> tuple[str, ...]:
-    """The arguments of a class of torch.optim; none where the installed torch does not have it."""
-    files = [file for file in (name.lower(), f"_{name.lower()}") if (_folder() / f"{file}.py").exists()]
-    return _classes(files[0]).get(name, ()) if files and name in _OPTIMIZERS else ()
+def _optimizer_arguments(name: str) -> tuple[str, ...]:
+    """Return the argument names of a torch.optim class, or () if the installed torch lacks it."""
+    files = [file for file in (name.lower(), f"_{name.lower()}") if (_optim_folder() / f"{file}.py").exists()]
+    return _constructor_arguments(files[0]).get(name, ()) if files and name in _OPTIMIZERS else ()
 
 
 @cache
 def _schedules() -> dict[str, tuple[str, ...]]:
-    found = _classes("lr_scheduler")
+    found = _constructor_arguments("lr_scheduler")
     usable = {k: v for k, v in found.items() if not k.startswith("_") and k not in _NO_SCHEDULE and v}
     return usable | {WARMUP_COSINE: ("warmup", "total_steps")}
 
 
 @cache
-def _folder() -> Path:
+def _optim_folder() -> Path:
     spec = find_spec("torch")
     if spec is None or not spec.submodule_search_locations:
         raise ValueError("PyTorch is not installed: pip install torch")
@@ -85,12 +84,10 @@ def _folder() -> Path:
 
 
 @cache
-def _classes(file: str) -> dict[str, tuple[str, ...]]:
-    """Classes of a file of torch/optim -> the arguments of their constructors, after self and the thing they
-    act on.
-    """
+def _constructor_arguments(file: str) -> dict[str, tuple[str, ...]]:
+    """Map each class in a file of torch/optim to its constructor's arguments after the first."""
     with _PARSING:
-        tree = ast.parse((_folder() / f"{file}.py").read_text())
+        tree = ast.parse((_optim_folder() / f"{file}.py").read_text())
     found = {}
     for node in tree.body:
         if not isinstance(node, ast.ClassDef):

@@ -1,4 +1,4 @@
-"""The model, and a party's local work."""
+"""The ``model`` and ``training`` sections."""
 
 from __future__ import annotations
 
@@ -50,9 +50,7 @@ class Transformer(Named):
 
 
 class TowersSection(Named):
-    """Layers of the given widths over each party's own features, whose outputs are added up, and those of
-    ``top`` behind the sum: for ``partition: vertical``.
-    """
+    """A model for ``partition: vertical``: one tower per party, summed, followed by the ``top`` layers."""
 
     name: Literal["towers"] = "towers"
     hidden: tuple[Count, ...] = (32,)
@@ -99,14 +97,14 @@ class Optimizer(_OfTorch):
 
 
 class OptimizerRest(Optimizer):
-    """The same for what Muon does not move."""
+    """The optimiser of the parameters that Muon does not update."""
 
     name: str = "AdamW"
     lr: Positive = 0.001
 
 
 class ScheduleSection(_OfTorch):
-    """``torch.optim.lr_scheduler.<name>``, or ``warmup_cosine``: a learning rate ``per`` round or step."""
+    """``torch.optim.lr_scheduler.<name>`` or ``warmup_cosine``, advanced once ``per`` round or step."""
 
     module = "torch.optim.lr_scheduler"
     per: Literal["round", "step"] = "round"
@@ -116,9 +114,7 @@ class ScheduleSection(_OfTorch):
 
 
 class Prune(Named):
-    """Weights of the smallest magnitude are set to zero, until after so many ``rounds`` a share ``keep`` is
-    left.
-    """
+    """Gradual magnitude pruning, which leaves a fraction ``keep`` of the weights after ``rounds`` rounds."""
 
     keep: Share
     rounds: Count
@@ -131,12 +127,12 @@ else:
         "magnitude",
         Prune.plain("magnitude", "The smallest weights of the whole model."),
         Prune.plain("structured", "Whole units of a layer, or channels of a convolution."),
-        Prune.plain("lottery", "As magnitude; those left then begin anew from the first values."),
+        Prune.plain("lottery", "As magnitude, then the remaining weights are reset to their initial values."),
     )
 
 
 class CocoaSection(Named):
-    """Ridge regression by its dual: exact local solutions are added up, and the record has a bound."""
+    """CoCoA+ for ridge regression with the penalty ``l2``. Each record reports the duality gap."""
 
     name: Literal["cocoa"] = "cocoa"
     l2: Positive
@@ -145,25 +141,30 @@ class CocoaSection(Named):
 if TYPE_CHECKING:
     Solver = Named
 else:
-    Solver = one_of(
-        "svrg", Named.plain("svrg", "Gradients whose noise fades near a party's optimum."), CocoaSection
-    )
+    Solver = one_of("svrg", Named.plain("svrg", "Stochastic variance-reduced gradient."), CocoaSection)
 
 
 class Training(Section):
-    """A party's local work in one round: ``epochs`` over its data, or ``steps`` batches if that is given.
+    """A party's local training in one round. ``docs/guide/configuration.md`` describes every key.
 
-    ``steps_by`` speed: the fastest party takes ``steps``, the others as many as they can meanwhile, by their
-    ``speeds`` (null: measured once). ``stragglers``: this share of the parties, drawn anew each round, takes
-    only a part of its steps. ``batch_size`` null: all of a party's data at once. ``drop_last``: leave
-    out an epoch's last batch where it is smaller. ``optimizer_rest``: with Muon, which moves hidden matrices
-    only, the one for all else; null is AdamW. ``keep_optimizer``: a party's optimiser goes on with what
-    it remembers of its last round. ``personal``: patterns of names of parameters of which each party keeps
-    its own. ``executor``: loop (one party after another), vmap (the parties of a rank at once), auto (the
-    faster of the two, measured once), hogwild (one after another, by threads without locks). ``dtype``: null
-    leaves the model's tensors as they were made. ``accumulate``: a step takes the gradients of so many
-    batches. ``autocast``: what torch calculates in where that is safe. ``dp``: steps that say little of any
-    one sample. ``balance_classes``: each class counts alike, however few samples it has.
+    Attributes:
+        epochs: Local epochs per round.
+        steps: Local steps per round, instead of ``epochs``.
+        steps_by: With ``speed``, the fastest party takes ``steps`` and slower ones proportionally fewer.
+        speeds: The parties' relative speeds. None measures them once.
+        stragglers: The random fraction of parties that take only part of their steps in a round.
+        batch_size: None means full-batch training.
+        drop_last: Drop an epoch's last batch if it is incomplete.
+        optimizer_rest: With Muon, the optimiser of all but the hidden matrices. None means AdamW.
+        keep_optimizer: Keep each party's optimiser state across rounds.
+        executor: ``loop`` trains one party at a time, ``vmap`` many at once, and ``hogwild`` one with
+            lock-free threads. ``auto`` measures loop and vmap once.
+        dtype: The dtype to convert the model to. None keeps its dtypes.
+        personal: Name patterns of the parameters that each party keeps for itself.
+        accumulate: Gradient accumulation: the number of batches per step.
+        autocast: The dtype for mixed precision.
+        dp: DP-SGD.
+        balance_classes: Weight the loss by inverse class frequency.
     """
 
     epochs: Count = 5
@@ -192,16 +193,16 @@ class Training(Section):
 
     @property
     def rest(self) -> Optimizer | None:
-        """The optimiser of all but hidden matrices, where ``optimizer`` moves only these."""
+        """The optimiser of all but the hidden matrices if ``optimizer`` is Muon, otherwise None."""
         return (self.optimizer_rest or OptimizerRest()) if self.optimizer.name == "Muon" else None
 
     @property
     def step_size(self) -> int | None:
-        """Samples of a step; None: all that a party has."""
+        """The effective batch size including gradient accumulation, or None for full-batch training."""
         return None if self.batch_size is None else self.batch_size * self.accumulate
 
     @property
     def rates(self) -> int:
-        """Learning rates of a round."""
+        """The number of times that the learning-rate schedule advances in one round."""
         per_step = self.schedule is not None and self.schedule.per == "step"
         return self.steps or 1 if per_step else 1

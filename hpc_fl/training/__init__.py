@@ -1,1 +1,3 @@
-"""A party's local work in a round, and how its model is measured."""
+"""Local training and evaluation. The package exports no names, so import from its modules."""
+
+__all__: list[str] = []

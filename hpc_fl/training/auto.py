@@ -1,4 +1,4 @@
-"""Choosing between the executors, and whether a rank needs more than one thread, by measuring, once."""
+"""Chooses the executor and the thread count with a short, cached benchmark (``executor: auto``)."""
 
 import logging
 import math
@@ -22,31 +22,29 @@ from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_cou
 from hpc_fl.training.loop import LoopExecutor
 
 WORTH_MEASURING: Final = 60.0
-"""Seconds of projected local training below which ``loop`` is kept unmeasured against ``vmap``, whose
-preparation costs about 3 s.
-"""
+"""The projected seconds of training below which ``vmap``, whose set-up costs about 3 s, is not tried."""
 
 _TRIAL_STEPS: Final = 10
-"""At most so many local steps a party in a trial; fewer where a real round has fewer."""
+"""The largest number of local steps per party in a trial."""
 
 _TRIAL_PARTIES: Final = 3
 
 _TRIALS: Final = 5
 _TRIAL_SECONDS: Final = 0.2
-"""A trial is repeated so often, or until it has taken so long."""
+"""A trial is repeated ``_TRIALS`` times, or until it has taken this long."""
 _MARGIN: Final = 0.7
-"""vmap must promise to save this much: trials are short, machines noisy; where it pays, it pays twofold."""
+"""vmap is chosen below this fraction of the loop's time. Trials are noisy, and real gains are about 2x."""
 
-_SPARING: Final = 1.03
-"""One thread is enough where it takes at most so many times as long: the node may have other jobs."""
+_ONE_THREAD_TOLERANCE: Final = 1.03
+"""One thread is chosen if it is at most this factor slower, which leaves cores to other jobs."""
 
-_RULE: Final = 6
-"""Raised when choices are made in another way: those kept by an earlier version are then not used."""
+_CACHE_VERSION: Final = 6
+"""Increase this when the decision rule changes, to invalidate cached choices."""
 
 
 @dataclass(frozen=True)
 class Choice:
-    """Which executor, and why in one line for the run's log; ``threads``: 1 where more are of no use."""
+    """The chosen executor, a one-line reason for the log, and ``threads`` = 1 if one thread is enough."""
 
     name: str
     reason: str
@@ -64,16 +62,26 @@ def choose(
     sparing: bool = False,
     progress: bool = False,
 ) -> Choice:
-    """The faster executor for this run; every rank must call it, and all get the same answer.
+    """Return the faster executor for this run. Every rank must call this and gets the same choice.
 
-    ``cohort``: parties that train on one rank in one round; ``rounds``: of the whole run. ``sparing``:
-    whether one thread a rank may be found to be enough; ``progress``: say so when a measurement begins. The
-    answer is kept, so that the same run started again computes the same bits: see :class:`KeptAnswer`.
+    The choice is cached (:class:`KeptAnswer`), so that repeating the run gives bitwise identical results.
+
+    Args:
+        model: The model. Its values are restored after the trials.
+        store: The hosted parties' samples.
+        work: The local training to time.
+        transport: The ranks.
+        cohort: The number of parties that train on one rank in one round.
+        rounds: The number of rounds of the run.
+        sparing: Also test whether one thread per rank is enough.
+        progress: Print a message when a measurement begins.
     """
-    facts = _facts(model, store, work, (cohort, rounds, transport.size, sparing))
-    kept = KeptAnswer(transport, "executor", facts)
+    cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing))
+    kept = KeptAnswer(transport, "executor", cache_key)
     known = kept.known
-    if known is not None and (known["name"] == LoopExecutor.name or _batches(model, store, work, transport)):
+    if known is not None and (
+        known["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
+    ):
         return Choice(**known | {"reason": f"{known['reason']} (measured earlier, kept in {kept.path})"})
     if progress and transport.rank == 0:
         print_and_log(
@@ -81,15 +89,15 @@ def choose(
             logging.INFO,
             "measuring which executor is faster here: some seconds, minutes for a large model; once",
         )
-    threads, received = _Threads(transport, torch.get_num_threads(), sparing), model.values.clone()
+    threads, received = _ThreadTrial(transport, torch.get_num_threads(), sparing), model.values.clone()
     choice = _measure(model, received, store, work, threads, cohort, rounds)
     model.load(received)
     kept.keep(asdict(choice))
     return choice
 
 
-def _batches(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
-    """Whether vmap can still be used, on all ranks: the code of the user's model or loss may have changed."""
+def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
+    """Return whether vmap still works on all ranks, since the user's model or loss may have changed."""
     refused = 0.0
     try:
         VmapExecutor(model, store, work)
@@ -99,25 +107,26 @@ def _batches(model: FlatModel, store: PartyStore, work: LocalWork, transport: Tr
 
 
 @dataclass(frozen=True)
-class _Threads:
-    """Finds out whether one thread is enough; ``most``: those that this rank has."""
+class _ThreadTrial:
+    """Compares one thread with the ``most`` threads that this rank has."""
 
     transport: Transport
     most: int
     sparing: bool
 
     def fewest(self, trial: Callable[[], float]) -> tuple[float, int | None]:
-        """Seconds of the slowest rank's ``trial``, and 1 where one thread is enough on all ranks, else None.
-        Every rank must call it; leaves torch with all threads.
+        """Return the slowest rank's seconds for ``trial``, and 1 if one thread is enough or else None.
+
+        Every rank must call this. It leaves torch with all threads.
         """
         seconds = trial()
-        alone = seconds if self.sparing else math.inf
+        one_thread = seconds if self.sparing else math.inf
         if self.sparing and self.most > 1:
             torch.set_num_threads(1)
-            alone = trial()
+            one_thread = trial()
             torch.set_num_threads(self.most)
-        together, alone = slowest(self.transport, seconds), slowest(self.transport, alone)
-        return (alone, 1) if alone <= _SPARING * together else (together, None)
+        all_threads, one_thread = slowest(self.transport, seconds), slowest(self.transport, one_thread)
+        return (one_thread, 1) if one_thread <= _ONE_THREAD_TOLERANCE * all_threads else (all_threads, None)
 
 
 def _measure(
@@ -125,55 +134,57 @@ def _measure(
     received: Tensor,
     store: PartyStore,
     work: LocalWork,
-    threads: _Threads,
+    threads: _ThreadTrial,
     cohort: int,
     rounds: int,
 ) -> Choice:
     """Time the executors, training from ``received``. This overwrites the model's values."""
     parties = store.party_ids[: max(1, cohort)]
     per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
-    trial = _trial(work, min(_TRIAL_STEPS, round(per_party)))
+    trial = _with_steps(work, min(_TRIAL_STEPS, round(per_party)))
     steps = rounds * cohort * per_party
     loop = LoopExecutor(model, store, trial, LocalBuffers(model))
-    one_by_one, enough = threads.fewest(lambda: steps * _try(loop, parties[:_TRIAL_PARTIES], received)[1])
-    if one_by_one < WORTH_MEASURING:
-        reason = f"local training takes about {one_by_one:.1f} s in all: little to gain from vmap"
-        return Choice("loop", reason, enough)
+    loop_seconds, loop_threads = threads.fewest(
+        lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
+    )
+    if loop_seconds < WORTH_MEASURING:
+        reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
+        return Choice("loop", reason, loop_threads)
     if model.n * 4 * 2 > MAX_BYTES:
         reason = "two models of this size do not fit a group: vmap would train one at a time"
-        return Choice("loop", reason, enough)
+        return Choice("loop", reason, loop_threads)
     preparation, problem = math.inf, "the model cannot be batched on another rank"
     try:
         vmap = VmapExecutor(model, store, trial)
-        preparation = _try(vmap, parties, received)[0]
+        preparation = _time_executor(vmap, parties, received)[0]
     except ModelError as error:
-        problem = str(error).partition(";")[0]  # without the advice behind it: it is what happens
+        problem = str(error).partition(";")[0]  # drop the advice to use loop, which now happens anyway
     if not math.isfinite(slowest(threads.transport, preparation)):
-        return Choice("loop", problem, enough)
-    together, enough_together = threads.fewest(lambda: preparation + steps * _try(vmap, parties, received)[1])
-    reason = f"local training would take {one_by_one:.3g} s by loop, {together:.3g} s by vmap"
-    faster = together < _MARGIN * one_by_one
-    return Choice("vmap" if faster else "loop", reason, enough_together if faster else enough)
+        return Choice("loop", problem, loop_threads)
+    vmap_seconds, vmap_threads = threads.fewest(
+        lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
+    )
+    reason = f"local training would take {loop_seconds:.3g} s by loop, {vmap_seconds:.3g} s by vmap"
+    faster = vmap_seconds < _MARGIN * loop_seconds
+    return Choice("vmap" if faster else "loop", reason, vmap_threads if faster else loop_threads)
 
 
-def _trial(work: LocalWork, steps: int) -> LocalWork:
-    """So many steps of it for any party."""
+def _with_steps(work: LocalWork, steps: int) -> LocalWork:
+    """Return ``work`` with the same number of local steps for every party."""
     return replace(work, steps=replace(work.steps, steps=max(1, steps), each=None))
 
 
 def steps_a_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
-    """How fast this rank trains its parties one by one; infinity where it has none."""
+    """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
     received = model.values.clone()
-    executor = LoopExecutor(model, store, _trial(work, _TRIAL_STEPS), LocalBuffers(model))
-    seconds = _try(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
+    executor = LoopExecutor(model, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(model))
+    seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
     model.load(received)
     return 1 / seconds if seconds else math.inf
 
 
-def _try(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[float, float]:
-    """Seconds that only the first use takes, as it warms up and traces; and seconds per party and step after
-    it: the quickest of a few counts, as ranks share their cores.
-    """
+def _time_executor(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[float, float]:
+    """Return the one-off warm-up seconds, and the seconds per party and step in the fastest of a few runs."""
     if not parties:
         return 0.0, 0.0
     first, steps = _run(executor, parties, received)
@@ -192,10 +203,10 @@ def _run(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[
     return time.perf_counter() - start, steps
 
 
-def _facts(model: FlatModel, store: PartyStore, work: LocalWork, run: tuple[int, ...]) -> dict[str, Any]:
-    """What the choice depends on."""
+def _cache_key(model: FlatModel, store: PartyStore, work: LocalWork, run: tuple[int, ...]) -> dict[str, Any]:
+    """Return everything that the cached choice depends on."""
     return {
-        "rule": (_RULE, WORTH_MEASURING),
+        "rule": (_CACHE_VERSION, WORTH_MEASURING),
         "shapes": [s.shape for s in model.segments],
         "module": repr(model.module),
         "steps": asdict(work.steps),

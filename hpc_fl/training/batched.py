@@ -22,24 +22,22 @@ from hpc_fl.training.upload import upload
 
 MAX_PARTIES: Final = 128
 MAX_BYTES: Final = 32 << 20
-"""A group's parameters stay within these bounds: beyond, arithmetic dominates and a larger group gains
-nothing.
-"""
+"""The limit on a group's parameters. Beyond it arithmetic dominates, and a larger group gains nothing."""
 
 EXACT_WIDTHS: Final = 16
-"""So many different group sizes are computed at exactly their width; further ones at a common, larger width.
-"""
+"""The number of distinct group sizes that are traced exactly. Further sizes are padded to a common width."""
 
 
 class VmapExecutor:
-    """Groups of parties trained side by side; equals :class:`LoopExecutor` up to the rounding of batched
-    products.
+    """Trains groups of parties at once. It matches :class:`LoopExecutor` up to floating-point rounding.
 
     Parties are grouped by their number of steps, longest first, so that few rows idle. A step is traced once
-    for each width; as parties finish, a group narrows to the next of a few widths (:func:`width_of`). Memory:
-    about three buffers of (width, n) float32, at most 3 x 32 MB unless a single model is larger. Raises
-    :class:`ModelError` where the model, the loss or the optimiser cannot be batched, or would give another
-    result than with the loop.
+    for each width (number of rows). As parties finish, a group narrows to the next width of :func:`width_of`.
+    It uses about three float32 buffers (width, n), at most 3 x 32 MB unless a single model is larger.
+
+    Raises:
+        ModelError: If the model, the loss or the optimiser cannot be batched, or would give another result
+            than the loop.
     """
 
     name = "vmap"
@@ -52,7 +50,9 @@ class VmapExecutor:
         if work.keep_optimizer and not work.optimizer.plain_sgd:
             raise ModelError("executor vmap: parties keep their optimisers' state; use executor loop")
         if work.accumulate > 1 or model.autocast is not None:
-            raise ModelError("executor vmap: steps are taken in parts, or cast; use executor loop")
+            raise ModelError(
+                "executor vmap: gradient accumulation and autocast are not supported; use executor loop"
+            )
         self._model = model
         self._store = store
         self._work = work
@@ -61,8 +61,8 @@ class VmapExecutor:
         check_batchable(model, work.loss, self._steps, store.of(store.party_ids[:MAX_PARTIES]))
         self._exact: set[int] = set()
         self.side_by_side = max(1, min(MAX_PARTIES, MAX_BYTES // (4 * model.n)))
-        self._descends = work.optimizer.plain_sgd and not (work.clip_norm or work.gradient_only)
-        self._descends &= work.optimizer.steps == 1
+        self._fused_sgd = work.optimizer.plain_sgd and not (work.clip_norm or work.gradient_only)
+        self._fused_sgd &= work.optimizer.steps == 1
 
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
@@ -91,8 +91,8 @@ class VmapExecutor:
         if len(self._exact) < EXACT_WIDTHS:
             self._exact.add(len(ids))
         width = len(ids) if len(ids) in self._exact else width_of(len(ids))
-        plain = self._descends and hook is None
-        # Without autograd's book-keeping an operation takes a tenth less; torch's optimisers want it.
+        plain = self._fused_sgd and hook is None
+        # Inference mode makes each operation a tenth faster, but torch's optimisers cannot run in it.
         with torch.inference_mode() if plain else nullcontext():
             group: SgdGroup | RowGroup
             if plain:
@@ -116,7 +116,10 @@ class VmapExecutor:
 
 @lru_cache(maxsize=32)
 def _groups(work: LocalSteps, packed_counts: bytes, limit: int) -> list[list[int]]:
-    """Places of parties with so many samples (packed int64), in groups, by falling number of steps."""
+    """Split party positions into groups of at most ``limit``, by descending number of steps.
+
+    ``packed_counts`` holds the sample counts as int64 bytes, so that they can be a cache key.
+    """
     counts = np.frombuffer(packed_counts, dtype=np.int64)
     steps = work.total(counts, range(len(counts)))
     order = np.argsort(-steps, kind="stable").tolist()

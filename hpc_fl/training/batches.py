@@ -1,4 +1,4 @@
-"""Which samples a party sees in which local step: one plan for both executors."""
+"""Plans which samples each party sees in each local step. All executors use the same plan."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -17,18 +17,20 @@ from hpc_fl.training.upload import upload
 
 @dataclass(frozen=True, slots=True)
 class LocalSteps:
-    """How long a party trains in a round: so many ``epochs`` over its data, or so many ``steps`` if that is
-    set.
+    """The amount of local training in a round, and its division into batches.
 
-    An epoch visits every sample once, in a new order, in batches of ``batch_size``; the last batch of an
-    epoch may be smaller, and a party with fewer samples than ``batch_size`` takes one batch of all it has.
-    ``steps`` starts new epochs as needed; ``each``: those of every party, by id, in place of it.
-    ``batch_size`` None means the whole of the party's data.
+    An epoch visits every sample once, in a new order. Its last batch may be smaller, and a party with fewer
+    samples than ``batch_size`` takes one batch of all its samples.
 
-    ``drop_last``: such a smaller last batch is left out, unless it is the party's only one. ``smallest``: one
-    with fewer samples than this joins the batch before it. ``stragglers``: the share of parties that take
-    only a part of their steps in a round (:meth:`in_round`); who does, and how many, is drawn from
-    ``stream``.
+    Attributes:
+        batch_size: None means full-batch training.
+        epochs: Epochs per round.
+        steps: Steps per round, instead of ``epochs``. New epochs start as needed.
+        drop_last: Drop an incomplete last batch, unless it is the party's only batch.
+        smallest: A last batch with fewer samples than this joins the batch before it.
+        each: The number of steps of each party by id, instead of ``steps``.
+        stragglers: The fraction of parties that take only part of their steps in a round.
+        stream: The random stream that picks the stragglers and their steps; see :meth:`in_round`.
     """
 
     batch_size: int | None
@@ -41,7 +43,7 @@ class LocalSteps:
     stream: int | None = None
 
     def per_epoch(self, counts: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Batches in one epoch for parties with ``counts`` samples."""
+        """Return the number of batches per epoch for parties with ``counts`` samples."""
         size = np.maximum(counts, 1) if self.batch_size is None else self.batch_size
         whole, rest = np.divmod(counts, size)
         own = (rest > 0) & ((whole == 0) | (rest >= self.smallest) & (not self.drop_last))
@@ -49,27 +51,27 @@ class LocalSteps:
         return batches
 
     def total(self, counts: NDArray[np.int64], parties: Sequence[int]) -> NDArray[np.int64]:
-        """Local steps of a round for ``parties`` with ``counts`` samples; one without samples takes none."""
+        """Return each party's local steps in a round, given its sample count. Empty parties take 0."""
         if self.each is not None:
             found = np.where(counts > 0, np.array(self.each)[list(parties)], 0)
         elif self.steps is None:
             found = self.epochs * self.per_epoch(counts)
         else:
             found = np.where(counts > 0, self.steps, 0)
-        return found if self.stream is None else self._left(found, parties)
+        return found if self.stream is None else self._cut_stragglers(found, parties)
 
-    def _left(self, steps: NDArray[np.int64], parties: Sequence[int]) -> NDArray[np.int64]:
-        """Of these ``steps`` those that the parties take in the round."""
-        names = extend_keys(np.array(self.stream, np.uint64), np.array(parties, np.int64))
-        late, part = (columns_of(names, 2) >> np.uint64(11)).astype(np.float64).T * 2.0**-53
+    def _cut_stragglers(self, steps: NDArray[np.int64], parties: Sequence[int]) -> NDArray[np.int64]:
+        """Return ``steps`` with each straggler's count reduced to a random part of it."""
+        streams = extend_keys(np.array(self.stream, np.uint64), np.array(parties, np.int64))
+        late, part = (columns_of(streams, 2) >> np.uint64(11)).astype(np.float64).T * 2.0**-53
         return np.where(late < self.stragglers, np.minimum(steps, 1 + (part * steps).astype(np.int64)), steps)
 
     def in_round(self, seed: int, round_: int) -> Self:
-        """The same with what is drawn for this round."""
+        """Return a copy whose stragglers are drawn for the given round."""
         return replace(self, stream=key(seed, Stream.STRAGGLE, round_)) if self.stragglers else self
 
     def of(self, counts: NDArray[np.int64], parties: Sequence[int]) -> Self:
-        """The same for these parties, numbered from 0: equal for any that take as many steps."""
+        """Return a copy for these parties renumbered from 0, which is equal for equal step counts."""
         if self.each is None and self.stream is None:
             return self
         return replace(self, each=tuple(self.total(counts, parties).tolist()), stream=None)
@@ -77,13 +79,14 @@ class LocalSteps:
 
 @dataclass(frozen=True, slots=True)
 class BatchPlan:
-    """The batches of B parties over their local steps, S = the largest number of steps.
+    """The batches of B parties over S steps, padded to b samples. The caller may modify only ``rows``.
 
-    ``rows`` (S, B, b) int64: indices into a party's own samples; ``sizes`` (S, B) int64: how many of the b
-    are real (the rest repeat one of them; 0 when the party has finished); ``weights`` (S, B, b) float32: a
-    sample's share in its party's mean loss, 1/size where it is real and else 0; ``steps`` (B,) int64: steps
-    of each party; ``active`` (S,): how many parties have not finished at each step. Only ``rows`` is the
-    caller's to change.
+    Attributes:
+        rows: Indices (S, B, b) into each party's own samples. Padding repeats a sample of the batch.
+        sizes: The number of real samples (S, B) in each batch, which is 0 once the party has finished.
+        weights: Each sample's weight (S, B, b) in its party's mean loss: 1/size, or 0 for padding.
+        steps: The number of steps (B,) of each party.
+        active: The number of parties (S,) that are still training at each step.
     """
 
     rows: NDArray[np.int64]
@@ -107,21 +110,23 @@ class BatchPlan:
 def plan_batches(
     work: LocalSteps, counts: NDArray[np.int64], party_ids: Sequence[int], seed: int, round_: int
 ) -> BatchPlan:
-    """The batches of these parties in this round; a party's do not depend on the others planned with it."""
-    epochs, order_counts, form = _form(work.of(counts, party_ids), counts.tobytes())
+    """Plan these parties' shuffled batches for one round. A party's do not depend on the other parties."""
+    epochs, order_counts, template = _plan_template(work.of(counts, party_ids), counts.tobytes())
     base = np.array(key(seed, Stream.ORDER, round_), dtype=np.uint64)
     keys = extend_keys(base, np.array(party_ids, dtype=np.int64)[:, None])
     keys = extend_keys(keys, np.arange(epochs)[None, :]).reshape(-1)
     orders = permutations(keys, order_counts).reshape(-1)
-    rows = orders.take(form.rows) if orders.size else np.zeros_like(form.rows)
-    return BatchPlan(rows, form.sizes, form.weights, form.steps, form.active)
+    rows = orders.take(template.rows) if orders.size else np.zeros_like(template.rows)
+    return BatchPlan(rows, template.sizes, template.weights, template.steps, template.active)
 
 
 @lru_cache(maxsize=32)
-def _form(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray[np.int64], BatchPlan]:
-    """What stays from round to round for parties with so many samples (packed int64): the epochs; the samples
-    of each order, (B * epochs,); and a plan whose ``rows`` are places in the flattened orders of all parties
-    and epochs.
+def _plan_template(work: LocalSteps, packed_counts: bytes) -> tuple[int, NDArray[np.int64], BatchPlan]:
+    """Return the part of a plan that is the same in every round, for sample counts packed as int64 bytes.
+
+    Returns:
+        The number of epochs, the length (B * epochs,) of each permutation, and a plan whose ``rows`` index
+        the flattened permutations of all parties and epochs.
     """
     counts = np.frombuffer(packed_counts, dtype=np.int64)
     per_epoch, steps = work.per_epoch(counts), work.total(counts, range(len(counts)))

@@ -1,5 +1,4 @@
-"""Ridge regression by its dual: parties' exact solutions are added up, and every round ends with a proof of
-how far the optimum can be.
+"""CoCoA+ for ridge regression: exact local dual solutions are summed, and the duality gap bounds the error.
 
 Ma, Smith, Jaggi, Jordan, Richtarik, Takac: Adding vs. Averaging in Distributed Primal-Dual Optimization, ICML
 2015 (CoCoA+ with gamma = 1). With l(a) the squared error of one of n samples, and a dual variable alpha_i for
@@ -30,10 +29,10 @@ _DUAL = "dual"
 
 
 class Cocoa:
-    """An executor for one linear layer, whose bias is the weight of a feature that is 1, and as such part of
-    |w|. ``sizes``: samples of every party. Begins with weights of zero.
+    """The CoCoA+ executor for a single linear layer. It resets the weights to zero.
 
-    ``optimizers`` has each party's variables (samples, outputs), float64.
+    The bias is treated as the weight of a constant feature, and so is penalised too. ``sizes`` holds every
+    party's sample count, and ``optimizers`` each hosted party's float64 dual variables (samples, outputs).
     """
 
     name = "loop"
@@ -59,16 +58,14 @@ class Cocoa:
             errors = y - x @ weights.t()
             step = self._solve(x, errors - self._outputs / 2 * dual)
             self.optimizers[party] = {_DUAL: dual + step}
-            # Means weigh a party by its share of the samples: here its step is to count as it is.
+            # The exchange weights a party by its samples. Dividing by them turns that mean into a sum.
             change = step.t() @ x / (self._l2 * max(1, len(x)))
             loss = errors.square().mean().float().reshape(1) if len(x) else errors.new_zeros(1).float()
             count = np.array([len(x)])
             yield Trained((party,), self._flat(change)[None], loss, count, np.minimum(count, 1))
 
     def _solve(self, x: Tensor, wanted: Tensor) -> Tensor:
-        """The party's step (samples, outputs): (c I + s x x') step = wanted, by a system of as many equations
-        as there are features.
-        """
+        """Solve (c I + s x x') step = wanted for the dual step, through a (features, features) system."""
         scale = np.count_nonzero(self._sizes) / (self._l2 * int(self._sizes.sum()))
         half = self._outputs / 2
         inner = half * torch.eye(x.shape[1], dtype=x.dtype, device=x.device) + scale * (x.t() @ x)
@@ -76,7 +73,7 @@ class Cocoa:
         return (wanted - scale * (x @ common)) / half
 
     def gap(self, params: Tensor) -> float:
-        """P(w) - D(alpha) for ``params`` (n,): no model is better by more. Every rank must call it."""
+        """Return the duality gap P(w) - D(alpha), which bounds the error. Every rank must call this."""
         weights, store = self._matrix(params), self._store.of(self._store.party_ids)
         sums = torch.zeros(2, dtype=torch.float64, device=weights.device)
         moment = torch.zeros_like(weights)
@@ -93,7 +90,7 @@ class Cocoa:
         return float(primal - dual_value + self._l2 / 2 * (weights.square().sum().cpu() + moment @ moment))
 
     def _samples(self, store: PartyStore, party: int) -> tuple[Tensor, Tensor]:
-        """x (samples, features) and y (samples, outputs) of a party, float64."""
+        """Return a party's float64 features, with a constant column for the bias, and its targets."""
         x, y = store[party]
         rows = x.flatten(1).double()
         if self._biased:
@@ -107,16 +104,16 @@ class Cocoa:
         if len(kept[_DUAL]) != len(like):
             raise DataError(
                 f"training.solver: cocoa: party {party} had {len(kept[_DUAL])} samples when the run began, "
-                f"and has {len(like)} now: go on with the same data, or begin a new run"
+                f"and has {len(like)} now: resume with the same data, or begin a new run"
             )
         return kept[_DUAL].to(like)
 
     def _matrix(self, params: Tensor) -> Tensor:
-        """The weights (outputs, features), the bias the last column."""
+        """Reshape flat parameters into a float64 matrix (outputs, features), with the bias last."""
         parts = [segment.of(params).reshape(self._outputs, -1) for segment in self._model.segments]
         return torch.cat(parts, 1).double()
 
     def _flat(self, matrix: Tensor) -> Tensor:
-        """The inverse, (n,) float32."""
+        """Flatten a result of :meth:`_matrix` back into float32 parameters (n,)."""
         features = matrix.shape[1] - self._biased
         return torch.cat([matrix[:, :features].flatten(), matrix[:, features:].flatten()]).float()

@@ -1,4 +1,4 @@
-"""Which parties take part in a round: drawn alike on every rank, without communication."""
+"""Client sampling: every rank draws the same cohort for a round, without communication."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -12,20 +12,20 @@ from hpc_fl.rng import below, columns_of, key
 from hpc_fl.training.seeding import Stream
 
 _NEWTON_STEPS: Final = 100
-_AHEAD: Final = 16
-_DRAWS: Final = 1 << 16
-"""So many rounds, or numbers, are drawn at once."""
+_MAX_BLOCK_ROUNDS: Final = 16
+_MAX_BLOCK_DRAWS: Final = 1 << 16
+"""The largest number of random values that are drawn at once for a block of rounds."""
 
 
 class Cohort(Protocol):
-    """A rule that names the parties of a round; pure: the same round gives the same parties on every rank."""
+    """A client-sampling rule. It returns the same parties for a given round on every rank."""
 
     def __call__(self, round_: int) -> tuple[int, ...]:
-        """Party ids of round ``round_`` (from 0), ascending, each once."""
+        """Return the distinct party ids of round ``round_`` (from 0), in ascending order."""
         ...
 
     def expected(self) -> int:
-        """How many parties a round has (the mean, where it varies)."""
+        """Return the mean number of parties per round."""
         ...
 
     def weights(self, round_: int, parties: Sequence[int], base: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -37,13 +37,20 @@ class Cohort(Protocol):
 
 
 class Drawn(Cohort):
-    """``size`` different parties a round, drawn without replacement.
+    """Samples ``size`` parties per round without replacement.
 
-    ``weights`` (parties,) gives the chance of each to be drawn first (its number of samples, say); None draws
-    uniformly: of many parties by drawing numbers until ``size`` differ, so that the others cost nothing.
-    Weighted draws use the exponential-keys method (Efraimidis, Spirakis: Weighted random sampling with a
-    reservoir, 2006). With ``unbiased``, each party's weight is divided by its probability of being
-    drawn. Raises :class:`ConfigError` when fewer than ``size`` parties can be drawn.
+    Weighted draws use exponential keys (Efraimidis, Spirakis: Weighted random sampling with a reservoir,
+    2006). Uniform draws from very many parties use rejection, so their cost depends only on ``size``.
+
+    Args:
+        parties: The number of parties.
+        size: The cohort size.
+        seed: The run's seed.
+        weights: Each party's relative probability of being drawn first. None draws uniformly.
+        unbiased: Divide each party's aggregation weight by its probability of being drawn.
+
+    Raises:
+        ConfigError: If fewer than ``size`` parties can be drawn.
     """
 
     def __init__(
@@ -64,31 +71,31 @@ class Drawn(Cohort):
         self._rates = None if weights is None else weights / weights.sum()
         self._factors = _inverse_inclusion(weights, size) if unbiased and weights is not None else None
         # A few rounds are drawn at once: with few parties it takes as long as one.
-        self._ahead = max(1, min(_AHEAD, _DRAWS // parties))
-        self._few = weights is None and parties > _DRAWS and 2 * size <= parties
+        self._block_rounds = max(1, min(_MAX_BLOCK_ROUNDS, _MAX_BLOCK_DRAWS // parties))
+        self._sparse_draw = weights is None and parties > _MAX_BLOCK_DRAWS and 2 * size <= parties
         self._block = -1
         self._cohorts: list[tuple[int, ...]] = []
 
     def __call__(self, round_: int) -> tuple[int, ...]:
-        block, place = divmod(round_, self._ahead)
+        block, place = divmod(round_, self._block_rounds)
         if block != self._block:
-            self._block, self._cohorts = block, self._drawn(block * self._ahead)
+            self._block, self._cohorts = block, self._draw_block(block * self._block_rounds)
         return self._cohorts[place]
 
-    def _of_many(self, name: int) -> tuple[int, ...]:
-        """The first ``size`` different numbers of a stream."""
+    def _draw_by_rejection(self, stream: int) -> tuple[int, ...]:
+        """Return the first ``size`` distinct party ids of a random stream, sorted."""
         places, draws = np.arange(0), 2 * self._size
         while len(places) < self._size:
-            numbers = below(self._parties, name, np.arange(1), draws)[0]
+            numbers = below(self._parties, stream, np.arange(1), draws)[0]
             places, draws = np.unique(numbers, return_index=True)[1], 2 * draws
         return tuple(np.sort(numbers[np.sort(places)[: self._size]]).tolist())
 
-    def _drawn(self, first: int) -> list[tuple[int, ...]]:
-        """The cohorts of the rounds from ``first`` on."""
-        if self._few:
-            return [self._of_many(key(self._seed, Stream.COHORT, first))]
-        names = [key(self._seed, Stream.COHORT, first + i) for i in range(self._ahead)]
-        draws: NDArray[Any] = columns_of(np.array(names, np.uint64), self._parties)
+    def _draw_block(self, first: int) -> list[tuple[int, ...]]:
+        """Return the cohorts of a block of rounds that starts at round ``first``."""
+        if self._sparse_draw:
+            return [self._draw_by_rejection(key(self._seed, Stream.COHORT, first))]
+        streams = [key(self._seed, Stream.COHORT, first + i) for i in range(self._block_rounds)]
+        draws: NDArray[Any] = columns_of(np.array(streams, np.uint64), self._parties)
         if self._rates is not None:
             uniforms = ((draws >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53  # between 0 and 1
             with np.errstate(divide="ignore"):
@@ -122,14 +129,14 @@ def _inverse_inclusion(weights: NDArray[np.int64], size: int) -> NDArray[np.floa
 
 
 class Poisson(Cohort):
-    """Each party with a chance of ``rate``, whoever else is drawn; a round may be without any."""
+    """Poisson sampling: each party takes part independently with probability ``rate``."""
 
     def __init__(self, parties: int, rate: float, seed: int) -> None:
         self._parties, self._rate, self._seed = parties, rate, seed
 
     def __call__(self, round_: int) -> tuple[int, ...]:
-        name = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
-        uniforms = (columns_of(name, self._parties)[0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
+        stream = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
+        uniforms = (columns_of(stream, self._parties)[0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
         return tuple(np.flatnonzero(uniforms < self._rate).tolist())
 
     def expected(self) -> int:
@@ -137,9 +144,10 @@ class Poisson(Cohort):
 
 
 class Clustered(Cohort):
-    """Parties by their ``sizes`` in samples, one from each of ``size`` clusters of as many samples: as likely
-    as by weighted draws with replacement, and less by chance. Fraboni, Vidal, Kameni, Lorenzi: Clustered
-    Sampling, ICML 2021, algorithm 1.
+    """Draws one party, in proportion to its samples, from each of ``size`` clusters of equal total size.
+
+    This has the expectation of weighted sampling with replacement, and less variance. Fraboni, Vidal, Kameni,
+    Lorenzi: Clustered Sampling, ICML 2021, algorithm 1.
     """
 
     def __init__(self, size: int, seed: int, sizes: NDArray[np.int64]) -> None:
@@ -150,8 +158,8 @@ class Clustered(Cohort):
 
     def _draws(self, round_: int) -> dict[int, int]:
         """Return how often each party of the round was drawn."""
-        name = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
-        uniforms = (columns_of(name, self._size)[0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
+        stream = np.array([key(self._seed, Stream.COHORT, round_)], np.uint64)
+        uniforms = (columns_of(stream, self._size)[0] >> np.uint64(11)).astype(np.float64) * 2.0**-53
         places = (uniforms * self._total).astype(np.int64) + np.arange(self._size) * self._total
         chosen = self._order[np.searchsorted(self._ends, places, side="right")]
         parties, times = np.unique(chosen, return_counts=True)
@@ -169,7 +177,7 @@ class Clustered(Cohort):
 
 
 class Listed(Cohort):
-    """The listed parties, each once in a list: round r takes list r, starting over after the last."""
+    """Fixed cohorts: round r takes list r, and the lists repeat after the last one."""
 
     def __init__(self, rounds: Sequence[Sequence[int]]) -> None:
         self._rounds = tuple(tuple(sorted(ids)) for ids in rounds)

@@ -139,6 +139,6 @@ def with_round(one: S, round_: Round) -> S:
     """Return a copy of a strategy, transform or aggregator with its ``round`` set, if its class has one."""
     if not hasattr(type(one), "round"):
         return one
-    there = copy(one)
-    object.__setattr__(there, "round", round_)
-    return there
+    bound = copy(one)
+    object.__setattr__(bound, "round", round_)
+    return bound

@@ -1,4 +1,4 @@
-"""Measuring parties' models that judge together (:mod:`hpc_fl.strategies.ensemble`)."""
+"""Evaluates the parties' models as an ensemble (:mod:`hpc_fl.strategies.ensemble`)."""
 
 from collections.abc import Sequence
 from copy import deepcopy
@@ -16,11 +16,15 @@ from hpc_fl.training.measure import Values, ratios, read_samples, scores_of, tab
 
 @dataclass(eq=False, kw_only=True)
 class EnsembleEvaluator(Evaluator):
-    """Scores the ensemble of the models of all parties that have trained, or the first model where none has.
+    """Scores the ensemble of all parties that have trained, or the initial model if none has.
 
-    ``placement``: each rank's party ids. Each rank judges all held-out samples by its parties' models, and
-    the sums travel: bytes "measuring", 2(P-1)/P * 4 for each output. ``model_accuracy`` and ``model_loss``
-    are the spread over the members.
+    Each rank runs its parties' models on all test samples, and the outputs are summed over the ranks. That
+    sends 2(P-1)/P * 4 bytes per output, counted as "measuring". ``model_accuracy`` and ``model_loss`` are the
+    spread over the members.
+
+    Attributes:
+        placement: Each rank's party ids.
+        combine: Whether the members' outputs are averaged or vote.
     """
 
     placement: Sequence[Sequence[int]]
@@ -35,16 +39,16 @@ class EnsembleEvaluator(Evaluator):
         self.model.module.eval()
         x, y = self._share
         total, members, scores = torch.zeros(0), self._members(), list[tuple[float, float | None]]()
-        mine = [party for party in self.store.party_ids if members[party]]
+        hosted = [party for party in self.store.party_ids if members[party]]
         first = [-1] if not members.any() else []  # the common model that all begin with
-        for party in mine or first:
+        for party in hosted or first:
             if party >= 0:
                 self.buffers.enter(party)
             outputs = torch.cat(list(self._measure.outputs(x)))
             scores.append(scores_of(table_of(self.loss, outputs, y).sum(0).cpu().numpy())[:2])
             found = ballot(outputs, self.combine)
             total = found if not len(total) else total + found
-        together = verdict(self._everybodys(total, x), max(1, int(members.sum())), self.combine)
+        together = verdict(self._sum_over_ranks(total, x), max(1, int(members.sum())), self.combine)
         part = slice(self.transport.rank, None, self.transport.size)
         sums = table_of(self.loss, together[part], y[part]).sum(0).cpu().numpy()
         own = self._own_sums() if self.spread else np.zeros((0, 2))
@@ -57,8 +61,8 @@ class EnsembleEvaluator(Evaluator):
         on = self.party_scores_on
         return Scores(loss, accuracy, of_own, None, spreads[1], spreads[2], f1, by_party, party_scores_on=on)
 
-    def _everybodys(self, total: Tensor, x: Tensor) -> Tensor:
-        """The sum over the ranks; some may have no model."""
+    def _sum_over_ranks(self, total: Tensor, x: Tensor) -> Tensor:
+        """Sum the members' outputs over the ranks, some of which may have no member (collective)."""
         if not len(total):
             total = torch.zeros(len(x), *next(self._measure.outputs(x[:1])).shape[1:])
         total = total.float().cpu().contiguous()
@@ -66,7 +70,7 @@ class EnsembleEvaluator(Evaluator):
         return total.to(x.device)
 
     def _members(self) -> Values:
-        """For each party of all ranks 1 where it has trained (collective)."""
+        """Return an array over all parties that is 1 for those that have trained (collective)."""
         found = np.zeros(sum(map(len, self.placement)))
         found[[*self.buffers.state()]] = 1.0
         self._measure.reduce(found, "control")

@@ -184,13 +184,14 @@ class Evaluator:
 
 @dataclass(eq=False)
 class ConsensusEvaluator(Evaluator):
-    """Evaluates the consensus model, the mean of the models of all ``parties`` (their number over all ranks),
-    as :class:`Evaluator` does.
+    """Evaluates the consensus model of a gossip run: the mean of all parties' models.
 
-    ``spread``: also every party's own model, on its own samples where it has some, and on all held-out
-    samples that its rank knows, which are then kept in memory.
+    With ``spread``, each party's own model is also scored on its own samples and on all test samples that its
+    rank knows, which are then kept in memory. Per rank, the mean sends 2(P-1)/P * 4n bytes as "measuring",
+    and the sums of the scores count as "control".
 
-    Bytes a rank: "measuring" for the mean, 2(P-1)/P * 4n; "control" for the sums of the scores, likewise.
+    Attributes:
+        parties: The number of parties on all ranks.
     """
 
     parties: int
@@ -199,7 +200,7 @@ class ConsensusEvaluator(Evaluator):
         if not self.spread or self.test is None:
             self._held_out = super()._held_out_share()
             return self._held_out
-        # What every rank must know for the spread, it need not read twice.
+        # The spread needs all test samples on every rank, so this rank's share is a view of them.
         self._held_out = read_samples(self.test, np.arange(len(self.test)), self.model.device)
         ranks, rank = self.transport.size, self.transport.rank
         return tuple(part.tensor_split(ranks)[rank] for part in self._held_out)
@@ -246,9 +247,11 @@ class ConsensusEvaluator(Evaluator):
         return [slice(start, start + size) for start in range(0, self.model.n, size)]
 
     def _own_models(self, rows: Tensor) -> tuple[Values, list[Values]]:
-        """Of the parties hosted here: for each with samples the sum and the number of its hits on them, for
-        regression of its losses, (B, 2); and the accuracies and losses on the held-out samples, where there
-        are such.
+        """Score each hosted party's own model.
+
+        Returns:
+            The sum and count (B, 2) of hits, or of losses for regression, on each non-empty party's own
+            samples; and the models' accuracies and losses on the test samples.
         """
         own, groups = np.zeros((0, 2)), ([], [])  # type: tuple[Values, tuple[list[float], list[float]]]
         which = int(self.loss.classifies)

@@ -1,4 +1,4 @@
-"""What every executor of local work takes and gives, and what parties keep between rounds."""
+"""The interface of executors, their inputs and results, and the state that parties keep between rounds."""
 
 from __future__ import annotations
 
@@ -21,18 +21,23 @@ from hpc_fl.training.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
 
 Received: TypeAlias = Tensor | Sequence[Tensor]
-"""The values that parties start from, (n,): the same for all, or for each party its own."""
+"""The parameters (n,) that parties start from: one tensor for all, or one for each party."""
 
 
 @dataclass(frozen=True)
 class LocalWork:
-    """What one party does with the received model in one round.
+    """The settings of a party's local training in one round.
 
-    ``clip_norm``: each step's gradient is scaled to at most this L2 norm. ``gradient_only``: the party takes
-    one batch and hands back minus its gradient instead of an update (synchronous SGD); optimiser and epochs
-    are then not used. ``keep_optimizer``: a party's optimiser goes on with what it remembers of earlier
-    rounds. ``variance_reduced``: see :mod:`hpc_fl.training.svrg`. ``accumulate``: a step's samples go through
-    the model in so many parts, whose gradients add up.
+    Attributes:
+        steps: The number of steps and their batches.
+        optimizer: The local optimiser and its schedule.
+        loss: The training loss.
+        seed: The run's seed.
+        clip_norm: The largest L2 norm of a step's gradient.
+        gradient_only: Take one batch and return minus its gradient (FedSGD), without optimiser or epochs.
+        keep_optimizer: Keep each party's optimiser state across rounds.
+        variance_reduced: Use SVRG; see :mod:`hpc_fl.training.svrg`.
+        accumulate: The number of parts into which a step's batch is split for gradient accumulation.
     """
 
     steps: LocalSteps
@@ -47,31 +52,30 @@ class LocalWork:
 
 
 class StepHook:
-    """What an algorithm does during local work (FedProx, SCAFFOLD, pruning, ...); here nothing.
+    """Lets an algorithm (FedProx, SCAFFOLD, pruning) act during local training. By default it does nothing.
 
-    An executor calls it for one party or for many at once: every tensor has a row for each of ``party_ids``,
-    (B, trainable), and a method may write only what it names.
-    ``received``: what the parties started from. What it
-    changes of the states that the strategy was given of ``party_ids`` is put back for those that the round
-    does not count in the end.
+    An executor calls a hook for one party or for many at once. Every tensor has shape (B, trainable), with
+    one row for each of ``party_ids``, and ``received`` holds the parameters that the parties started from. A
+    method may write only to the tensor that its docstring names. Changes to the strategy's state of these
+    parties are rolled back for parties whose update does not count.
     """
 
     def start(self, party_ids: Sequence[int], received: Tensor) -> None:
-        """Before the first local step of a round."""
+        """Run before the first local step of a round."""
 
     def gradient(self, party_ids: Sequence[int], params: Tensor, grads: Tensor, received: Tensor) -> None:
-        """Before each local step: may change ``grads`` in place, ahead of clipping and the optimiser."""
+        """Run in each step before clipping and the optimiser. May change ``grads`` in place."""
 
     def project(self, party_ids: Sequence[int], params: Tensor, received: Tensor) -> None:
         """Run before the first step and after each step. May change ``params`` to enforce a constraint."""
 
     def end(self, party_ids: Sequence[int], params: Tensor, received: Tensor) -> None:
-        """After the last local step of a round."""
+        """Run after the last local step of a round."""
 
 
 @dataclass(frozen=True)
 class Corrected(StepHook):
-    """``correct`` is the :meth:`gradient` above, which is all that most algorithms do."""
+    """A hook that only modifies gradients, by calling ``correct`` as its :meth:`gradient`."""
 
     correct: Callable[[Sequence[int], Tensor, Tensor, Tensor], object]
 
@@ -81,14 +85,17 @@ class Corrected(StepHook):
 
 @dataclass(slots=True)
 class Trained:
-    """Parties that have finished their local work of a round.
+    """The results of B parties that have finished a round of local training.
 
-    ``update`` (B, n) float32: local values minus received ones, the averaged buffers included. It is the
-    caller's to overwrite, and valid until the next one is asked for. ``loss`` (B,) float32: each party's mean
-    training loss over its steps. ``samples`` (B,): training samples of each party, see :func:`samples_of`;
-    ``steps`` (B,): local steps taken. ``gradients``: by party, that of its loss over all its samples at the
-    received values, (trainable,), for strategies that ask for it. ``behind``: by party that began with an
-    older version of the model, how far that has moved since, likewise.
+    Attributes:
+        party_ids: The party of each row.
+        update: Local minus received values (B, n), float32, including averaged buffers. The caller may
+            overwrite it, and it is valid until the executor's next result is requested.
+        loss: Each party's mean training loss (B,).
+        samples: Each party's number of training samples (B,); see :func:`samples_of`.
+        steps: The number of local steps (B,) that each party took.
+        gradients: By party, its full gradient (trainable,) at the received values, if the strategy needs it.
+        behind: By party that started from a stale model, the global model's change (trainable,) since then.
     """
 
     party_ids: tuple[int, ...]
@@ -100,7 +107,7 @@ class Trained:
     behind: Mapping[int, Tensor] = field(default_factory=dict)
 
     def of(self, chosen: Sequence[bool]) -> Trained:
-        """The same for the parties at the ``chosen`` places only."""
+        """Return the results of only those parties for which the mask ``chosen`` is true."""
         rows = np.flatnonzero(chosen)
         if len(rows) == len(self.party_ids):
             return self
@@ -109,10 +116,9 @@ class Trained:
 
 
 class LocalBuffers:
-    """The part of the model that each party hosted on this rank keeps for itself: personal parameters, and
-    ``local`` buffers (a party's own BatchNorm statistics, say).
+    """Stores each hosted party's personal parameters and ``local`` buffers, such as its BatchNorm statistics.
 
-    A party that has never trained has the model's initial ones. Nothing is kept where all of the model is
+    A party that has never trained has the model's initial values. Nothing is stored if the whole model is
     shared.
     """
 
@@ -124,7 +130,7 @@ class LocalBuffers:
         """Sums a float32 host tensor over the ranks in place, if the run uses secure aggregation."""
 
     def enter(self, party_id: int) -> None:
-        """Puts the party's buffers into the module."""
+        """Load the party's personal parameters and local buffers into the module."""
         if self._initial:
             self._model.load_local_state(self._kept.get(party_id, self._initial))
 
@@ -184,19 +190,22 @@ class LocalBuffers:
         return place_like(tensor, self._initial[name]) if name in self._initial else tensor
 
     def state(self) -> PartyStates:
-        """By party id, for a checkpoint: the dictionary itself."""
+        """Return the live dictionary of tensors by party id, for a checkpoint."""
         return self._kept
 
     def restore(self, state: PartyStates) -> None:
-        """The inverse of :meth:`state`."""
+        """Replace the stored tensors with a result of :meth:`state`."""
         self._kept.clear()
         self._kept.update({party: dict(buffers) for party, buffers in state.items()})
 
 
 class Executor(Protocol):
-    """Runs the local work of parties hosted on this rank; not a collective call. ``side_by_side``: so many
-    parties at most finish at the same moment. ``optimizers``: what those of the parties remember from round
-    to round, see :mod:`hpc_fl.training.optimizer_state`.
+    """Runs the local training of the parties hosted on this rank. Its calls are not collective.
+
+    Attributes:
+        name: The executor's name in the configuration.
+        side_by_side: The largest number of parties that train, and finish, together.
+        optimizers: Each party's persistent optimiser state; see :mod:`hpc_fl.training.optimizer_state`.
     """
 
     name: str
@@ -206,16 +215,22 @@ class Executor(Protocol):
     def train(
         self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
     ) -> Iterator[Trained]:
-        """Trains each of ``party_ids`` from ``received``, which is not changed, and yields them as they
-        finish. A party's own values may be overwritten once it has been yielded.
+        """Train the parties and yield their results as they finish.
 
-        ``round_`` counts from 0. Every party appears exactly once; the order is fixed by the arguments.
+        Every party appears exactly once, in an order that the arguments determine.
+
+        Args:
+            party_ids: The hosted parties to train.
+            received: The parameters to start from, which are not changed. The caller may overwrite a party's
+                own tensor once that party has been yielded.
+            round_: The round, from 0.
+            hook: The strategy's hook for the local steps.
         """
         ...
 
 
 def rows_of(received: Received, parties: Sequence[int]) -> Tensor:
-    """What the parties at these places start from, (B, n); not to be written where it is the same for all."""
+    """Return the starting parameters (B, n) of the parties at these positions. Do not write to them."""
     if isinstance(received, Tensor):
         return received.expand(len(parties), -1)
     return torch.stack([received[place] for place in parties])
@@ -224,8 +239,9 @@ def rows_of(received: Received, parties: Sequence[int]) -> Tensor:
 def samples_of(
     store: PartyStore, loss: Loss, party_ids: Sequence[int]
 ) -> NDArray[np.int64] | NDArray[np.float64]:
-    """What each of the parties weighs, (B,): its number of samples, each by the share of its labels that
-    count. ``store`` has their rows in memory.
+    """Return each party's sample count (B,), for weighting its update.
+
+    A sample counts by the fraction of its labels that is not ignored. ``store`` must have the rows in memory.
     """
     if loss.shares(store.y[:0]) is None:
         return store.extents(party_ids)[1]
@@ -234,7 +250,7 @@ def samples_of(
 
 
 def step_count(work: LocalWork, round_: int = 0) -> LocalSteps:
-    """The local steps that really are taken in a round: one batch where only the gradient travels."""
+    """Return a round's step settings with stragglers drawn, or a single step if only a gradient is sent."""
     if work.gradient_only:
         return replace(work.steps, epochs=1, steps=1, each=None)
     return work.steps.in_round(work.seed, round_)

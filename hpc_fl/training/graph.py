@@ -27,22 +27,22 @@ _SAMPLES: Final = 5
 _FILLERS: Final = 27
 
 _NOISE: Final = 0.02
-"""Added to the initial values: a last layer that begins at zero would hide what happens before it."""
+"""Noise for the trial's parameters, because a zero-initialised last layer would hide the layers before it."""
 
-_SAME: Final = 1e-5
-_ROUNDING: Final = 1e-3
-"""Of the largest gradient: what other fillers may change, and what batched products may."""
+_PADDING_TOLERANCE: Final = 1e-5
+_EXECUTOR_TOLERANCE: Final = 1e-3
+"""Tolerances, relative to the largest gradient, for the effect of padding and of batched arithmetic."""
 
 
 class PartySteps:
-    """Local steps of B parties, each at its own parameters and on its own batch.
+    """Traces and replays one local step of B parties, each with its own parameters and batch.
 
-    Parameters are given as one tensor (B, *shape) for each of the model's segments. What a step keeps of its
-    losses, :meth:`losses` makes values of: for many steps at once.
+    Parameters are passed as one tensor (B, *shape) per model segment. A step returns an intermediate loss
+    tensor (``kept``), and :meth:`losses` turns those of many steps into loss values at once. A graph is
+    traced for each (B, batch shape), so callers must keep the number of distinct shapes small.
 
-    Traced once for each (B, batch shape): callers keep the number of different shapes small. Raises
-    :class:`ModelError` for a model with control flow on data, or other operations that cannot be batched;
-    :func:`check_batchable` finds those that would give other results.
+    Tracing raises :class:`ModelError` for data-dependent control flow and other operations that cannot be
+    batched. :func:`check_batchable` finds models that trace but would give different results.
     """
 
     def __init__(self, model: FlatModel, loss: Loss) -> None:
@@ -50,23 +50,23 @@ class PartySteps:
         self._loss = loss
         self._gradients: dict[tuple[object, ...], Callable[..., Any]] = {}
         self._descents: dict[tuple[object, ...], Descent] = {}
-        self._closed = True
+        self._closed_form = True
 
     def targets(self, y: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
-        """``y`` (..., b, *target) and ``weights`` (..., b) as the loss wants them, leading dimensions kept.
+        """Convert labels ``y`` (..., b, *target) and sample ``weights`` (..., b) into the loss's inputs.
 
-        A sample's weight is its share in its party's loss: 1/b in a full batch, 0 for filler.
+        A sample's weight is 1/b in a full batch and 0 for padding. Leading dimensions are kept.
         """
         prepared = self._loss.prepare(y, weights)
-        self._closed = prepared is not None
+        self._closed_form = prepared is not None
         return (y, weights) if prepared is None else prepared
 
     def gradients(
         self, parameters: Sequence[Tensor], x: Tensor, targets: Sequence[Tensor]
     ) -> tuple[Tensor, list[Tensor | None]]:
-        """What is kept of the losses, and the gradient of each parameter (B, *shape); None where it has none.
+        """Return the intermediate loss tensor, and each parameter's gradient (B, *shape) or None if unused.
 
-        ``x`` (B, b, ...); ``targets``: this step's, from :meth:`targets`.
+        ``x`` has shape (B, b, ...), and ``targets`` is this step's part of :meth:`targets`.
         """
         signature = (x.shape, targets[0].shape, parameters[0].stride(0))
         gradients = self._gradients.get(signature)
@@ -79,10 +79,9 @@ class PartySteps:
     def descent(
         self, parameters: Sequence[Tensor], x: Tensor, targets: Sequence[Tensor], lr: float
     ) -> Callable[..., Tensor]:
-        """A step of plain SGD for batches like this one: (x, *targets) -> what is kept of the losses.
+        """Return a fused SGD step for batches of this shape: (x, *targets) -> intermediate loss tensor.
 
-        It changes ``parameters`` in place by -``lr`` times their gradients: contiguous ones in the pass that
-        makes the gradient.
+        The step updates ``parameters`` in place, contiguous ones in the operation that computes the gradient.
         """
         signature = (x.shape, targets[0].shape)
         descent = self._descents.get(signature)
@@ -92,15 +91,15 @@ class PartySteps:
         return descent.bind(parameters, lr)
 
     def losses(self, kept: Sequence[Tensor], targets: Sequence[Tensor]) -> Tensor:
-        """The sum over S steps of each party's loss, (B,). ``targets``: theirs, (S, B, b, ...) each."""
+        """Return each party's loss (B,) summed over S steps, given their ``targets`` (S, B, b, ...)."""
         together = torch.stack(list(kept))
-        return self._loss.value(together, *targets) if self._closed else together.sum(0)
+        return self._loss.value(together, *targets) if self._closed_form else together.sum(0)
 
     @torch.inference_mode(False)
     @torch.enable_grad()
     def _trace(self, parameters: Sequence[Tensor], x: Tensor, targets: Sequence[Tensor]) -> fx.GraphModule:
-        """(x, *targets, *parameters) -> (kept, *gradients), simplified."""
-        # Where the caller is in inference mode, autograd needs tensors that are not of it.
+        """Trace and simplify the graph (x, *targets, *parameters) -> (kept, *gradients)."""
+        # Autograd cannot use inference-mode tensors, so those are cloned.
         inputs = tuple(t.clone() if t.is_inference() else t for t in (x, *targets, *parameters))
         self._model.module.train()
         try:
@@ -122,7 +121,7 @@ class PartySteps:
 
         leaves = tuple(p.detach().requires_grad_() for p in parameters)
         outputs = vmap(outputs_of)(leaves, x)
-        if self._closed:
+        if self._closed_form:
             kept, gradient = self._loss.gradient(outputs.detach(), *targets)
             return kept, *torch.autograd.grad(outputs, leaves, gradient, allow_unused=True)
         y, weights = targets
@@ -131,17 +130,17 @@ class PartySteps:
 
 
 def flattened(gradients: Sequence[Tensor | None], parameters: Sequence[Tensor]) -> list[Tensor]:
-    """The gradients of ``parameters`` (B, *shape) as rows, zeros where there is none; not to be written."""
+    """Flatten each gradient (B, *shape) into read-only rows, with zeros for a missing gradient."""
     found = zip(gradients, parameters, strict=True)
     return [p.new_zeros(1, 1).expand(len(p), p[0].numel()) if g is None else g.flatten(1) for g, p in found]
 
 
 def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> None:
-    """Raises :class:`ModelError` where a step of ``steps`` is not that of the loop, with the reason.
+    """Raise :class:`ModelError`, with the reason, if a batched step differs from the loop executor's.
 
-    There a batch is filled up with samples that have no weight: they must not change what the others give. So
-    a few samples of ``store`` take a step in the loop, and two batched ones with different fillers. Nothing
-    is compared where the store has no samples. The model's values are left as they are.
+    Batches are padded with samples of weight 0, which must not affect the others. A few samples of ``store``
+    therefore take one reference step and three batched steps with different padding. Nothing is compared if
+    the store is empty. The model's values are preserved.
     """
     if not model.plain or model.has_local_state or model.buffer_segments:
         raise _refusal("it is for float32 models whose buffers stay as they are (no BatchNorm)")
@@ -151,19 +150,19 @@ def check_batchable(model: FlatModel, loss: Loss, steps: PartySteps, store: Part
     noise = torch.randn(model.n, generator=torch.Generator().manual_seed(0))
     model.load(before + _NOISE * noise.to(model.device))
     try:
-        _compare(model, loss, steps, store)
+        _compare_with_loop(model, loss, steps, store)
     finally:
         model.load(before)
 
 
-def _compare(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> None:
+def _compare_with_loop(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore) -> None:
     rows = torch.arange(_SAMPLES + _FILLERS, device=store.x.device) % len(store.x)
     real = rows[:_SAMPLES]
-    expected = _step_of_loop(model, loss, store.x[real], store.y[real])
+    expected = _reference_step(model, loss, store.x[real], store.y[real])
     filled = torch.stack([rows, rows, torch.cat([real, real[:1].expand(_FILLERS)])])
     x, weights = store.x[filled], torch.zeros(filled.shape, device=rows.device)
     if x.is_floating_point():
-        x[1, _SAMPLES:] *= 10  # beyond all samples, for what takes the largest of a batch
+        x[1, _SAMPLES:] *= 10  # larger than any sample, to expose a maximum over the batch
     weights[:, :_SAMPLES] = 1 / _SAMPLES
     targets, values = steps.targets(store.y[filled], weights), model.params.repeat(len(filled), 1)
     views = [segment.of(values) for segment in model.segments]
@@ -171,22 +170,27 @@ def _compare(model: FlatModel, loss: Loss, steps: PartySteps, store: PartyStore)
     losses = steps.losses([kept], [target.unsqueeze(0) for target in targets])
     found = torch.cat([losses.unsqueeze(1), *flattened(gradients, views)], 1)
     by_filler, by_executor = (found - found[0]).abs().max(), (found - expected).abs().max()
-    if by_filler > _SAME * expected.abs().max() or by_executor > _ROUNDING * expected.abs().max():
+    if (
+        by_filler > _PADDING_TOLERANCE * expected.abs().max()
+        or by_executor > _EXECUTOR_TOLERANCE * expected.abs().max()
+    ):
         raise _refusal(
-            "what a sample gives depends on the others of its batch (BatchNorm without running statistics, a "
-            "contrastive loss), and batches are filled up"
+            "a sample's loss depends on the others of its batch (BatchNorm without running statistics, a "
+            "contrastive loss), and batches are padded"
         )
 
 
-def _step_of_loop(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
-    """The loss, and behind it its gradient at all parameters. Raises :class:`ModelError` where the model
-    draws random numbers or changes itself: a traced step would repeat the first.
+def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
+    """Return the loss followed by the flat gradient, as the loop executor computes them.
+
+    Raises:
+        ModelError: If the model draws random numbers or mutates itself, which a trace cannot replay.
     """
     model.module.train()
-    model(x)  # what modules make at their first use is there then
-    drawn, kept = _drawn(model.device), [dict(vars(module)) for module in model.module.modules()]
+    model(x)  # lets modules create their lazy attributes first
+    rng_before, kept = _rng_states(model.device), [dict(vars(module)) for module in model.module.modules()]
     value = batch_loss(loss, model(x), y)
-    if _drawn(model.device) != drawn:
+    if _rng_states(model.device) != rng_before:
         raise _refusal("the model draws random numbers in training (dropout), and parties draw their own")
     for (name, module), before in zip(model.module.named_modules(), kept, strict=True):
         for attribute, now in vars(module).items():
@@ -198,7 +202,7 @@ def _step_of_loop(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
     return torch.cat([value.detach().reshape(1), *(g.flatten() for g in gradients)])
 
 
-def _drawn(device: torch.device) -> tuple[Any, ...]:
+def _rng_states(device: torch.device) -> tuple[Any, ...]:
     """Return the states of all random generators that a module on ``device`` may draw from."""
     states = [generator.get_state().tolist() for generator in default_generators([device])]
     return random.getstate(), repr(np.random.get_state()), states  # noqa: NPY002

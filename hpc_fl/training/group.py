@@ -1,4 +1,4 @@
-"""Parties that train side by side: their batches, their values, and what a step does to them."""
+"""The batches, parameters and steps of a group of parties that the vmap executor trains at once."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -20,11 +20,11 @@ from hpc_fl.training.optim import unmoved
 from hpc_fl.training.upload import upload
 
 KEEP_BYTES: Final = 8 << 20
-"""What the steps keep for their losses up to this size becomes losses in one go."""
+"""The size up to which intermediate loss tensors are buffered before they are reduced together."""
 
 
 class Batch(NamedTuple):
-    """A step: ``x`` (width, b, ...), good until the next; the loss's targets; ``active`` rows still train."""
+    """One step's inputs ``x`` (width, b, ...), valid until the next step. ``active`` rows still train."""
 
     x: Tensor
     targets: Sequence[Tensor]
@@ -33,11 +33,11 @@ class Batch(NamedTuple):
 
 
 class GroupBatches:
-    """The steps of a group, step-major: what one step needs is one run of memory.
+    """The batches of a group, indexed by step and laid out so that each step's data are contiguous.
 
-    ``starts``: each party's first row in ``store``, parties by falling number of steps; ``width``: rows that
-    the group starts with, at least as many as parties. The samples of a step are gathered where those of the
-    step before it were, so that they stay in the cache.
+    ``starts`` holds each party's first row in ``store``, by descending number of steps. ``width`` is the
+    group's initial number of rows, at least one per party. All steps gather their samples into one buffer,
+    which therefore stays in the cache.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class GroupBatches:
         self._store, self._width = store, width
         self.steps = len(plan.rows)
         self._active = plan.active
-        # A party without samples that stands last begins behind the last row.
+        # An empty party at the end of the store would start past the last row.
         first = np.minimum(starts, len(store.x) - 1)[:, None]
         rows, weights = (upload(torch.from_numpy(a), store.x.device) for a in _padded(first, plan, width))
         y = store.y.index_select(0, rows.flatten()).view(*rows.shape, *store.y.shape[1:])
@@ -68,15 +68,16 @@ class GroupBatches:
         return Batch(self._x[:width], [target[:width] for target in self._by_step[step]], active, width)
 
     def targets(self, first: int, last: int, width: int) -> list[Tensor]:
-        """The targets of steps ``first`` to ``last`` - 1, (steps, width, b, ...) each."""
+        """Return the loss's targets for steps ``first`` to ``last`` - 1, each (steps, width, b, ...)."""
         return [target[first:last, :width] for target in self._targets]
 
 
 def _padded(
     starts: NDArray[np.int64], plan: BatchPlan, width: int
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Which row of the store each slot takes, and its weight, (S, width, b): rows past the parties repeat a
-    sample at weight 0. ``starts`` (B, 1).
+    """Return the store row and the weight (S, width, b) of each batch slot, given ``starts`` (B, 1).
+
+    Rows beyond the B parties repeat a sample with weight 0.
     """
     steps, parties, b = plan.rows.shape
     if parties == width:
@@ -90,7 +91,7 @@ def _padded(
 
 @lru_cache(maxsize=256)
 def width_of(parties: int) -> int:
-    """The rows that ``parties`` are computed with: 1, 2, 3, 4, 6, 8, 12, 16, ... (at most a third idle)."""
+    """Round a number of parties up to the next width 1, 2, 3, 4, 6, 8, 12, ..., so at most a third idles."""
     width = 1
     while width < parties:
         width = width * 3 // 2 if width & (width - 1) == 0 and width > 1 else -(-width * 4 // 3)
@@ -98,16 +99,17 @@ def width_of(parties: int) -> int:
 
 
 class SgdGroup:
-    """The first ``width`` rows train by plain SGD. Each parameter of all parties is one run of memory, so
-    that the pass that makes its gradient can change it. ``received`` (B, n); rows past the parties are like
-    the first, and do not move: they have no gradient.
+    """Trains ``width`` rows from ``received`` (B, n) with fused plain SGD.
+
+    Each parameter is contiguous over all parties, so the operation that computes its gradient can update it.
+    Padding rows copy the first row and have zero gradients.
     """
 
     def __init__(self, model: FlatModel, steps: PartySteps, received: Tensor, width: int, lr: float) -> None:
         self._steps, self._received, self._lr = steps, received, lr
         self.width = width
         self._segments = model.segments
-        rows = _widened(received, width)
+        rows = _pad_rows(received, width)
         self._all = [
             rows[:, s.start : s.stop].clone(memory_format=torch.contiguous_format).view(width, *s.shape)
             for s in self._segments
@@ -115,11 +117,11 @@ class SgdGroup:
         self._step: Callable[..., Tensor] | None = None
 
     def narrow(self, width: int) -> None:
-        """Goes on with the first ``width`` rows: the others have finished."""
+        """Continue with only the first ``width`` rows, because the others have finished."""
         self.width, self._step = width, None
 
     def step(self, batch: Batch) -> Tensor:
-        """A local step of all rows; gives what :meth:`PartySteps.losses` takes."""
+        """Take one local step for all rows, and return the input for :meth:`PartySteps.losses`."""
         # Rows that have finished have zero weights, hence zero gradients, and do not move.
         if self._step is None:
             parameters = [parameter[: self.width] for parameter in self._all]
@@ -127,7 +129,7 @@ class SgdGroup:
         return self._step(batch.x, *batch.targets)
 
     def update(self, parties: int) -> Tensor:
-        """What the first ``parties`` rows moved by, (parties, n) of their own."""
+        """Return the updates (parties, n) of the first ``parties`` rows as a new tensor."""
         update = torch.empty_like(self._received, memory_format=torch.contiguous_format)
         for s, parameter in zip(self._segments, self._all, strict=True):
             columns = slice(s.start, s.stop)
@@ -137,8 +139,9 @@ class SgdGroup:
 
 @dataclass(eq=False)
 class RowGroup:
-    """The same for any other local work: values and gradients are rows (B, n), which the optimiser, the hook
-    and clipping go over.
+    """Trains a group with any elementwise optimiser, hook or clipping, on flat rows (B, n).
+
+    It has the methods of :class:`SgdGroup`.
     """
 
     model: FlatModel
@@ -151,8 +154,8 @@ class RowGroup:
     hook: StepHook | None
 
     def __post_init__(self) -> None:
-        self._lr, self._taken = self.work.optimizer.learning_rate(self.round_), 0
-        self.values = _widened(self.received, self.width).clone(memory_format=torch.contiguous_format)
+        self._lr, self._steps_taken = self.work.optimizer.learning_rate(self.round_), 0
+        self.values = _pad_rows(self.received, self.width).clone(memory_format=torch.contiguous_format)
         self.grads = torch.zeros_like(self.values)
         self._bind(None)
         if self.hook is not None:
@@ -160,7 +163,7 @@ class RowGroup:
             self.hook.project(self.ids, self.values[: len(self.ids)], self.received)
 
     def _bind(self, old: torch.optim.Optimizer | None) -> None:
-        """Takes up the first ``width`` rows, with the state that the optimiser ``old`` had for them."""
+        """Create the optimiser for the first ``width`` rows, carrying over their state from ``old``."""
         values = self.values[: self.width]
         self._views = [segment.of(values) for segment in self.model.segments]
         self._optimizer: torch.optim.Optimizer | None = None
@@ -198,8 +201,8 @@ class RowGroup:
                 for s, gradient in parts
                 if gradient is None
             ]
-            self.work.optimizer.set_rate(self._optimizer, self.round_, self._taken)
-            self._taken += 1
+            self.work.optimizer.set_rate(self._optimizer, self.round_, self._steps_taken)
+            self._steps_taken += 1
             with unmoved([self.values[active : batch.width]]):
                 self._optimizer.step()
             for values, before, has_gradient in unused:
@@ -217,24 +220,24 @@ class RowGroup:
 
 
 class Losses:
-    """The loss of each of a group's rows, summed over the steps: ``sums`` (width,), after :meth:`add_up`."""
+    """Accumulates each row's loss over the steps. ``sums`` (width,) is complete after :meth:`add_up`."""
 
     def __init__(self, steps: PartySteps, batches: GroupBatches, width: int, device: torch.device) -> None:
         self._steps, self._batches = steps, batches
         self.sums = torch.zeros(width, device=device)
         self._kept: list[Tensor] = []
-        self._first, self._most = 0, 1
+        self._first, self._max_pending = 0, 1
 
     def add(self, kept: Tensor) -> None:
-        """Takes what the next step keeps of its losses, see :class:`PartySteps`."""
-        if self._kept and (len(self._kept) >= self._most or kept.shape != self._kept[0].shape):
+        """Buffer the next step's intermediate loss tensor; see :class:`PartySteps`."""
+        if self._kept and (len(self._kept) >= self._max_pending or kept.shape != self._kept[0].shape):
             self.add_up()
         if not self._kept:
-            self._most = max(1, KEEP_BYTES // max(1, kept.nbytes))
+            self._max_pending = max(1, KEEP_BYTES // max(1, kept.nbytes))
         self._kept.append(kept)
 
     def add_up(self) -> None:
-        """Adds what is kept to the sums."""
+        """Reduce the buffered tensors to losses and add them to ``sums``."""
         if not self._kept:
             return
         last, width = self._first + len(self._kept), len(self._kept[0])
@@ -244,8 +247,8 @@ class Losses:
         self._kept.clear()
 
 
-def _widened(received: Tensor, width: int) -> Tensor:
-    """``received`` (B, n) with rows like the first behind it, (width, n); not to be written."""
+def _pad_rows(received: Tensor, width: int) -> Tensor:
+    """Pad ``received`` (B, n) to ``width`` rows with copies of its first row. The result is read-only."""
     if len(received) == width:
         return received
     return torch.cat([received, received[:1].expand(width - len(received), -1)])

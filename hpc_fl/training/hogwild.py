@@ -22,8 +22,9 @@ from hpc_fl.training.seeding import Stream
 
 
 class HogwildExecutor(LoopExecutor):
-    """One party after another, each by as many threads of plain SGD as torch has on this rank. Memory: the
-    gradients and activations of so many batches.
+    """Trains one party at a time with lock-free plain SGD on all of this rank's torch threads.
+
+    Each thread holds the gradients and activations of one batch.
     """
 
     name = "hogwild"

@@ -1,4 +1,4 @@
-"""What every evaluation does: losses and hits of samples, and the ranks' findings put together."""
+"""Computes per-sample losses and accuracies for evaluation, and reduces them over the ranks."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
@@ -23,24 +23,24 @@ mean of the lowest tenth of them.
 
 _TENTH: Final = 10
 BATCH_BYTES: Final = 8 << 20
-"""What the widest layer may give for a batch: it stays in the cache, and more of it takes longer."""
+"""The target size of the largest activation of an evaluation batch, chosen to stay in the cache."""
 
 
 def read_samples(source: Source, indices: Int64Array, device: torch.device) -> tuple[Tensor, Tensor]:
-    """(x, y) of the samples at ``indices``, on ``device``."""
+    """Read the samples at ``indices`` as tensors (x, y) on ``device``."""
     x, y = (torch.from_numpy(array).to(device) for array in source.rows(indices))
     return x, y
 
 
 def share_of(source: Source, transport: Transport) -> Int64Array:
-    """The samples that this rank evaluates: with those of the other ranks each once, in order of rank."""
+    """Return the indices of this rank's contiguous share of the samples."""
     return np.array_split(np.arange(len(source)), transport.size)[transport.rank]
 
 
 class Measure:
-    """Measures the model in ``model.values``; the caller puts the module into evaluation mode.
+    """Evaluates the model in ``model.values``. The caller puts the module into evaluation mode.
 
-    ``fits``: so many samples fit into memory at once, as they do in training.
+    ``fits`` is a batch size that is known to fit into memory, such as that of training.
     """
 
     def __init__(
@@ -48,10 +48,13 @@ class Measure:
     ) -> None:
         self._model, self._loss, self._fits = model, loss, fits
         self._transport, self._ledger = transport, ledger
-        self._widest: int | None = None
+        self._activation_bytes: int | None = None
 
     def samples(self, x: Tensor, y: Tensor) -> Values:
-        """What each of n samples adds to loss, accuracy and F1, (n, 3, 2): :func:`scores_of` their sum."""
+        """Return each sample's numerator and denominator (n, 3, 2) of loss, accuracy and F1.
+
+        Pass their sum over the samples to :func:`scores_of`.
+        """
         self._model.share.gather()
         if not len(x):
             return np.zeros((0, 3, 2))
@@ -63,23 +66,24 @@ class Measure:
         return table
 
     def outputs(self, x: Tensor) -> Iterator[Tensor]:
-        """The model's outputs for some samples, batch by batch."""
-        if self._widest is None:
-            self._widest = _widest(self._model, x[:2])
-        most = max(self._fits, BATCH_BYTES // self._widest)
-        # Of even size: a last batch of one sample is too small for some layers.
+        """Yield the model's outputs for ``x``, one batch at a time."""
+        if self._activation_bytes is None:
+            self._activation_bytes = _activation_bytes(self._model, x[:2])
+        most = max(self._fits, BATCH_BYTES // self._activation_bytes)
+        # Split evenly, because a last batch of one sample is too small for some layers.
         yield from map(self._model, x.tensor_split(-(-len(x) // most)))
 
     def reduce(self, buf: Buffer, kind: str, op: ReduceOp = "sum") -> None:
-        """Reduces ``buf`` over the ranks, charged as ``kind`` by the ring's formula (collective)."""
+        """Allreduce ``buf`` in place, and count a ring allreduce's bytes as ``kind`` (collective)."""
         ranks = self._transport.size
         self._ledger.add(kind, -(-2 * (ranks - 1) * buf.nbytes // ranks))
         self._transport.allreduce(buf, op)
 
     def by_party(self, store: PartyStore, sums: Values) -> dict[str, float] | None:
-        """The mean of what is ``sums`` (B, 2), sum and number, for each party here that has samples in
-        ``store``: by name for the parties of all ranks; None where they have no names. Every rank must call
-        it; all get the same.
+        """Return each party's mean score by name, over all ranks, or None if the parties have no names.
+
+        ``sums`` (B, 2) holds a sum and a count for each hosted party that has samples in ``store``. Every
+        rank must call this and gets the same result.
         """
         if not store.names:
             return None
@@ -89,9 +93,16 @@ class Measure:
         return {name: float(sum_ / n) for name, sum_, n in zip(store.names, *found, strict=True) if n}
 
     def together(self, sums: Values, groups: Sequence[Values]) -> tuple[Values, list[Spread | None]]:
-        """``sums`` over the ranks, and for each of ``groups`` (one value for each party here that has one)
-        the spread over the parties of all ranks; None where no party has a value. Every rank must call it;
-        all get the same.
+        """Sum ``sums`` over the ranks, and summarise each group of per-party values over all parties.
+
+        Every rank must call this and gets the same result.
+
+        Args:
+            sums: This rank's part of the sums.
+            groups: For each metric, one value per hosted party that has one.
+
+        Returns:
+            The total sums, and each group's :data:`Spread`, or None if no party has a value.
         """
         moments = [np.array([v.sum(), np.square(v).sum(), len(v)]) for v in groups]
         message = np.concatenate([sums, *moments])
@@ -103,11 +114,11 @@ class Measure:
         self.reduce(highest, "control", "max")
         lowest = self._lowest(groups, [-(-int(count) // _TENTH) for _, _, count in moments])
         return message[: len(sums)], [
-            _spread(*each) for each in zip(moments, lowest, highest.tolist(), strict=True)
+            _summarise(*each) for each in zip(moments, lowest, highest.tolist(), strict=True)
         ]
 
     def _lowest(self, groups: Sequence[Values], numbers: Sequence[int]) -> list[Values]:
-        """Of each group so many values of all ranks, the lowest first; that many travel from each rank."""
+        """Return the ``numbers[i]`` lowest values of group i over all ranks, sorted (collective)."""
         mine = [np.sort(v)[:n] for v, n in zip(groups, numbers, strict=True)]
         padded = [np.append(v, np.full(n - len(v), np.inf)) for v, n in zip(mine, numbers, strict=True)]
         message = np.concatenate(padded)
@@ -118,10 +129,8 @@ class Measure:
         return [np.sort(part, axis=None)[:n] for part, n in zip(parts, numbers, strict=True)]
 
 
-def _widest(model: FlatModel, x: Tensor) -> int:
-    """The bytes a sample of the largest tensor that ``x`` is, or that a layer makes of it: for tokens of a
-    language model thousands of times those of the input.
-    """
+def _activation_bytes(model: FlatModel, x: Tensor) -> int:
+    """Return the bytes per sample of the largest input or layer output, found by a forward pass."""
     found = [x.nbytes]
     handles = [
         layer.register_forward_hook(
@@ -137,28 +146,28 @@ def _widest(model: FlatModel, x: Tensor) -> int:
 
 
 def table_of(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
-    """What each of b samples adds to loss, accuracy and F1, (b, 3, 2) float64; see :func:`scores_of`."""
+    """Return each sample's numerator and denominator (b, 3, 2) of loss, accuracy and F1, in float64."""
     found = torch.zeros(len(targets), 3, 2, dtype=torch.float64, device=outputs.device)
     shares = loss.shares(targets)
     found[:, 0, 0] = loss.per_sample(outputs, targets)
     found[:, 0, 1] = 1.0 if shares is None else shares
     if loss.classifies:
-        found[:, 1:] = _hits(outputs, targets)
+        found[:, 1:] = _accuracy_and_f1_terms(outputs, targets)
     return found
 
 
 def ratios(sums: Values) -> Values:
-    """The means of ``sums`` (B, 2), sum and number, of which there are some."""
+    """Return sum / count for each row of ``sums`` (B, 2) whose count is positive."""
     total, number = sums[sums[:, 1] > 0].T
     found: Values = total / number
     return found
 
 
-def _hits(outputs: Tensor, targets: Tensor) -> Tensor:
-    """What each of b samples adds to accuracy and F1, (b, 2, 2).
+def _accuracy_and_f1_terms(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return each sample's numerator and denominator (b, 2, 2) of accuracy and F1.
 
-    The prediction is the largest of the outputs (b, ..., C) where the targets are classes (b, ...); for
-    targets (b, k), k labels that a sample has or not, it is those whose output is above 0.
+    For class targets (b, ...) the prediction is the argmax of the outputs (b, ..., C). For multi-label
+    targets (b, k) it is the labels whose output is above 0.
     """
     if targets.dim() < outputs.dim():
         counted = targets != IGNORED
@@ -173,20 +182,20 @@ def _hits(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def scores_of(sums: Values) -> tuple[float, float | None, float | None]:
-    """Loss, accuracy and F1 of samples whose table (see :meth:`Measure.samples`) has these ``sums`` (3, 2).
+    """Return loss, accuracy and micro F1 from the summed table (3, 2) of :func:`table_of`.
 
-    None where there is no such score. F1 is that of all labels of all samples together (micro).
+    Accuracy and F1 are None if they do not apply.
     """
     loss, accuracy, f1 = (float(part / whole) if whole else None for part, whole in sums)
     return 0.0 if loss is None else loss, accuracy, f1
 
 
-def _spread(moments: Values, lowest: Values, high: float) -> Spread | None:
+def _summarise(moments: Values, lowest: Values, high: float) -> Spread | None:
     total, squares, count = (float(moment) for moment in moments)
     if not count:
         return None
     mean = total / count
-    # What MPI makes of the maximum with a NaN depends on the order; the sum is NaN on every rank.
+    # MPI's maximum with a NaN depends on the order of reduction, whereas the sum is NaN on every rank.
     low, worst, high = (mean,) * 3 if np.isnan(mean) else (float(lowest[0]), float(lowest.mean()), high)
     std = float(np.sqrt(np.maximum(squares / count - mean * mean, 0.0)))
     return {"min": low, "mean": mean, "max": high, "std": std, "worst_tenth": worst}

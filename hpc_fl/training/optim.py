@@ -22,9 +22,10 @@ from hpc_fl.multidevice import concatenate
 
 @dataclass(eq=False)
 class Sgd:
-    """``torch.optim.SGD``, whose first step imports the compiler: 2.7 s of CPU time on every rank, for an
-    update of one line. Here torch's function for that update is called without it: the same settings, the
-    same bits. Raises ValueError for settings that torch refuses.
+    """A bitwise identical replacement for ``torch.optim.SGD`` that starts faster.
+
+    The first step of torch's class imports the compiler, which takes 2.7 s of CPU time on every rank. This
+    class calls torch's functional SGD directly. It raises ValueError for settings that torch rejects.
     """
 
     parameters: Sequence[Tensor]
@@ -46,7 +47,7 @@ class Sgd:
 
     @torch.no_grad()
     def step(self, _: Any = None) -> None:
-        """Moves every parameter that has a gradient."""
+        """Update every parameter that has a gradient."""
         parameters = [p for p in self.parameters if p.grad is not None]
         gradients = [p.grad for p in parameters if p.grad is not None]
         if parameters and not (self.momentum or self.weight_decay or self.maximize):
@@ -67,13 +68,14 @@ many parties at once.
 """
 
 _OWN_SGD: Final = frozenset(inspect.signature(Sgd).parameters) - {"parameters"}
-"""Options with which SGD is :class:`Sgd`; with others (fused, differentiable) it is torch's."""
+"""The options that :class:`Sgd` supports. Any other, such as ``fused``, selects torch's class."""
 
 
 @contextmanager
 def unmoved(views: Sequence[Tensor]) -> Iterator[None]:
-    """Within it an optimiser may go over everything at once. ``views`` of it have no gradient, but zeros, by
-    which momentum and weight decay move them: they are put back.
+    """Restore the values of ``views`` when the block ends.
+
+    An optimiser can then step a whole buffer without momentum or weight decay changing those parts.
     """
     before = [view.clone() for view in views]
     yield
@@ -82,9 +84,7 @@ def unmoved(views: Sequence[Tensor]) -> Iterator[None]:
 
 
 class Stepper(Protocol):
-    """What moves parameters along their ``.grad``: :class:`Sgd`, or an optimiser of :mod:`torch.optim`.
-    ``state``: what it remembers of each of them, by torch's names.
-    """
+    """The optimiser interface that :class:`Sgd` and :mod:`torch.optim` share: ``step`` and ``state``."""
 
     state: Any
 
@@ -92,9 +92,12 @@ class Stepper(Protocol):
 
 
 class Combined(torch.optim.Optimizer):
-    """Optimisers of torch as one, each for parameters of its own: a step is a step of each.
+    """Combines torch optimisers over disjoint parameters into one, whose step is a step of each.
 
-    ``Combined(torch.optim.Muon(hidden), torch.optim.AdamW(others))`` goes where one optimiser is asked for.
+    Example:
+        ```python
+        optimizer = Combined(torch.optim.Muon(hidden), torch.optim.AdamW(others))
+        ```
     """
 
     def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
@@ -104,7 +107,7 @@ class Combined(torch.optim.Optimizer):
     def step(self, closure: Any = None) -> Any:
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        groups = iter(self.param_groups)  # load_state_dict() puts others here, and another state
+        groups = iter(self.param_groups)  # load_state_dict() replaces the groups and the state
         for one in self._optimizers:
             one.param_groups, one.state = [next(groups) for _ in one.param_groups], self.state
             one.step()
@@ -121,12 +124,19 @@ class _MultiDeviceLbfgs(torch.optim.LBFGS):
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """``torch.optim.<name>(parameters, **options)``; ``schedule``, of torch or :func:`warmup_cosine`, changes
-    its ``lr`` from round to round, or, where it takes ``steps`` steps a round, from each of them to the next.
-    ``rest``: moves all but hidden matrices, at a rate that changes by the same factor; its own schedule does
-    not count.
+    """A recipe for a local optimiser and its learning-rate schedule.
 
-    Raises :class:`ModelError` at construction for a name or an option that torch does not have.
+    Attributes:
+        name: A class of :mod:`torch.optim`.
+        options: The arguments of that class.
+        schedule: A class of ``torch.optim.lr_scheduler``, "warmup_cosine", or None.
+        schedule_options: The arguments of the schedule.
+        steps: The number of times that the schedule advances per round.
+        rest: The optimiser of all but the hidden matrices. Its rate is scaled by this schedule, and its own
+            schedule is ignored.
+
+    Raises:
+        ModelError: If torch rejects the name or an option.
     """
 
     name: str = "SGD"
@@ -137,7 +147,7 @@ class OptimizerSpec:
     rest: OptimizerSpec | None = None
     _rates: list[float] = field(default_factory=list, init=False, repr=False, compare=False)
     _velocity: list[float] = field(default_factory=lambda: [1.0], init=False, repr=False, compare=False)
-    _reached: list[float] = field(default_factory=lambda: [0.0], init=False, repr=False, compare=False)
+    _distances: list[float] = field(default_factory=lambda: [0.0], init=False, repr=False, compare=False)
     _rebased: dict[float, OptimizerSpec] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -153,7 +163,7 @@ class OptimizerSpec:
 
     @property
     def searches(self) -> bool:
-        """Whether a step looks at the loss in several points."""
+        """Whether a step evaluates the loss at several points, and so needs a closure (L-BFGS)."""
         return self.name == "LBFGS"
 
     @cached_property
@@ -164,14 +174,15 @@ class OptimizerSpec:
         )
 
     def stepper(self, parameters: Sequence[Tensor], lr: float, hidden: Sequence[bool] = ()) -> Stepper:
-        """The same as :meth:`make`, without torch's optimiser where it can do without: quick to start. With
-        ``rest`` it is for all parameters; ``hidden``: which of them are hidden matrices.
+        """Create the optimiser like :meth:`make`, but use the faster-starting :class:`Sgd` where possible.
+
+        With ``rest``, ``hidden`` marks the parameters of this optimiser, and ``rest`` gets the others.
         """
         if self.rest is not None:
             parts: dict[bool, list[Tensor]] = {True: [], False: []}  # a rank may have only one of them
             for parameter, one in zip(parameters, hidden, strict=True):
                 parts[one].append(parameter)
-            first, second = self._each(lr)
+            first, second = self._group_rates(lr)
             return Combined(
                 self.make([{"params": parts[True]}], first),
                 self.rest.make([{"params": parts[False]}], second),
@@ -191,14 +202,14 @@ class OptimizerSpec:
         return optimizer
 
     def learning_rate(self, round_: int, step: int | None = None) -> float:
-        """The learning rate of a local step in round ``round_``, both from 0; None: the mean of the round."""
+        """Return the learning rate of a local step of a round, both from 0, or the round's mean for None."""
         if self.schedule is None:
             return self._base_rate
         if step is None:
             return fmean(self.learning_rate(round_, one) for one in range(self.steps))
         place = round_ * self.steps + min(step, self.steps - 1)
         while len(self._rates) <= place:
-            optimizer, scheduler = self._replay
+            optimizer, scheduler = self._schedule_replay
             self._rates.append(float(optimizer.param_groups[0]["lr"]))
             optimizer.step()
             scheduler.step()
@@ -213,39 +224,41 @@ class OptimizerSpec:
         return self._rebased[lr].learning_rate(round_)
 
     def set_rate(self, stepper: Stepper, round_: int, step: int) -> None:
-        """Gives ``stepper``, made for this round, the learning rate of that step."""
+        """Set the learning rate of this round's ``stepper`` for a local step, if the schedule is per step."""
         if self.steps > 1:
             groups = getattr(stepper, "param_groups", [vars(stepper)])  # torch's, or Sgd itself
-            for group, rate in zip(groups, self._each(self.learning_rate(round_, step)), strict=True):
+            for group, rate in zip(groups, self._group_rates(self.learning_rate(round_, step)), strict=True):
                 group["lr"] = rate
 
-    def _each(self, lr: float) -> tuple[float, ...]:
-        """The learning rates of all that steps, where this one's is ``lr``."""
+    def _group_rates(self, lr: float) -> tuple[float, ...]:
+        """Return ``lr``, followed by the proportionally scaled rate of ``rest`` if there is one."""
         return (lr,) if self.rest is None else (lr, self.rest._base_rate * (lr / self._base_rate))
 
     def reach(self, steps: int, round_: int = 0) -> float:
-        """As many steps of plain SGD at the mean rate of ``round_`` as go as far as ``steps`` of it along a
-        gradient that stays the same: with momentum m and one rate the sum over j = 1..steps of
-        (1 - m^j) / (1 - m). Of other optimisers each step is one.
+        """Return the effective number of steps, as FedNova and SCAFFOLD need it.
+
+        This is the number of plain SGD steps at the round's mean rate that cover the same distance along a
+        constant gradient. With momentum m and a constant rate it is the sum of (1 - m^j) / (1 - m) over j =
+        1..steps. For optimisers other than SGD, each step counts as one.
         """
         options = self.options if self.name == "SGD" else {}
         momentum = options.get("momentum", 0.0)
-        while len(self._reached) <= steps:
-            velocity = self._velocity[-1]  # of the first step 1: torch does not dampen the first gradient
+        while len(self._distances) <= steps:
+            velocity = self._velocity[-1]  # 1 at first, because torch does not dampen the first gradient
             step = 1 + momentum * velocity if options.get("nesterov") else velocity
-            self._reached.append(self._reached[-1] + (step if momentum else 1.0))
+            self._distances.append(self._distances[-1] + (step if momentum else 1.0))
             self._velocity.append(velocity * momentum + 1 - options.get("dampening", 0.0))
         if self.steps == 1 or not self.learning_rate(round_):
-            return self._reached[steps]
-        lengths = (after - before for before, after in pairwise(self._reached[: steps + 1]))
+            return self._distances[steps]
+        lengths = (after - before for before, after in pairwise(self._distances[: steps + 1]))
         moved = sum(self.learning_rate(round_, step) * length for step, length in enumerate(lengths))
         return moved / self.learning_rate(round_)
 
     @property
     def longest(self) -> float:
-        """For how many steps the schedule has rates: infinity but for those with an end (OneCycleLR)."""
+        """The number of steps that the schedule covers: infinity, unless it has an end as OneCycleLR does."""
         end = self.schedule_options.get("total_steps", math.inf)
-        return math.inf if self.schedule is None else getattr(self._replay[1], "total_steps", end)
+        return math.inf if self.schedule is None else getattr(self._schedule_replay[1], "total_steps", end)
 
     @cached_property
     def _base_rate(self) -> float:
@@ -253,7 +266,7 @@ class OptimizerSpec:
         return float(self.options.get("lr", default))
 
     @cached_property
-    def _replay(self) -> tuple[torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
+    def _schedule_replay(self) -> tuple[torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
         optimizer = self.make([nn.Parameter(torch.zeros(1, 1))])
         if self.schedule == warmup_cosine.__name__:
             factor = partial(warmup_cosine, **self.schedule_options)
@@ -263,9 +276,7 @@ class OptimizerSpec:
 
 
 def warmup_cosine(step: int, *, total_steps: int, warmup: int = 0) -> float:
-    """The share of the learning rate in ``step`` (from 0): it rises evenly in the first ``warmup`` steps, and
-    falls as half a cosine until the end of all.
-    """
+    """Return the learning-rate factor at ``step`` (from 0): linear warm-up, then cosine decay to 0."""
     if step < warmup:
         return (step + 1) / warmup
     return (1 + math.cos(math.pi * min(1.0, (step - warmup) / (total_steps - warmup)))) / 2

@@ -1,4 +1,4 @@
-"""What a party's local optimiser remembers, from one round to the next (``training.keep_optimizer``)."""
+"""Saves and restores a party's local optimiser state between rounds (``training.keep_optimizer``)."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -15,7 +15,7 @@ _SIDE: Final = 4
 
 
 def remembered(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
-    """By place of the leaf and torch's own name, "0.exp_avg" say; the tensors themselves."""
+    """Return the optimiser's state tensors, not copies, under keys such as "0.exp_avg" (leaf index, name)."""
     return {
         f"{place}.{name}": value
         for place, leaf in enumerate(leaves)
@@ -25,7 +25,7 @@ def remembered(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
 
 
 def remind(stepper: Stepper, leaves: Sequence[Tensor], state: Mapping[str, Tensor]) -> None:
-    """The inverse of :func:`remembered`; ``state`` itself is not changed by further steps."""
+    """Load a copy of a result of :func:`remembered` into the optimiser."""
     for key, tensor in state.items():
         place, _, name = key.partition(".")
         stepper.state.setdefault(leaves[int(place)], {})[name] = tensor.clone()
@@ -39,7 +39,7 @@ def numbers_kept(optimizer: OptimizerSpec) -> int:
     """
     if optimizer.searches:
         raise ConfigError(
-            f"training.keep_optimizer: {optimizer.name} remembers the way of one batch; expected false"
+            f"training.keep_optimizer: {optimizer.name}'s state is valid for one batch only; expected false"
         )
     state = _state_after_one_step(optimizer, torch.device("cpu"))
     return sum(value.numel() for value in state.values()) // _SIDE**2
@@ -64,7 +64,7 @@ def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dic
 
 
 def moved_by(optimizer: OptimizerSpec, model: FlatModel) -> list[tuple[OptimizerSpec, int]]:
-    """How many elements it moves, and how many the one for all but hidden matrices, where there is one."""
+    """Return (optimiser, parameter count) pairs: one normally, or two if Muon has a second optimiser."""
     if optimizer.rest is None:
         return [(optimizer, model.trainable)]
     parts = zip(model.segments, model.hidden, strict=True)

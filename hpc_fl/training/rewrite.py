@@ -1,4 +1,4 @@
-"""Making a traced step cheap to replay: fewer operations, each by its cheapest callable."""
+"""Rewrites a traced training step so that it replays faster, with fewer and cheaper operations."""
 
 import operator
 from collections.abc import Callable, Sequence
@@ -13,18 +13,20 @@ from torch._ops import OpOverload
 _aten = torch.ops.aten
 
 
-def _named(words: str) -> dict[OpOverload, str]:
-    """Operations of ATen with their names; ``words``: NAME or NAME.OVERLOAD."""
-    found = (word.partition(".") for word in words.split())
+def _aten_ops(names: str) -> dict[OpOverload, str]:
+    """Map ATen overloads to their names, given space-separated NAME or NAME.OVERLOAD entries."""
+    found = (word.partition(".") for word in names.split())
     return {getattr(getattr(_aten, name), overload or "default"): name for name, _, overload in found}
 
 
-_SHAPE_ONLY: Final = _named("view _unsafe_view expand reshape alias").keys()
-_VIEWS: Final = _named("view _unsafe_view expand alias permute squeeze.dim t transpose.int unsqueeze").keys()
-_DETACH: Final = _named("detach alias").keys()
+_SHAPE_ONLY: Final = _aten_ops("view _unsafe_view expand reshape alias").keys()
+_VIEWS: Final = _aten_ops(
+    "view _unsafe_view expand alias permute squeeze.dim t transpose.int unsqueeze"
+).keys()
+_DETACH: Final = _aten_ops("detach alias").keys()
 _BINDINGS: Final[dict[OpOverload, Callable[..., Any]]] = {
     operation: getattr(torch, name, None) or getattr(Tensor, name)
-    for operation, name in _named(
+    for operation, name in _aten_ops(
         "_log_softmax add.Tensor add_.Tensor addmm baddbmm baddbmm_ bmm convolution exp expand gather mm "
         "mul.Tensor mul_.Tensor neg permute relu scatter_add_ squeeze.dim sub.Tensor sum.dim_IntList t "
         "transpose.int unsqueeze view"
@@ -36,9 +38,9 @@ dispatcher's overload.
 
 
 def simplify(graph: fx.GraphModule) -> None:
-    """Drops operations that change nothing, and turns or joins products where that saves a pass."""
+    """Remove no-op nodes, and transpose or fuse matrix products where that saves a pass, in place."""
     for node in list(graph.graph.nodes):
-        source = _same_as(node) or _untransposed(node) or _with_bias(node)
+        source = _identity_source(node) or _untransposed(node) or _fuse_bias(node)
         if source is not None:
             source.meta.setdefault("val", node.meta["val"])
             node.replace_all_uses_with(source)
@@ -56,26 +58,27 @@ class _View:
 
 
 class Descent:
-    """A step of plain SGD, to be bound to parameters. Made of a graph (x, *targets, *parameters) -> (kept,
-    *gradients), which it takes over; ``parameters``: an example of them.
+    """A traced step with the plain SGD update fused in, to be bound to parameters with :meth:`bind`.
+
+    It consumes a graph (x, *targets, *parameters) -> (kept, *gradients). ``parameters`` are example tensors.
     """
 
     def __init__(self, graph: fx.GraphModule, parameters: Sequence[Tensor]) -> None:
-        self._own = _parameters_first(graph, len(parameters))
-        self._views = _hoist_views(graph, self._own)
-        _update_in_place(graph, self._own, [*self._own, *self._views], parameters)
+        self._parameters = _parameters_first(graph, len(parameters))
+        self._views = _hoist_views(graph, self._parameters)
+        _update_in_place(graph, self._parameters, [*self._parameters, *self._views], parameters)
         self._function = replayable(graph)
 
     def bind(self, parameters: Sequence[Tensor], lr: float) -> Callable[..., Tensor]:
-        """(x, *targets) -> kept, which changes ``parameters`` in place by -``lr`` times their gradients."""
-        values = dict(zip(self._own, parameters, strict=True))
+        """Return the step (x, *targets) -> kept, which updates ``parameters`` in place at rate ``lr``."""
+        values = dict(zip(self._parameters, parameters, strict=True))
         for place, view in self._views.items():
             values[place] = view.target(values[view.source], *view.args)
         return partial(self._function, -lr, *values.values())
 
 
 def _parameters_first(graph: fx.GraphModule, count: int) -> list[fx.Node]:
-    """Moves the last ``count`` arguments to the front, behind a new one for -lr; gives their new places."""
+    """Move the last ``count`` placeholders to the front, after a new one for -lr, and return them."""
     nodes = graph.graph
     places = [node for node in nodes.nodes if node.op == "placeholder"]
     moved = []
@@ -89,7 +92,7 @@ def _parameters_first(graph: fx.GraphModule, count: int) -> list[fx.Node]:
 
 
 def _hoist_views(graph: fx.GraphModule, parameters: Sequence[fx.Node]) -> dict[fx.Node, _View]:
-    """Makes arguments, behind the parameters, of their views: they are the same in every step."""
+    """Turn views of parameters into graph inputs, because they are the same in every step."""
     nodes = graph.graph
     hoisted: dict[fx.Node, _View] = {}
     last = parameters[-1]
@@ -110,7 +113,7 @@ def _hoist_views(graph: fx.GraphModule, parameters: Sequence[fx.Node]) -> dict[f
 def _update_in_place(
     graph: fx.GraphModule, own: Sequence[fx.Node], changing: Sequence[fx.Node], parameters: Sequence[Tensor]
 ) -> None:
-    """Ends the graph with updates, not gradients; ``changing``: arguments whose memory is the parameters'."""
+    """Replace the gradient outputs with in-place SGD updates. ``changing`` inputs alias the parameters."""
     nodes = graph.graph
     minus_lr, output = next(iter(nodes.nodes)), next(iter(reversed(nodes.nodes)))
     kept, *grads = output.args[0]
@@ -118,12 +121,12 @@ def _update_in_place(
         # A gradient that is (part of) a parameter would change with it.
         moved = [moving for moving in zip(own, grads, parameters, strict=True) if moving[1] is not None]
         grads = [
-            nodes.call_function(_aten.clone.default, (grad,)) if _memory_of(grad) in changing else grad
+            nodes.call_function(_aten.clone.default, (grad,)) if _alias_root(grad) in changing else grad
             for _, grad, _ in moved
         ]
         for (place, _, example), grad in zip(moved, grads, strict=True):
             joins = grads.count(grad) == 1 and example.is_contiguous()
-            factors = _factors(grad, changing) if joins else None
+            factors = _fusable_factors(grad, changing) if joins else None
             update = _aten.add_.Tensor if factors is None else _aten.baddbmm_.default
             nodes.call_function(update, (place, *(factors or (grad,))), {"alpha": minus_lr})
     output.args = (kept,)
@@ -133,18 +136,19 @@ def _update_in_place(
             nodes.erase_node(grad)
 
 
-def _factors(grad: fx.Node, changing: Sequence[fx.Node]) -> tuple[fx.Node, ...] | None:
-    """A and B where ``grad`` is the product A B and nothing else reads it, unless they are parameters: those
-    may have changed when the product is taken.
+def _fusable_factors(grad: fx.Node, changing: Sequence[fx.Node]) -> tuple[fx.Node, ...] | None:
+    """Return A and B if ``grad`` is a product A B that can be fused into the update, otherwise None.
+
+    The product must have no other user, and neither factor may alias a parameter that the update changes.
     """
     if grad.target is not _aten.bmm.default or len(grad.users) > 1:
         return None
     factors = tuple(arg for arg in grad.args if isinstance(arg, fx.Node))
-    return None if any(_memory_of(factor) in changing for factor in factors) else factors
+    return None if any(_alias_root(factor) in changing for factor in factors) else factors
 
 
-def _memory_of(node: fx.Node) -> fx.Node:
-    """The node whose memory this one may share, as views and operations in place do."""
+def _alias_root(node: fx.Node) -> fx.Node:
+    """Follow views and in-place operations back to the node that owns the memory."""
     while node.op == "call_function" and node.args and isinstance(node.args[0], fx.Node):
         if node.target is not operator.getitem:
             assert isinstance(node.target, OpOverload)
@@ -155,7 +159,7 @@ def _memory_of(node: fx.Node) -> fx.Node:
 
 
 def replayable(graph: fx.GraphModule) -> Callable[..., Any]:
-    """The graph as a function, each operation bound to its cheapest callable."""
+    """Compile the graph into a function, with each operation bound to its cheapest callable."""
     for node in graph.graph.nodes:
         # A scalar operand would take another overload of the Python binding, with other type promotion.
         if not any(isinstance(operand, float) for operand in node.args[:2]):
@@ -167,13 +171,13 @@ def replayable(graph: fx.GraphModule) -> Callable[..., Any]:
 
 
 def _shape(node: fx.Node) -> torch.Size | None:
-    """The shape of the tensor that make_fx saw there."""
+    """Return the shape that make_fx recorded for a node, or None if its value is not a tensor."""
     value = node.meta.get("val")
     return value.shape if isinstance(value, Tensor) else None
 
 
-def _same_as(node: fx.Node) -> fx.Node | None:
-    """The node whose value this one repeats, if it does."""
+def _identity_source(node: fx.Node) -> fx.Node | None:
+    """Return the earlier node with the same value if ``node`` is a no-op, otherwise None."""
     source = node.args[0] if node.op == "call_function" and node.args else None
     if not isinstance(source, fx.Node):
         return None
@@ -188,7 +192,7 @@ def _same_as(node: fx.Node) -> fx.Node | None:
 
 
 def _transposed(node: fx.Node) -> fx.Node | None:
-    """The matrices that ``node`` is the transpose of, if it is one of (B, rows, columns)."""
+    """Return the input of ``node`` if it is a transpose of batched matrices, otherwise None."""
     if node.target is _aten.transpose.int and set(node.args[1:]) in ({1, 2}, {-1, -2}):
         assert isinstance(node.args[0], fx.Node)
         return node.args[0]
@@ -196,7 +200,7 @@ def _transposed(node: fx.Node) -> fx.Node | None:
 
 
 def _untransposed(node: fx.Node) -> fx.Node | None:
-    """(A' B)' as B' A: autograd forms a weight's gradient transposed, and every later pass would stride."""
+    """Rewrite (A' B)' as B' A, which makes a weight's gradient contiguous. Return None for other nodes."""
     product = _transposed(node)
     if product is None or product.target is not _aten.bmm.default or len(product.users) > 1:
         return None
@@ -211,8 +215,8 @@ def _untransposed(node: fx.Node) -> fx.Node | None:
         return node.graph.call_function(_aten.bmm.default, (turned, first))
 
 
-def _with_bias(node: fx.Node) -> fx.Node | None:
-    """bias + A B as one operation, where the bias (B, 1, columns) does not enlarge the product."""
+def _fuse_bias(node: fx.Node) -> fx.Node | None:
+    """Rewrite bias + A B as one baddbmm if the shapes allow it. Return None for other nodes."""
     if node.target is not _aten.add.Tensor or len(node.args) != 2 or node.kwargs:
         return None
     bias, product = node.args

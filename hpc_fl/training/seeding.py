@@ -13,7 +13,7 @@ from hpc_fl.rng import columns_of
 
 
 class Stream(IntEnum):
-    """What a random stream is for; part of its key."""
+    """The purpose of a random stream, which is part of its key."""
 
     MODEL = 1
     PARTITION = 2

@@ -1,4 +1,4 @@
-"""Gradients whose noise fades as a party comes near to its optimum.
+"""Stochastic variance-reduced gradient (SVRG) for local steps.
 
 Johnson, Zhang: Accelerating Stochastic Gradient Descent using Predictive Variance Reduction, NeurIPS 2013.
 With x the values that the party received and B a batch, local steps follow
@@ -15,28 +15,30 @@ from hpc_fl.flat import FlatModel
 
 
 class VarianceReduced:
-    """A backward pass as ``backward`` is one, for a party whose samples are ``x`` and ``y``, at the values
-    that ``model`` has now; ``batch``: so many samples fit into one pass. Memory: 12n bytes.
+    """Wraps a ``backward`` pass so that it produces SVRG gradients, using 12n more bytes.
+
+    The constructor takes the model's current values as the anchor, and computes the full gradient there over
+    the party's samples ``x`` and ``y``, in chunks of ``batch``.
     """
 
     def __init__(
         self, model: FlatModel, backward: Callable[[Tensor, Tensor], Tensor], x: Tensor, y: Tensor, batch: int
     ) -> None:
         self._model, self._backward = model, backward
-        self._anchor, self._whole = model.params.clone(), torch.zeros_like(model.params)
+        self._anchor, self._full_gradient = model.params.clone(), torch.zeros_like(model.params)
         for first in range(0, len(x), batch):
             part = slice(first, first + batch)
             backward(x[part], y[part])
-            self._whole.add_(model.collect_grads(), alpha=len(x[part]) / len(x))
+            self._full_gradient.add_(model.collect_grads(), alpha=len(x[part]) / len(x))
 
     def __call__(self, x: Tensor, y: Tensor) -> Tensor:
-        """The loss of a batch; leaves the corrected gradients in the parameters."""
+        """Return a batch's loss, and leave the variance-reduced gradients in the parameters' ``.grad``."""
         model = self._model
         now = model.params.clone()
-        self._move(self._anchor)
+        self._load_params(self._anchor)
         self._backward(x, y)
-        correction = self._whole - model.collect_grads()
-        self._move(now)
+        correction = self._full_gradient - model.collect_grads()
+        self._load_params(now)
         loss = self._backward(x, y)
         for segment, parameter in zip(model.segments, model.parameters, strict=True):
             if parameter.grad is not None:
@@ -44,6 +46,6 @@ class VarianceReduced:
         return loss
 
     @torch.no_grad()
-    def _move(self, params: Tensor) -> None:
+    def _load_params(self, params: Tensor) -> None:
         self._model.params.copy_(params)
         self._model.publish()

@@ -1,4 +1,4 @@
-"""How well a table's targets are foretold, in the words of its people: from sums that ranks add up."""
+"""Metrics for a table's target columns (AUROC, RMSE, R^2), computed from sums that ranks add up."""
 
 from __future__ import annotations
 
@@ -19,8 +19,12 @@ Sums = NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Target:
-    """``positive``: what the second of its two classes is called; else it is a number, which was divided by
-    ``unit``.
+    """A target column of a table.
+
+    Attributes:
+        name: The column's name.
+        positive: The name of the positive class of a binary target, or "" for a numeric target.
+        unit: The scale by which a numeric target was divided.
     """
 
     name: str
@@ -29,8 +33,9 @@ class Target:
 
 
 def sums_of(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]:
-    """Of each target what the record is made of, for n samples: outputs (n, 2) for two classes alone, else
-    (n, targets).
+    """Return each target's sufficient statistics for :func:`record_of`, which can be summed over ranks.
+
+    ``outputs`` has shape (n, 2) for a single binary target, and otherwise (n, targets).
     """
     if not targets:
         return []
@@ -47,12 +52,12 @@ def sums_of(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]
 
 
 def record_of(targets: Sequence[Target], sums: Sequence[Sums]) -> dict[str, Any]:
-    """The keys of a metrics record; of several targets by their names."""
-    found = {target.name: _of(target, one) for target, one in zip(targets, sums, strict=True)}
+    """Return a record's metrics from :func:`sums_of`, under ``by_target`` if there are several targets."""
+    found = {target.name: _metrics(target, one) for target, one in zip(targets, sums, strict=True)}
     return {"by_target": found} if len(found) > 1 else next(iter(found.values()), {})
 
 
-def _of(target: Target, sums: Sums) -> dict[str, Any]:
+def _metrics(target: Target, sums: Sums) -> dict[str, Any]:
     if target.positive:
         return scores(sums) | {"positive": target.positive}
     count, total, squares, errors = sums.tolist()

@@ -13,13 +13,16 @@ from hpc_fl.training.optim import OptimizerSpec
 
 
 def standing(work: LocalWork) -> LocalWork:
-    """One pass over a party's samples in which nothing moves: for the executor of :class:`WholeGradients`."""
+    """Return ``work`` changed to one epoch at learning rate 0, as :class:`WholeGradients` needs it."""
     steps = replace(work.steps, epochs=1, steps=None, drop_last=False, each=None)
     return replace(work, steps=steps, optimizer=OptimizerSpec("SGD", {"lr": 0.0}), clip_norm=None)
 
 
 class WholeGradients(StepHook):
-    """``executor``: for :func:`standing` work. ``samples``: how many each party has."""
+    """Computes each party's full gradient by accumulating its batch gradients over one epoch.
+
+    ``executor`` must run :func:`standing` work, and ``samples`` holds every party's sample count.
+    """
 
     def __init__(self, executor: Executor, work: LocalWork, samples: NDArray[np.int64]) -> None:
         self._executor, self._work, self._samples = executor, work, samples
@@ -27,7 +30,7 @@ class WholeGradients(StepHook):
         self._seen: dict[int, int] = {}
 
     def __call__(self, party_ids: Sequence[int], received: Received, round_: int) -> dict[int, Tensor]:
-        """By party, the mean gradient over its batches, weighed by their samples, (trainable,)."""
+        """Return each party's mean gradient (trainable,) over all its samples at ``received``."""
         self._sums, self._seen = {}, dict.fromkeys(party_ids, 0)
         for _ in self._executor.train(party_ids, received, round_, self):
             pass

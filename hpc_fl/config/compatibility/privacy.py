@@ -50,7 +50,7 @@ def check_secure_cohort_size(config: RunSchema) -> Iterator[str]:
         yield (
             f"exchange.transforms: got noise with exchange.secure and cohort.rate: "
             f"{config.cohort.options()['rate']:g} of {config.parties} parties. A round with fewer than "
-            f"{_FEWEST_IN_A_SUM} parties is skipped, which reveals their number, and that is more likely "
+            f"{_FEWEST_IN_A_SUM} parties is too small for a secure sum, and that is more likely "
             "than privacy.delta. Use more parties or a higher rate."
         )
 

@@ -1,4 +1,4 @@
-"""Configuration: what is written comes back; what is wrong is named with what is right."""
+"""Loading and validating configurations: round trips, overrides and error messages."""
 
 import json
 from collections.abc import Iterator
@@ -123,7 +123,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("overrides", "says"), MISTAKES, ids=lambda value: "-".join(value)[:40])
-def test_a_mistake_is_named_with_what_is_allowed(overrides: list[str], says: list[str]) -> None:
+def test_error_names_the_key_and_the_allowed_values(overrides: list[str], says: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
         load_config(None, overrides)
     message = str(caught.value)
@@ -139,7 +139,7 @@ def test_every_mistake_is_one_line() -> None:
 @pytest.mark.parametrize(
     ("text", "says"), [("a: [", "not YAML"), ("- 1", "expected keys"), ("rounds", "expected keys")]
 )
-def test_a_file_that_is_no_configuration_is_refused(tmp_path: Path, text: str, says: str) -> None:
+def test_invalid_yaml_file_is_rejected(tmp_path: Path, text: str, says: str) -> None:
     path = tmp_path / "run.yaml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=says):
@@ -181,7 +181,7 @@ def settings_of(tree: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, s
             yield f"{prefix}{key}", json.dumps(value)
 
 
-def test_the_tuned_values_of_the_example_stay_with_it() -> None:
+def test_tuned_digits_values_apply_only_to_the_digits_example() -> None:
     tuned = load_config().training.optimizer
     assert load_config(None, ["training.optimizer.lr=0.2"]).training.optimizer.options() == {
         **tuned.options(),
@@ -194,7 +194,7 @@ NUMBERS = ["1e-4", "1E-4", "1e+2", "2.5e3", ".5e-3", "-3e2", "1e05"]
 
 
 @pytest.mark.parametrize("text", NUMBERS)
-def test_a_number_is_one_without_a_dot_too(text: str, tmp_path: Path) -> None:
+def test_exponent_without_a_dot_is_parsed_as_a_number(text: str, tmp_path: Path) -> None:
     path = tmp_path / "run.yaml"
     path.write_text(
         f"model: {{name: 'mine:net', args: {{a: {text}, deep: [{{b: {text}}}], tag: '{text}'}}}}\n"
@@ -218,12 +218,12 @@ def test_names_may_look_like_numbers() -> None:
 
 
 @pytest.mark.parametrize("text", ["70e20ab76", "1e5-try", "2.5e3x", "1e-4.csv", "-3e2_"])
-def test_what_only_begins_as_a_number_is_text(text: str) -> None:
+def test_value_with_a_numeric_prefix_stays_text(text: str) -> None:
     assert read_value(f"a: {text}") == {"a": text}
 
 
 @pytest.mark.parametrize("name", ["vertical", "features"])
-def test_a_table_divided_by_columns_is_no_sites_own(name: str) -> None:
+def test_column_partition_is_rejected_for_local_data(name: str) -> None:
     with pytest.raises(
         ConfigError, match=f"^partition: got '{name}' with data.local: true; expected vertical"
     ):
@@ -233,13 +233,13 @@ def test_a_table_divided_by_columns_is_no_sites_own(name: str) -> None:
 @pytest.mark.parametrize(
     "exchange", [{"codec": "topk"}, {"transforms": [{"name": "adaptive_clip"}]}, {"collective": "allgather"}]
 )
-def test_what_activations_cannot_take_is_refused(exchange: Any) -> None:
+def test_vertical_mode_rejects_settings_that_activations_do_not_support(exchange: Any) -> None:
     with pytest.raises(ConfigError, match=r"exchange.*: got .* with partition: vertical"):
         make_config({"partition": "vertical", "model": "logistic", "exchange": exchange})
 
 
 @pytest.mark.parametrize(("key", "given"), [("solver", {"name": "cocoa", "l2": 0.1}), ("stragglers", 0.5)])
-def test_only_activations_travel_between_columns(key: str, given: Any) -> None:
+def test_vertical_mode_rejects_unsupported_training_options(key: str, given: Any) -> None:
     with pytest.raises(ConfigError, match=f"training.{key}: got .* with partition: vertical"):
         make_config({"partition": "vertical", "model": "logistic", "training": {key: given}})
 
@@ -250,7 +250,7 @@ def named(field: str, section: type[BaseModel] = Config) -> dict[str, type[Named
     return {name_of(one): one for one in found if issubclass(one, Named) and not issubclass(one, Custom)}
 
 
-def test_every_named_component_is_there() -> None:
+def test_every_named_component_has_an_implementation() -> None:
     from hpc_fl import assemble, data, models, topology
     from hpc_fl.compression.registry import CODECS
     from hpc_fl.gossip import MIXERS
@@ -297,7 +297,9 @@ ON_BY_DEFAULT = {
 
 
 @pytest.mark.parametrize(("codec", "usual"), ON_BY_DEFAULT.items())
-def test_feedback_and_collective_are_what_the_codec_needs(codec: str, usual: tuple[bool | None, str]) -> None:
+def test_error_feedback_and_collective_default_to_what_the_codec_needs(
+    codec: str, usual: tuple[bool | None, str]
+) -> None:
     exchange = load_config(None, [f"exchange.codec={codec}"]).exchange
     assert (exchange.keeps, exchange.carrier) == usual
     again = load_config(None, [f"exchange.codec={codec}", "exchange.error_feedback=null"]).exchange
@@ -305,7 +307,7 @@ def test_feedback_and_collective_are_what_the_codec_needs(codec: str, usual: tup
 
 
 @pytest.mark.parametrize("codec", ON_BY_DEFAULT)
-def test_what_the_configuration_says_of_a_codec_is_true(codec: str) -> None:
+def test_codec_specification_matches_the_built_codec(codec: str) -> None:
     import torch
 
     from hpc_fl import assemble

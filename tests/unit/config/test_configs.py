@@ -16,12 +16,12 @@ def needs_files(config: Config) -> bool:
     return "root" in config.data.options()
 
 
-def test_there_are_configurations() -> None:
+def test_example_configurations_exist() -> None:
     assert FILES, f"no *.yaml in {FOLDER}"
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_valid_and_read_back_equal(path: Path, tmp_path: Path) -> None:
+def test_example_configuration_is_valid_and_survives_a_round_trip(path: Path, tmp_path: Path) -> None:
     config = load_config(path)
     resolved = tmp_path / "config.yaml"
     resolved.write_text(dump_config(config))

@@ -1,4 +1,4 @@
-"""Texts as samples for language models: nothing is lost, nothing is learned twice, sites fit together."""
+"""Text data for language models: every token is a target once, and sites must agree on the tokenizer."""
 
 import sys
 from math import log
@@ -98,9 +98,7 @@ def test_files_are_read_as_people_save_them(tmp_path: Path, cache: Path) -> None
     assert {path: path.stat().st_mtime_ns for path in cache.iterdir()} == kept  # encoded once
 
 
-def test_where_nothing_can_be_kept_texts_are_read_all_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_texts_load_without_a_writable_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     kept = learned(text().test)
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
@@ -112,11 +110,11 @@ def test_where_nothing_can_be_kept_texts_are_read_all_the_same(
     [
         ({"a": "one file"}, "a.txt: no document .* give more files, or others in data.test"),
         ({"a": "", "b": ""}, "no document with text"),
-        ({"a": b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 9, "b": "text"}, "a.txt is no text"),
+        ({"a": b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 9, "b": "text"}, "a.txt is not text"),
         ({"a": b"\x1f\x8b\x08" + bytes(99), "b": "text"}, "a.txt is packed"),
     ],
 )
-def test_what_cannot_be_learned_from_is_named(
+def test_unusable_files_are_named_in_the_error(
     texts: dict[str, str | bytes], problem: str, tmp_path: Path
 ) -> None:
     with pytest.raises(DataError, match=problem):
@@ -126,8 +124,8 @@ def test_what_cannot_be_learned_from_is_named(
 @pytest.mark.parametrize(
     ("section", "problem"),
     [
-        ({"test": "x"}, "expected train"),
-        ({"train": "x", "test": "y", "holdout": 0.1}, "no holdout"),
+        ({"test": "x"}, "need train files"),
+        ({"train": "x", "test": "y", "holdout": 0.1}, "exclude holdout"),
         ({"length": 8, "stride": 9}, "expected at most 8"),
     ],
 )
@@ -148,12 +146,12 @@ def tokenizer(folder: Path, *words: str) -> str:
     return str(folder)
 
 
-def test_a_tokenizer_of_hugging_face(tmp_path: Path) -> None:
+def test_a_hugging_face_tokenizer_encodes_the_documents(tmp_path: Path) -> None:
     texts = write(tmp_path / "own", a="to be or not to be", b="to be")
     data = text(texts, tokenizer=tokenizer(tmp_path / "words", "to", "be", "or"), length=8, holdout=0.3)
     assert data.classes == 4
     assert data.train.rows(np.array([0]))[1][0, :5].tolist() == [2, 3, 0, 1, 2]
-    with pytest.raises(DataError, match=r"data.tokenizer: .*own cannot be had .*tokenizer.json"):
+    with pytest.raises(DataError, match=r"data.tokenizer: .*own cannot be loaded .*tokenizer.json"):
         text(tokenizer=str(tmp_path / "own"))
 
 
@@ -191,7 +189,7 @@ def test_each_site_learns_from_its_own_corpus(tmp_path: Path) -> None:
         )
 
 
-def test_the_loss_of_a_text_in_bits_per_byte(tmp_path: Path) -> None:
+def test_the_loss_is_also_reported_in_bits_per_byte(tmp_path: Path) -> None:
     own, other = write(tmp_path / "own", a="to be or not " * 9), write(tmp_path / "other", b="to be or not")
     words = tokenizer(tmp_path / "words", "to", "be", "or")
     section = {"train": own, "test": other, "tokenizer": words}

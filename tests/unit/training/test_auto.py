@@ -1,4 +1,4 @@
-"""The automatic choice of executor: measured when worth it, alike on all ranks, kept for the next run."""
+"""The automatic choice of executor: measured only if worthwhile, equal on all ranks, and cached."""
 
 import json
 from collections.abc import Iterator
@@ -64,13 +64,13 @@ def test_many_small_models_are_trained_together() -> None:
 
 
 @pytest.mark.parametrize("running", [True, False])
-def test_a_model_that_cannot_be_batched_is_looped_and_said_why(running: bool) -> None:
+def test_unbatchable_model_gets_the_loop_with_a_reason(running: bool) -> None:
     choice = choose(nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4, track_running_stats=running)), solo())
     assert choice.name == "loop"
     assert "BatchNorm" in choice.reason
 
 
-def test_the_choice_is_kept_for_the_next_run_of_the_same(
+def test_choice_is_cached_for_an_identical_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     first = choose(nn.Linear(6, 4), solo())
@@ -87,7 +87,7 @@ def test_the_choice_is_kept_for_the_next_run_of_the_same(
         choose(nn.Linear(6, 4), solo(), parties=21)
 
 
-def test_a_kept_choice_gives_way_where_the_users_code_has_changed() -> None:
+def test_cached_choice_is_dropped_when_the_users_code_changes() -> None:
     class Mine(nn.Linear):
         centred = False
 
@@ -127,7 +127,7 @@ def test_all_ranks_choose_alike_even_one_without_parties() -> None:
 def test_one_thread_is_taken_where_it_is_enough_on_every_rank() -> None:
     def rank(transport: Transport, slower: float) -> int | None:
         torch.set_num_threads(2)
-        threads = auto._Threads(transport, 2, sparing=True)
+        threads = auto._ThreadTrial(transport, 2, sparing=True)
         seconds, enough = threads.fewest(
             lambda: slower if transport.rank == 0 and torch.get_num_threads() == 1 else 1.0
         )
@@ -141,7 +141,7 @@ def test_one_thread_is_taken_where_it_is_enough_on_every_rank() -> None:
 
 @pytest.mark.usefixtures("two_threads")
 @pytest.mark.parametrize("enough", [1, None])
-def test_a_resumed_run_goes_on_with_the_threads_that_were_enough(
+def test_resumed_run_keeps_the_chosen_thread_count(
     enough: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)

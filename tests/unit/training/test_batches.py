@@ -1,4 +1,4 @@
-"""Orders and batches: every sample once an epoch, whoever else is planned."""
+"""Batch plans: each sample once per epoch, independently of the other parties."""
 
 import numpy as np
 from hypothesis import given
@@ -54,9 +54,7 @@ def test_no_batch_is_smaller_than_the_smallest(
 
 
 @given(COUNTS, st.integers(1, 9), st.integers(1, 20))
-def test_so_many_steps_are_taken_over_as_many_epochs_as_needed(
-    counts: list[int], batch: int, steps: int
-) -> None:
+def test_fixed_step_count_spans_as_many_epochs_as_needed(counts: list[int], batch: int, steps: int) -> None:
     plan = plan_batches(LocalSteps(batch, steps=steps), np.array(counts), range(len(counts)), 0, 0)
     for party, count in enumerate(counts):
         batches = seen(plan.rows[:, party], plan.sizes[:, party])
@@ -83,7 +81,7 @@ def test_the_weights_of_a_batch_make_its_mean(counts: list[int], batch: int) -> 
     np.testing.assert_allclose(plan.weights.sum(2), plan.sizes > 0, rtol=1e-6)
 
 
-def test_the_whole_of_the_data_is_one_batch() -> None:
+def test_batch_size_none_gives_one_full_batch() -> None:
     plan = plan_batches(LocalSteps(None, 2), np.array([3, 7]), [0, 1], 0, 0)
     assert plan.sizes.tolist() == [[3, 7], [3, 7]]
 

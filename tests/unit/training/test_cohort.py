@@ -1,4 +1,4 @@
-"""Cohorts: the same everywhere, and drawn as said."""
+"""Cohort samplers are deterministic and have the stated distributions."""
 
 import numpy as np
 import pytest
@@ -7,7 +7,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.training.cohort import Drawn, Listed
 
 
-def test_everybody() -> None:
+def test_full_cohort_contains_every_party() -> None:
     assert Listed([range(3)])(7) == (0, 1, 2)
 
 
@@ -28,7 +28,7 @@ def test_uniform_draws_are_uniform() -> None:
     assert abs(times - 1200).max() < 145
 
 
-def test_of_many_parties_each_is_drawn_as_often_and_half_of_them_can_be() -> None:
+def test_sampling_from_many_parties_is_uniform_up_to_half_of_them() -> None:
     many = 1_000_000
     cohorts = [Drawn(many, 1000, seed=3)(r) for r in range(200)]
     assert all(len(set(ids)) == 1000 and list(ids) == sorted(ids) for ids in cohorts)
@@ -51,7 +51,7 @@ def test_all_that_can_be_drawn_are_drawn() -> None:
     assert Drawn(4, 4, 0)(0) == (0, 1, 2, 3)
 
 
-def test_more_than_there_are_is_refused() -> None:
+def test_cohort_larger_than_the_eligible_parties_is_rejected() -> None:
     with pytest.raises(ConfigError, match="only 3 of 4"):
         Drawn(4, 4, 0, np.array([1, 2, 0, 5]))
 

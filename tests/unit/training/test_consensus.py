@@ -1,4 +1,4 @@
-"""The laws of evaluating own models over threads."""
+"""Properties of the consensus evaluation in gossip runs, on thread ranks."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ from hpc_fl.comm.transport import Transport
 @pytest.mark.parametrize("size", [1, 5])  # 2 to 4: under mpirun, tests/system/test_mpirun.py
 @pytest.mark.parametrize("case", consensus_laws.CASES.values(), ids=consensus_laws.CASES)
 @pytest.mark.parametrize("law", consensus_laws.LAWS)
-def test_law(
+def test_consensus_evaluation_property(
     law: Callable[[Transport, consensus_laws.Case], None], case: consensus_laws.Case, size: int
 ) -> None:
     run_ranks(size, lambda transport: law(transport, case))

@@ -1,4 +1,4 @@
-"""Local work: what one party computes, however it is computed and whoever is beside it."""
+"""Local training gives the same result under every executor and in any group of parties."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -274,7 +274,7 @@ def test_both_executors_call_the_hook_alike() -> None:
         torch.testing.assert_close(loop.way[party], update, rtol=1e-4, atol=1e-6)
 
 
-def test_dropout_does_not_depend_on_the_company() -> None:
+def test_dropout_masks_do_not_depend_on_the_other_parties() -> None:
     torch.manual_seed(0)
     flat = FlatModel(nn.Sequential(nn.Linear(6, 16), nn.Dropout(0.5), nn.Linear(16, 4)))
     store, job = store_of(), work()
@@ -299,7 +299,7 @@ def test_local_buffers_stay_with_their_party() -> None:
     assert (flat.module[1].running_mean == 0).all(), "party 11 has never trained: the initial ones"  # type: ignore[index]
 
 
-def test_half_precision_trains_with_its_master() -> None:
+def test_half_precision_trains_with_float32_master_weights() -> None:
     torch.manual_seed(0)
     module = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 4)).to(torch.bfloat16)
     flat = FlatModel(module)
@@ -317,7 +317,7 @@ def test_half_precision_trains_with_its_master() -> None:
         (nn.Linear(6, 4).to(torch.bfloat16), "float32"),
     ],
 )
-def test_what_cannot_be_batched_is_refused(module: nn.Module, message: str) -> None:
+def test_vmap_rejects_unbatchable_models(module: nn.Module, message: str) -> None:
     with pytest.raises(ModelError, match=message):
         VmapExecutor(FlatModel(module), store_of(), work())
 
@@ -356,7 +356,7 @@ def test_widths_idle_at_most_a_third() -> None:
     assert len({width_of(p) for p in range(1, 129)}) <= 14
 
 
-def test_clipping_scales_only_what_is_longer() -> None:
+def test_clipping_scales_only_gradients_above_the_norm() -> None:
     rows = torch.tensor([[3.0, 4.0], [0.3, 0.4], [0.0, 0.0]])
     clip_rows_(rows, 1.0)
     torch.testing.assert_close(rows, torch.tensor([[0.6, 0.8], [0.3, 0.4], [0.0, 0.0]]))
@@ -454,7 +454,7 @@ class Branches(nn.Module):
 
 @pytest.mark.parametrize("name", ["sgd", "momentum", "adam"])
 @pytest.mark.parametrize(("kind", "skips"), [("loop", True), ("vmap", False)])
-def test_what_has_no_gradient_does_not_move(kind: str, skips: bool, name: str) -> None:
+def test_parameter_without_a_gradient_does_not_change(kind: str, skips: bool, name: str) -> None:
     """As in plain torch, whose optimisers pass it by: when gradients are clipped or a hook sees them, too."""
     store, module = store_of(), Branches(skips=skips)
     job = work(OPTIMIZERS[name], clip_norm=1e6 if name == "momentum" else None)

@@ -30,7 +30,7 @@ def four_threads() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-def test_with_one_thread_it_is_the_loop(tmp_path: Path) -> None:
+def test_hogwild_with_one_thread_equals_the_loop(tmp_path: Path) -> None:
     training = {"epochs": 2, "batch_size": 8, "clip_norm": 0.5}
     loop = run(solo(), tmp_path / "loop", training={**training, "executor": "loop"})
     torch.set_num_threads(1)
@@ -76,7 +76,7 @@ def test_an_error_in_a_thread_is_raised() -> None:
         ({"parallel": {"stages": 2}}, r"parallel\.stages"),
     ],
 )
-def test_what_is_more_than_an_addition_is_refused(changes: dict[str, Any], line: str) -> None:
+def test_hogwild_rejects_anything_but_plain_sgd(changes: dict[str, Any], line: str) -> None:
     training = {"executor": "hogwild", **changes.pop("training", {})}
     with pytest.raises(ConfigError, match=line):
         make_config({"training": training, **changes})

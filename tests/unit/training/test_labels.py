@@ -1,4 +1,4 @@
-"""Labels that do not count (-100), several labels a sample, and labels that are not allowed."""
+"""Ignored labels (-100), multi-label targets and invalid labels."""
 
 from pathlib import Path
 from typing import Any
@@ -111,9 +111,7 @@ def test_parties_weigh_by_the_labels_that_count(tmp_path: Path) -> None:
     assert result.accuracy == pytest.approx(float((outputs.argmax(-1) == targets)[counted].float().mean()))
 
 
-def test_with_a_loss_of_ones_own_accuracy_leaves_padding_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_accuracy_ignores_padding_with_a_custom_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def smoothed(outputs: Tensor, targets: Tensor) -> Tensor:
         losses = nn.functional.cross_entropy(
             outputs.mT, targets, reduction="none", label_smoothing=0.1, ignore_index=-100
@@ -149,7 +147,7 @@ def several(dtype: str = "int64", n: int = 30, seed: int = 0) -> tuple[np.ndarra
 
 @pytest.mark.parametrize("kind", ["loop", "vmap"])
 @pytest.mark.parametrize("dtype", ["int64", "bool", "float32"])
-def test_several_labels_a_sample(kind: str, dtype: str, tmp_path: Path) -> None:
+def test_multi_label_targets_are_trained_and_scored(kind: str, dtype: str, tmp_path: Path) -> None:
     (x, y), (x_test, y_test) = several(dtype), several(dtype, 20, 1)
     np.savez(tmp_path / "mine.npz", x=x, y=y, x_test=x_test, y_test=y_test)
     training = {"loss": "bce", "executor": kind, "optimizer": {"lr": 0.5}, "batch_size": 7, "epochs": 3}
@@ -176,7 +174,7 @@ def test_several_labels_a_sample(kind: str, dtype: str, tmp_path: Path) -> None:
     assert result.outcome.scores.f1 == pytest.approx(f1)
 
 
-def test_what_is_no_label_is_refused(tmp_path: Path) -> None:
+def test_invalid_labels_are_rejected(tmp_path: Path) -> None:
     x, y = several("float32")
     y[3, 1] = 2.0
     training = {"loss": "bce"}

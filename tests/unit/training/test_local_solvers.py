@@ -70,10 +70,10 @@ def test_admm_finds_the_lasso(l1: float, cohort: Any, tmp_path: Path) -> None:
     assert ((found == 0) == (expected == 0)).all()
 
 
-def test_lbfgs_is_refused_where_it_cannot_be(tmp_path: Path) -> None:
+def test_lbfgs_is_rejected_with_incompatible_settings(tmp_path: Path) -> None:
     for training, line in (
         ({"executor": "vmap"}, "matrices separately"),
-        ({"keep_optimizer": True}, "of one batch"),
+        ({"keep_optimizer": True}, "valid for one batch only"),
     ):
         with pytest.raises(ConfigError, match=line):
             solved(tmp_path, training={"optimizer": LBFGS, **training})
@@ -200,7 +200,7 @@ def deep() -> nn.Module:
     return nn.Sequential(nn.Linear(10, 3), nn.ReLU(), nn.Linear(3, 1))
 
 
-def test_dual_steps_must_add_up() -> None:
+def test_cocoa_rejects_settings_that_alter_its_steps() -> None:
     solver = {"training": {"solver": {"name": "cocoa", "l2": 0.1}}, "model": "logistic"}
     for wrong in ({"strategy": "fedavgm"}, {"exchange": {"codec": "topk"}}):
         with pytest.raises(ConfigError, match="must be added up"):

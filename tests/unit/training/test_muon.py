@@ -109,7 +109,7 @@ def test_hidden_matrices_of_gpt2() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["diloco", "scaffold"])
-def test_a_resumed_run_has_the_same_bits(strategy: str, tmp_path: Path) -> None:
+def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     training = {"epochs": 1, "batch_size": 8, "optimizer": MUON, "keep_optimizer": True, "executor": "auto"}
     changes: dict[str, Any] = {"strategy": strategy, "training": training, "model": MODEL}
     whole = run(solo(), tmp_path / "whole", rounds=4, **changes)
@@ -123,7 +123,7 @@ def test_a_resumed_run_has_the_same_bits(strategy: str, tmp_path: Path) -> None:
     assert f"{format_bytes(4 * 6 * numbers)} for 6 parties" in line
 
 
-def test_the_layers_of_a_party_on_two_ranks(tmp_path: Path) -> None:
+def test_muon_trains_a_party_that_is_split_over_two_ranks(tmp_path: Path) -> None:
     """One of them has no hidden matrix."""
     training = {"epochs": 1, "batch_size": 10, "optimizer": MUON, "clip_norm": 1.0, "keep_optimizer": True}
     changes: dict[str, Any] = {**ONE, "rounds": 2, "training": training}
@@ -170,15 +170,17 @@ def test_a_script_steps_saves_and_loads_both() -> None:
         ({"training": {"optimizer": MUON}, "model": "logistic"}, "the model has none"),
     ],
 )
-def test_what_muon_does_not_go_with(changes: dict[str, Any], line: str, tmp_path: Path) -> None:
+def test_muon_is_rejected_with_incompatible_settings(
+    changes: dict[str, Any], line: str, tmp_path: Path
+) -> None:
     with pytest.raises((ConfigError, ModelError), match=line):
         Session(config(**changes), solo(), run_dir=tmp_path)
 
 
-def test_a_torch_without_muon(monkeypatch: pytest.MonkeyPatch) -> None:
-    has = torch_names._optimizer
-    monkeypatch.setattr(torch_names, "_optimizer", lambda name: () if name == "Muon" else has(name))
-    monkeypatch.setattr(torch_names, "_optimizers", torch_names._optimizers.__wrapped__)
+def test_muon_is_rejected_if_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    has = torch_names._optimizer_arguments
+    monkeypatch.setattr(torch_names, "_optimizer_arguments", lambda name: () if name == "Muon" else has(name))
+    monkeypatch.setattr(torch_names, "_optimizers", torch_names._optimizer_argumentss.__wrapped__)
     with pytest.raises(ConfigError, match="'Muon' is not one of ASGD"):
         config(training={"optimizer": MUON})
 

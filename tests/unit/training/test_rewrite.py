@@ -36,7 +36,7 @@ def itself(x: Tensor, p: Tensor, q: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 @pytest.mark.parametrize("gradients", [swapped, shared, products, read_again, itself])
 @pytest.mark.parametrize("contiguous", [True, False])
-def test_a_step_in_place_is_the_step(gradients: Gradients, contiguous: bool) -> None:
+def test_fused_in_place_step_equals_the_plain_step(gradients: Gradients, contiguous: bool) -> None:
     torch.manual_seed(0)
     x, p, q = torch.randn(3, 2, 4, 4).unbind(1)[0], *torch.randn(2, 3, 4, 4).unbind(0)
     if not contiguous:

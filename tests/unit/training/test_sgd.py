@@ -23,7 +23,7 @@ SETTINGS: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("settings", SETTINGS)
-def test_the_same_bits_as_torch(settings: dict[str, Any]) -> None:
+def test_sgd_is_bitwise_identical_to_torch(settings: dict[str, Any]) -> None:
     torch.manual_seed(0)
     ours = [torch.randn(shape, requires_grad=True) for shape in ((5, 3), (7,), ())]
     theirs = [p.detach().clone().requires_grad_() for p in ours]
@@ -55,7 +55,7 @@ def test_gradients_are_left_as_they_are() -> None:
 @pytest.mark.parametrize(
     "settings", [{"lr": -1.0}, {"momentum": -0.1}, {"weight_decay": float("nan")}, {"nesterov": True}]
 )
-def test_what_torch_refuses_is_refused(settings: dict[str, Any]) -> None:
+def test_sgd_rejects_the_settings_that_torch_rejects(settings: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(settings))):
         Sgd([torch.zeros(1)], **settings)
 

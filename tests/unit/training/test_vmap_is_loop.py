@@ -1,4 +1,4 @@
-"""The law of the executors: ``vmap`` gives what ``loop`` gives, or is refused with a reason."""
+"""``vmap`` either matches ``loop`` or is rejected with a reason."""
 
 import random
 from collections.abc import Callable
@@ -123,18 +123,18 @@ def check(inner: Callable[[], nn.Module], loss: Loss, reason: str | None) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*ALIKE, *REFUSED])
-def test_models(name: str) -> None:
+def test_vmap_matches_the_loop_or_rejects_the_model(name: str) -> None:
     inner, reason = (ALIKE[name], None) if name in ALIKE else REFUSED[name]
     check(inner, CrossEntropy(), reason)
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_losses(name: str) -> None:
+def test_vmap_matches_the_loop_or_rejects_the_loss(name: str) -> None:
     function, reason = LOSSES[name]
     check(nn.ReLU, CustomLoss(function, classifies=True), reason)
 
 
-def test_filler_brings_no_nan_into_a_batch() -> None:
+def test_padding_brings_no_nan_into_a_batch() -> None:
     """A broken sample that a party does not get to in its steps is not seen by either executor."""
     flat = FlatModel(nn.Linear(6, 4))
     store = PartyStore(torch.randn(9, 6), torch.randint(4, (9,)), range(2), [5, 4])
