@@ -1,6 +1,6 @@
-"""How the buffers of B parties become one, where some of them may be wrong on purpose: one file each.
+"""Byzantine-robust aggregation rules, which combine the updates of B parties into one.
 
-The weighted mean is not here: it alone may travel as sums of ranks. These need every party's own buffer.
+Every rule needs each party's own update, whereas the default weighted mean can be reduced from per-rank sums.
 """
 
 from hpc_fl.robust.aggregator import Aggregator

@@ -1,7 +1,7 @@
-"""Means of a few parties each, drawn anew in every round, in place of the parties' own updates.
+"""Bucketing: a robust rule is applied to the means of small random groups of updates.
 
-Karimireddy, He, Jaggi: Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, ICLR 2022. Where
-parties' data differ, rules that look for the odd one out leave out who is merely different; means are alike.
+Karimireddy, He, Jaggi: Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, ICLR 2022. On
+non-IID data, a rule can mistake an honest party for an outlier. The means of buckets differ less.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ from hpc_fl.training.seeding import Stream, permutations
 
 @dataclass(frozen=True)
 class Bucketing:
-    """``aggregator`` over the means of ``size`` parties each. A bucket with a wrong party in it is wrong."""
+    """Applies a rule to the means of random buckets, which are drawn again in every round.
+
+    Attributes:
+        aggregator: The rule. It must tolerate one corrupted bucket for each Byzantine party.
+        size: The number of updates per bucket.
+    """
 
     aggregator: Aggregator
     size: int
@@ -31,7 +36,9 @@ class Bucketing:
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         stream = np.array([key(self.round.seed, Stream.BUCKETS, self.round.number)], np.uint64)
         order = torch.from_numpy(permutations(stream, np.array([len(rows)]))[0]).to(rows.device)
-        means = torch.stack([rows[some].div_(len(some)).sum(0) for some in torch.split(order, self.size)])
+        means = torch.stack(
+            [rows[bucket].div_(len(bucket)).sum(0) for bucket in torch.split(order, self.size)]
+        )
         return self.aggregator(means, torch.ones(len(means), device=rows.device))
 
     def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:

@@ -15,29 +15,29 @@ from torch import Tensor
 
 from hpc_fl.robust.norms import distance
 
-_MOST: Final = 100
-_CLOSE: Final = 1e-5
-"""Of the median distance: steps below it end the search, and distances count as at least so much."""
+_MAX_ITERATIONS: Final = 100
+_TOLERANCE: Final = 1e-5
+"""Relative to the median distance: the step size at which to stop, and the lower bound on distances."""
 
 
 @dataclass(frozen=True)
 class GeometricMedian:
-    """Right while fewer than half of the parties are wrong. Parties count alike, whatever their weights."""
+    """The unweighted geometric median, which tolerates fewer than half Byzantine parties."""
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
-        # From the median of each element on: a far point would need many steps back.
+        # Start from the coordinate-wise median, because a distant start would need many iterations.
         # On a GPU, torch.use_deterministic_algorithms(True) rejects Tensor.median along a dimension.
-        found = rows.kthvalue((len(rows) + 1) // 2, 0).values
-        for _ in range(_MOST):
-            distances = [distance(row, found) for row in rows]
-            least = _CLOSE * median(distances)
-            if not least:
+        estimate = rows.kthvalue((len(rows) + 1) // 2, 0).values
+        for _ in range(_MAX_ITERATIONS):
+            distances = [distance(row, estimate) for row in rows]
+            tolerance = _TOLERANCE * median(distances)
+            if not tolerance:
                 break
-            pulls = [1 / max(distance, least) for distance in distances]
-            following = torch.zeros_like(found)
+            pulls = [1 / max(distance, tolerance) for distance in distances]
+            next_estimate = torch.zeros_like(estimate)
             for row, pull in zip(rows, pulls, strict=True):
-                following.add_(row, alpha=pull / sum(pulls))
-            step, found = distance(following, found), following
-            if step < least:
+                next_estimate.add_(row, alpha=pull / sum(pulls))
+            step, estimate = distance(next_estimate, estimate), next_estimate
+            if step < tolerance:
                 break
-        return found
+        return estimate

@@ -1,8 +1,8 @@
-"""Krum: the update that has its neighbours nearest.
+"""Krum and Multi-Krum, which select the updates that are closest to their nearest neighbours.
 
 Blanchard, El Mhamdi, Guerraoui, Stainer: Machine Learning with Adversaries: Byzantine Tolerant Gradient
-Descent, NeurIPS 2017. Of B parties, f of them wrong, one's score is the sum of its squared distances to the
-B - f - 2 nearest others.
+Descent, NeurIPS 2017. With B parties of which f are Byzantine, an update's score is the sum of its squared
+distances to the B - f - 2 nearest other updates.
 """
 
 from __future__ import annotations
@@ -15,21 +15,25 @@ from hpc_fl.robust.norms import distance
 
 
 def ranking(rows: Tensor, attackers: int) -> list[int]:
-    """The places of ``rows`` (B, n) from the lowest score on, of equal ones the first."""
+    """Return the indices of ``rows`` (B, n) by ascending Krum score, with ties in index order."""
     count = len(rows)
-    apart = [[0.0] * count for _ in rows]
+    squared = [[0.0] * count for _ in rows]
     for one in range(count):
         for other in range(one):
-            apart[one][other] = apart[other][one] = distance(rows[one], rows[other]) ** 2
+            squared[one][other] = squared[other][one] = distance(rows[one], rows[other]) ** 2
     nearest = max(1, count - attackers - 2)
-    # Each is its own nearest, at 0.
-    scores = [sum(sorted(distances)[1 : nearest + 1]) for distances in apart]
+    # Skip each row's distance of 0 to itself.
+    scores = [sum(sorted(distances)[1 : nearest + 1]) for distances in squared]
     return sorted(range(count), key=scores.__getitem__)
 
 
 @dataclass(frozen=True)
 class Krum:
-    """One party's update. Right while of 2f + 3 parties or more at most ``attackers``, f, are wrong."""
+    """Selects the single update with the lowest Krum score.
+
+    Attributes:
+        attackers: The number f of Byzantine parties to tolerate. The rule needs at least 2f + 3 updates.
+    """
 
     attackers: int = 1
 
@@ -39,7 +43,11 @@ class Krum:
 
 @dataclass(frozen=True)
 class MultiKrum:
-    """The mean of all but the ``attackers`` with the highest scores: less noise than :class:`Krum`."""
+    """Averages the updates with the lowest Krum scores, which has less variance than :class:`Krum`.
+
+    Attributes:
+        attackers: The number of Byzantine parties to tolerate, and of updates to discard.
+    """
 
     attackers: int = 1
 

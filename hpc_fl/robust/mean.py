@@ -1,4 +1,4 @@
-"""The weighted mean of parties' own buffers, where these are at hand."""
+"""The weighted mean as an aggregator, for exchanges that gather every party's update."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Mean:
-    """The mean of all rows by their weights."""
+    """The weighted mean of the updates. It is not robust."""
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         return (weights / weights.sum()) @ rows

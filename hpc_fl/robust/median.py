@@ -18,9 +18,9 @@ FEWEST_FOR_MEDIAN: Final = 3
 
 @dataclass(frozen=True)
 class Median:
-    """Right while fewer than half of the parties are wrong. Parties count alike, whatever their weights."""
+    """The unweighted coordinate-wise median, which tolerates fewer than half Byzantine parties."""
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         ordered, parties = rows.sort(0).values, len(rows)
-        # Halves are added: the sum of two large values may leave float32.
+        # Halve before adding, because the sum of two large values can overflow float32.
         return ordered[(parties - 1) // 2] / 2 + ordered[parties // 2] / 2

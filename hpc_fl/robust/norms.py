@@ -1,4 +1,4 @@
-"""Norms that all ranks find alike, whatever processors and how many threads they have."""
+"""L2 norms that are bitwise identical on all ranks, whatever their processors and thread counts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ _PART: Final = 1 << 20
 
 
 def distance(one: Tensor, other: Tensor) -> float:
-    """The norm of the difference, which itself may leave float32."""
+    """Return the L2 distance between two vectors, even if their difference would overflow float32."""
     return 2 * norm(one / 2 - other / 2)
 
 
 def norm(row: Tensor) -> float:
-    """The L2 norm of ``row`` (n,), to some 4 digits or more. Squares are added up as whole numbers, whose sum
-    does not depend on their order.
+    """Return the L2 norm of ``row`` (n,), accurate to at least about four digits.
+
+    The squares are summed as integers, so the result does not depend on the order of summation.
     """
     largest = row.abs().max().item() if len(row) else 0.0
     if not largest:

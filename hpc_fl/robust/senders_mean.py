@@ -1,4 +1,4 @@
-"""The mean of every element over those who sent it."""
+"""The element-wise mean of sparse updates over only the parties that sent each element."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class SendersMean:
-    """For updates of which parties send the elements of their own choice: the others, which are 0, do not
-    count.
-    """
+    """The weighted mean of each element over the parties whose update is non-zero there."""
 
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         sent = weights @ (rows != 0).to(weights.dtype)

@@ -14,8 +14,10 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class TrimmedMean:
-    """Right while at most a share ``trim``, below 1/2, of the parties are wrong. Parties count alike,
-    whatever their weights.
+    """The unweighted coordinate-wise mean without the largest and the smallest values.
+
+    Attributes:
+        trim: The fraction, below 1/2, that is dropped at each end. As many parties may be Byzantine.
     """
 
     trim: float = 0.1

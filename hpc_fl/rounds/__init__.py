@@ -1,9 +1,19 @@
-"""What happens in a round: parties train and agree on one model, or keep their own and gossip."""
+"""The training modes: rounds with a global model, streaming, gossip and vertical federated learning."""
 
-from hpc_fl.rounds.deadline import RoundDeadline as RoundDeadline
-from hpc_fl.rounds.global_model import GlobalModelRounds as GlobalModelRounds
-from hpc_fl.rounds.gossip import GossipRounds as GossipRounds
-from hpc_fl.rounds.registry import RoundState as RoundState
-from hpc_fl.rounds.rounds import Rounds as Rounds
-from hpc_fl.rounds.streaming import StreamingRounds as StreamingRounds
-from hpc_fl.rounds.vertical import VerticalRounds as VerticalRounds
+from hpc_fl.rounds.deadline import RoundDeadline
+from hpc_fl.rounds.global_model import GlobalModelRounds
+from hpc_fl.rounds.gossip import GossipRounds
+from hpc_fl.rounds.registry import RoundState
+from hpc_fl.rounds.rounds import Rounds
+from hpc_fl.rounds.streaming import StreamingRounds
+from hpc_fl.rounds.vertical import VerticalRounds
+
+__all__ = [
+    "GlobalModelRounds",
+    "GossipRounds",
+    "RoundDeadline",
+    "RoundState",
+    "Rounds",
+    "StreamingRounds",
+    "VerticalRounds",
+]

@@ -1,7 +1,7 @@
-"""What closes a round: its cohort, a number of parties that have come, or a deadline.
+"""Closes a real-time round early, after a number of arrivals or at a deadline.
 
-Bonawitz et al., Towards Federated Learning at Scale, MLSys 2019: of a larger cohort the first are taken, and
-nobody waits for those that have not begun.
+Bonawitz et al., Towards Federated Learning at Scale, MLSys 2019: select a larger cohort than needed, and take
+the first updates that arrive.
 """
 
 import math
@@ -18,21 +18,22 @@ from hpc_fl.training.seeding import Stream
 
 
 class RoundDeadline:
-    """Closes a round when its whole cohort has come; before that, when ``first`` parties of all ranks have,
-    or ``within`` seconds after its start. Then no party begins any more, and those under way come too late.
-    Made on every rank (collective).
+    """Decides which parties count in a round that can close early. Every rank must construct it.
 
-    ``late``: the parties of this rank that trained in the last round and do not count. ``came``: those of all
-    ranks that do, where the clock may close a round (``early``).
+    A round closes when the whole cohort has arrived, when ``first`` parties of all ranks have, or ``within``
+    seconds after its start. No party starts after that, and those still training are late. Parties start in
+    an order drawn from ``seed`` and the round, so their ids do not decide who is cut off.
 
-    Parties take their turns in an order drawn from ``seed`` and the round: who is cut off is a matter of
-    chance and of the machines, not of ids.
+    The count ``first`` is exact without a server. An arriving party increments a counter on every rank, and
+    then reads its own rank's counter. Among the parties that read at most ``first``, the last reader has seen
+    all the others, so there are at most ``first`` of them and they count. A party that reads more arrived
+    simultaneously with others, or too late. Its rank holds the update until the ranks meet. The remaining
+    places then go to the lowest readings, with ties broken by the drawn order.
 
-    ``first`` is exact without a server. A party that has come is added to a counter on every rank, and only
-    then its own rank's is read. Of all that read at most ``first``, the last one to read sees all others: so
-    there are no more than ``first``, and they count. One that reads more came at the same moment as others,
-    or too late. Its rank holds it back until the ranks meet; the places that are left go to the lowest
-    readings, and among equal ones to the first in the drawn order.
+    Attributes:
+        early: Whether ``first`` or ``within`` is set.
+        late: The hosted parties that trained in the last round but did not count.
+        came: The parties of all ranks that counted in the last round, if ``early``.
     """
 
     def __init__(
@@ -46,39 +47,42 @@ class RoundDeadline:
         self.came: frozenset[int] = frozenset()
 
     def turns(self, parties: Sequence[int], round_: int, most: int) -> Iterator[Sequence[int]]:
-        """The ``parties`` hosted here in the order in which they start, those together that train side by
-        side: at most so many, and no more than this rank's share of the ``first``.
+        """Yield the hosted ``parties`` in their starting order, in groups that train together.
+
+        A group has at most ``most`` parties, and at most this rank's share of ``first``. If the round cannot
+        close early, all parties form one group.
         """
         if not self.early:
             yield parties
             return
         self._round = round_
-        order = [party for _, party in sorted(zip(self._draws(parties), parties, strict=True))]
+        order = [party for _, party in sorted(zip(self._start_keys(parties), parties, strict=True))]
         ranks = self._transport.size
         size = max(1, int(min(self._first, most * ranks)) // ranks)
         for start in range(0, len(order), size):
             yield order[start : start + size]
 
-    def _draws(self, parties: Sequence[int]) -> list[int]:
-        """A number for each party, the same wherever it is hosted: the lowest starts first."""
+    def _start_keys(self, parties: Sequence[int]) -> list[int]:
+        """Return a random key for each party that is independent of its rank. The lowest key starts first."""
         base = np.array(key(self._seed, Stream.START, self._round), np.uint64)
         draws: list[int] = extend_keys(base, np.array(parties, np.int64)).tolist()
         return draws
 
     def __call__(self, training: Iterator[Trained]) -> Iterator[Trained]:
-        """Those of a round's parties that count, as they finish ``training``, which is asked for no more when
-        the round is closed. Every rank must take all that this gives.
+        """Yield the results of ``training`` that count, and stop drawing from it once the round has closed.
+
+        Every rank must exhaust this iterator, because it ends with a collective.
         """
         end, self.late = time.monotonic() + self._within, ()
         held, counted, reading = None, list[int](), 0
-        while held is None and time.monotonic() < end and self._arrived(0) < self._first:
+        while held is None and time.monotonic() < end and self._count_arrivals(0) < self._first:
             held = next(training, None)
             if held is None:
                 break
             if time.monotonic() >= end:
                 self.late, held = held.party_ids, None
                 break
-            reading = self._arrived(len(held.party_ids))
+            reading = self._count_arrivals(len(held.party_ids))
             if reading <= self._first:
                 counted += held.party_ids
                 yield held
@@ -86,14 +90,14 @@ class RoundDeadline:
         if not self.early:
             return
         waiting = () if held is None else held.party_ids
-        self.came = self._share_out(counted, reading, waiting)
+        self.came = self._settle_counted(counted, reading, waiting)
         chosen = [party in self.came for party in waiting]
         self.late += tuple(party for party in waiting if party not in self.came)
         if held is not None and any(chosen):
             yield held.of(chosen)
 
-    def _arrived(self, parties: int) -> int:
-        """Adds ``parties`` to every rank's counter; gives what this rank's says then."""
+    def _count_arrivals(self, parties: int) -> int:
+        """Add ``parties`` to every rank's arrival counter, and return the value of this rank's counter."""
         if self._counter is None:
             return 0
         if parties:
@@ -102,21 +106,21 @@ class RoundDeadline:
         with self._counter.locked() as memory:
             return int(memory[0])
 
-    def _share_out(self, counted: Sequence[int], reading: int, waiting: Sequence[int]) -> frozenset[int]:
-        """The parties of all ranks that count: some of those held back do. Sets the counters back
-        (collective).
-        """
-        mine = [(reading, draw, party) for draw, party in zip(self._draws(waiting), waiting, strict=True)]
+    def _settle_counted(self, counted: Sequence[int], reading: int, waiting: Sequence[int]) -> frozenset[int]:
+        """Fill the free places with held parties, reset the counters, return all that count (collective)."""
+        mine = [
+            (reading, draw, party) for draw, party in zip(self._start_keys(waiting), waiting, strict=True)
+        ]
         found = allgather_json(self._transport, [list(counted), mine])
-        sure = [party for parties, _ in found for party in parties]
+        certain = [party for parties, _ in found for party in parties]
         held = sorted(tuple(one) for _, ones in found for one in ones)
         if self._counter is not None:
             with self._counter.locked() as memory:
-                memory[0] -= len(sure) + len(held)
-        places = min(self._first - len(sure), len(held))
-        return frozenset([*sure, *(party for *_, party in held[: int(places)])])
+                memory[0] -= len(certain) + len(held)
+        places = min(self._first - len(certain), len(held))
+        return frozenset([*certain, *(party for *_, party in held[: int(places)])])
 
     def close(self) -> None:
-        """Gives the counter back (collective)."""
+        """Free the arrival counter (collective)."""
         if self._counter is not None:
             self._counter.close()

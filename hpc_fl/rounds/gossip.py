@@ -1,8 +1,7 @@
-"""Rounds in which every party keeps a model of its own and mixes it with its neighbours'.
+"""Gossip rounds, in which every party keeps its own model and mixes it with its neighbours'.
 
-The parties of the cohort train from their own models; then each buffer is mixed by the round's matrix. What
-goes into the buffers and comes out is the strategy's, who mixes with whom is the topology's, how it travels
-is the mixers'.
+The cohort's parties train from their own models, and then each buffer is mixed by the round's matrix. The
+strategy fills and reads the buffers, the topology defines the neighbours, and the mixers encode and send.
 """
 
 from __future__ import annotations
@@ -32,11 +31,15 @@ from hpc_fl.training.executor import LocalWork, Trained
 
 @dataclass(kw_only=True, eq=False)
 class GossipRounds(Rounds):
-    """See :class:`Rounds`. ``samples``: how many each party has. ``params`` is the consensus model, the mean
-    of all parties' models. ``rows``: by name, the buffers of the parties hosted here, (B, length).
+    """Runs decentralised training over a topology; see :class:`Rounds`.
 
-    Parties outside of the cohort neither train nor mix. A party whose local work is not finite keeps its
-    model, mixes it, and is reported as left out.
+    ``params`` is the consensus model, the mean of all parties' models. Parties outside the cohort neither
+    train nor mix. A party whose local result is not finite keeps its model, mixes it, and is reported as
+    excluded.
+
+    Attributes:
+        samples: Every party's number of samples.
+        rows: The hosted parties' mixed buffers (B, length) by name.
     """
 
     samples: NDArray[np.int64]
@@ -61,7 +64,7 @@ class GossipRounds(Rounds):
         }
         for own in self._own.values():
             self.strategy.init(own)
-        self._kept = self.registry.rollback
+        self._rollback = self.registry.rollback
         self.exchange.agree({MODEL: model.values[: model.shared]})
         self._gone: frozenset[int] = frozenset()
         self._register_state()
@@ -87,9 +90,10 @@ class GossipRounds(Rounds):
         self._gone = frozenset(materialize(parties).tolist())
 
     def remove(self, parties: Iterable[int]) -> None:
-        """Goes on without ``parties`` from the next round: weights are those of the graph without them. Every
-        rank must call it, with the same parties. What was compressed begins anew, and so do corrections. The
-        consensus model still counts the last models of those whose rank is there.
+        """Drop ``parties`` from the graph from the next round on. Every rank must call it with the same ids.
+
+        The mixing weights are recomputed, and compression state and strategy corrections are reset. The
+        consensus model still includes the last models of removed parties whose rank is alive.
         """
         self._gone |= frozenset(parties)
         self.exchange.reset()
@@ -100,12 +104,12 @@ class GossipRounds(Rounds):
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
         cohort = tuple(party for party in self.cohort(round_) if party not in self._gone)
         present = None if len(cohort) == len(self.samples) else frozenset(cohort)
-        alike, parties = np.ones(len(cohort), np.float32), float(len(self.samples))
-        context = round_of(self.work, round_, cohort, self.samples, alike, parties)
+        equal_weights, parties = np.ones(len(cohort), np.float32), float(len(self.samples))
+        context = round_of(self.work, round_, cohort, self.samples, equal_weights, parties)
         self.transforms.serve(context)
         strategy = with_round(self.strategy, context)
         mixed = {name: rows.clone() for name, rows in self.rows.items()} if self.strategy.overlap else None
-        under_way = None if mixed is None else self.exchange.start(mixed, round_, present)
+        in_flight = None if mixed is None else self.exchange.start(mixed, round_, present)
         rates: dict[int, float] = {}
         sums, left_out = np.zeros(3), list[int]()
         self.causes = {}
@@ -113,7 +117,7 @@ class GossipRounds(Rounds):
             with self.spans("encode"):
                 update = {"update": group.update[:, : self.model.shared]}
                 self.transforms.per_party(update, group.party_ids, round_)
-                for party, local, loss in self._take_in(strategy, group, context.local_lr):
+                for party, local, loss in self._apply_local_results(strategy, group, context.local_lr):
                     rates[party] = local.rate
                     if local.sound:
                         sums += (1.0, loss, 1.0)
@@ -121,7 +125,7 @@ class GossipRounds(Rounds):
                         left_out.append(party)
         with self.spans("communicate"):
             self.transforms.adapt()
-            left = self.exchange.mix(self.rows, round_, present) if under_way is None else under_way.wait()
+            left = self.exchange.mix(self.rows, round_, present) if in_flight is None else in_flight.wait()
             if self._statistics:
                 left += self.exchange.mix(self._statistics, round_, present)
         with self.spans("decode"):
@@ -137,11 +141,11 @@ class GossipRounds(Rounds):
         return cohort, replace(result, counted=counted)
 
     def _train(self, strategy: Decentralised, cohort: tuple[int, ...], round_: int) -> Iterator[Trained]:
-        hook = self._kept.guard(strategy.hook({party: own.kept for party, own in self._own.items()}))
+        hook = self._rollback.guard(strategy.hook({party: own.kept for party, own in self._own.items()}))
         mine = [party for party in cohort if party in self._place]
-        self._kept.begin(mine)
-        everybody = self._models()
-        models = [everybody[self._place[party]] for party in mine]
+        self._rollback.begin(mine)
+        hosted_models = self._models()
+        models = [hosted_models[self._place[party]] for party in mine]
         return self.spans.each("train", self.executor.train(mine, models, round_, hook))
 
     def _models(self) -> Tensor:
@@ -150,25 +154,25 @@ class GossipRounds(Rounds):
         personal = self.params[model.shared : model.trainable].expand(len(rows), -1)
         return concatenate([rows, personal, *self._statistics.values()]) if model.n > model.shared else rows
 
-    def _take_in(
+    def _apply_local_results(
         self, strategy: Decentralised, trained: Trained, rate: float
     ) -> Iterator[tuple[int, LocalWorkResult, float]]:
-        """Takes what parties have trained into their buffers; gives each with its work and its loss."""
-        sound = [True] * len(trained.party_ids)
+        """Apply a trained group's updates to the parties' buffers, and yield (party, result, loss)."""
+        finite = [True] * len(trained.party_ids)
         if not all_finite(trained.loss, {"update": trained.update}):
-            sound = (finite_rows(trained.update) & trained.loss.isfinite()).tolist()
-        steps = (trained.steps * sound).tolist()
-        counted = [party for party, good in zip(trained.party_ids, sound, strict=True) if good]
-        self._kept.end(trained.party_ids, counted)
+            finite = (finite_rows(trained.update) & trained.loss.isfinite()).tolist()
+        steps = (trained.steps * finite).tolist()
+        counted = [party for party, is_finite in zip(trained.party_ids, finite, strict=True) if is_finite]
+        self._rollback.end(trained.party_ids, counted)
         for place, party in enumerate(trained.party_ids):
             update, own = trained.update[place], self._own[party]
-            if not sound[place]:
+            if not finite[place]:
                 self.causes[party] = self.model.why_left_out(update)
                 update.zero_()
             update, _, change = update.tensor_split([self.model.shared, self.model.trainable])
             for statistics in self._statistics.values():
                 statistics[self._place[party]].add_(change).mul_(strategy.mass(own))
-            local = LocalWorkResult(update, rate * steps[place], sound[place])
+            local = LocalWorkResult(update, rate * steps[place], finite[place])
             strategy.before_mixing(own, local)
             yield party, local, float(trained.loss[place])
 

@@ -1,4 +1,4 @@
-"""What the round loop asks of the way in which rounds go, and what both ways have."""
+"""The interface between the round loop and the training modes, and the state that all modes share."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -58,31 +58,37 @@ class Rounds(ABC):
         self.registry.add_shared(prefix, transforms.state, transforms.restore, placement)
 
     def renew(self, cohort: Cohort) -> None:
-        """Goes on with other samples of the same parties, of whom ``cohort`` chooses by them."""
+        """Switch to a new cohort sampler after the parties' data have been reloaded."""
         self.cohort = cohort
 
     @abstractmethod
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
-        """Round ``round_`` (from 0): its cohort and result, the same on every rank. ``stop``: asks all to
-        stop.
+        """Run one round. Every rank must call it.
+
+        Args:
+            round_: The round's number, from 0.
+            stop: Whether this rank asks all ranks to stop after the round.
+
+        Returns:
+            The cohort and the result of the exchange, identical on every rank.
         """
 
     def measured(self) -> Mapping[str, Any]:
-        """What else the record of the last round is to say, by name; the same on every rank."""
+        """Return further entries for the last round's record, identical on every rank."""
         return {}
 
     @property
     def whole(self) -> bool:
-        """Whether :meth:`module` is all of the model, and not what some party has of it."""
+        """Whether :meth:`module` returns the complete model, rather than one party's layers."""
         return True
 
     def module(self) -> nn.Module:
-        """What the rounds have made, once ``model`` has its values; every rank must call it."""
+        """Return the trained module, once ``model`` holds the final values. Every rank must call it."""
         return self.model.module
 
     @abstractmethod
     def evaluate(self) -> Scores:
-        """Measures what the rounds so far have made."""
+        """Evaluate the current model. Every rank must call it."""
 
     def state(self) -> RoundState:
         """Return the state for a checkpoint, valid until the next round. Every rank must call it."""
@@ -100,14 +106,15 @@ class Rounds(ABC):
         self.registry.restore(state)
 
     def finish(self, folder: Path) -> Mapping[str, str]:
-        """At the end of a run: what else to say of it, by name. May leave files in the run's ``folder``.
+        """Write any final files into the run's ``folder``, and return further rows for the run's summary.
+
         Every rank must call it.
         """
         return {}
 
-    def halt(self) -> None:  # noqa: B027 - most have nothing under way
-        """Ends what is under way on this rank alone, when the run is over or has failed."""
+    def halt(self) -> None:  # noqa: B027 - most modes have no background work
+        """Stop this rank's background work when the run has ended or failed. This is not a collective."""
 
     @abstractmethod
     def close(self) -> None:
-        """Frees what is held for further rounds (collective)."""
+        """Free the communication resources (collective)."""

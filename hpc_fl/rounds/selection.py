@@ -98,12 +98,12 @@ class HighestLoss(Selection):
 
 
 @dataclass(kw_only=True)
-class _Held(Selection):
+class _NormBased(Selection):
     """Holds all updates of a round, 4n bytes each, to compare their norms."""
 
     measure: Measure
 
-    def _lengths(
+    def _update_norms(
         self, held: Sequence[Updates], cohort: tuple[int, ...]
     ) -> tuple[dict[int, int], Numbers, NDArray[np.bool_]]:
         """Return each party's position in ``cohort`` and, by position, the norm of its weighted update and
@@ -119,12 +119,12 @@ class _Held(Selection):
         return places, found[0], found[1] > 0
 
 
-def _hold(updates: Iterable[Updates]) -> list[Updates]:
+def _copy_updates(updates: Iterable[Updates]) -> list[Updates]:
     return [replace(one, buffers={k: v.clone() for k, v in one.buffers.items()}) for one in updates]
 
 
 @dataclass(kw_only=True)
-class ByNorm(_Held):
+class ByNorm(_NormBased):
     """Samples about ``size`` senders with probabilities that grow with the norm of their weighted update.
 
     An update sent with probability p is weighted by 1/p, so the sum is unbiased. Chen, Horvath, Richtarik:
@@ -135,15 +135,15 @@ class ByNorm(_Held):
     seed: int
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
-        held = _hold(updates)
-        places, norms, invalid = self._lengths(held, cohort)
+        held = _copy_updates(updates)
+        places, norms, invalid = self._update_norms(held, cohort)
         probabilities = np.maximum(likely(norms, self.size), invalid)  # The exchange reports non-finite ones.
         names = extend_keys(np.array(key(self.seed, Stream.SELECTION, round_), np.uint64), np.array(cohort))
         sends = names.astype(np.float64) * 2.0**-64 < probabilities
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
         for one in held:
             rows = np.array([places[party] for party in one.party_ids])
-            yield from _some(one, sends[rows], probabilities[rows])
+            yield from _select_rows(one, sends[rows], probabilities[rows])
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
         for mean in means.values():
@@ -151,7 +151,7 @@ class ByNorm(_Held):
 
 
 @dataclass(kw_only=True)
-class Predicted(_Held):
+class Predicted(_NormBased):
     """Predicts each party's update, and has the ``size`` parties with the largest errors send a correction.
 
     Updates are modelled as an Ornstein-Uhlenbeck process: the prediction is ``persistence`` times the last
@@ -166,7 +166,10 @@ class Predicted(_Held):
     host_state: ClassVar[tuple[str, ...]] = ("persistence",)
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
-        held, persistence = _hold(updates), self.shared.setdefault("persistence", torch.ones(1)).item()
+        held, persistence = (
+            _copy_updates(updates),
+            self.shared.setdefault("persistence", torch.ones(1)).item(),
+        )
         products = np.zeros(2)
         for one in held:
             for party, row, weight in zip(one.party_ids, one.buffers["update"], one.weights, strict=True):
@@ -177,7 +180,7 @@ class Predicted(_Held):
         self.measure.reduce(products, "control")
         if products[1] > 0:
             self.shared["persistence"].fill_(min(1.0, max(0.0, products[0] / products[1])))
-        places, errors, invalid = self._lengths(held, cohort)
+        places, errors, invalid = self._update_norms(held, cohort)
         sends = invalid.copy()
         sends[np.argsort(-errors, kind="stable")[: self.size]] = True
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
@@ -188,7 +191,7 @@ class Predicted(_Held):
             for party, row, place in zip(one.party_ids, one.buffers["update"], rows, strict=True):
                 if sends[place] and not invalid[place]:
                     self.parties[party]["update"] += row
-            yield from _some(one, sends[rows], np.ones(len(rows)))
+            yield from _select_rows(one, sends[rows], np.ones(len(rows)))
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
         differences = means["update"]
@@ -233,7 +236,7 @@ class Lazy(Selection):
                 if sends[place] or not self.shares[party] * length <= limit:
                     sends[place] = 1
                     known += row if np.isfinite(length) else 0
-            yield from _some(one, sends[rows] > 0, np.ones(len(rows)))
+            yield from _select_rows(one, sends[rows] > 0, np.ones(len(rows)))
         self.measure.reduce(sends, "control")
         self.sent = frozenset(party for party, place in places.items() if sends[place])
 
@@ -261,7 +264,7 @@ def likely(norms: Numbers, size: int) -> Numbers:
     return found
 
 
-def _some(updates: Updates, chosen: NDArray[np.bool_], probabilities: Numbers) -> Iterator[Updates]:
+def _select_rows(updates: Updates, chosen: NDArray[np.bool_], probabilities: Numbers) -> Iterator[Updates]:
     """Yield the ``chosen`` rows, with their weights divided by their probabilities."""
     rows: list[int] = np.flatnonzero(chosen).tolist()
     if rows:

@@ -1,8 +1,7 @@
-"""Rounds in which the model travels in fragments while the parties train: see
-:mod:`hpc_fl.strategies.streams`.
+"""Streaming DiLoCo rounds, in which fragments of the model are exchanged while the parties train.
 
-A round is trained in parts, from one meeting to the next. Every party goes on with a model of its own; one
-that was absent begins with what is agreed.
+A round is trained in parts, between the steps at which :mod:`hpc_fl.strategies.streams` sends or applies a
+fragment. Each party continues from its own model, or from the global model if it missed the last round.
 """
 
 from __future__ import annotations
@@ -33,8 +32,12 @@ from hpc_fl.training.loop import LoopExecutor
 
 @dataclass(kw_only=True, eq=False)
 class StreamingRounds(Rounds):
-    """See :class:`Rounds`. ``samples``: how many each party has; ``tokens``: how many are in each, where
-    parties count by them. ``last``: how many rounds there are. ``params`` holds the agreed values.
+    """Runs Streaming DiLoCo; see :class:`Rounds`. ``params`` is the global model.
+
+    Attributes:
+        samples: Every party's number of samples.
+        last: The number of rounds in the run.
+        tokens: The number of tokens per sample if parties are weighted by tokens, otherwise 1.
     """
 
     executor: LoopExecutor
@@ -50,7 +53,7 @@ class StreamingRounds(Rounds):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.params = self.streams.agreed
-        self.streams.left_out = self._left_out
+        self.streams.left_out = self._exclude
         self._own: dict[int, PartyModel] = {}
         self._register_state()
 
@@ -76,8 +79,8 @@ class StreamingRounds(Rounds):
         cohort, here, strategy = self.cohort(round_), frozenset(self.hosted), self.streams.strategy
         counts = self.samples * self.tokens
         weights = self.cohort.weights(round_, cohort, strategy.weights(counts[list(cohort)]))
-        everybody = strategy.weights(counts).sum()
-        context = round_of(self.work, round_, cohort, self.samples, weights, float(everybody))
+        total_weight = strategy.weights(counts).sum()
+        context = round_of(self.work, round_, cohort, self.samples, weights, float(total_weight))
         came, total = frozenset(cohort), float(weights.sum())
 
         def serve(exchange: Exchange) -> None:
@@ -100,10 +103,10 @@ class StreamingRounds(Rounds):
                     self.streams.meet(now, self._own, round_, total)
         if round_ + 1 == self.last:
             self.streams.finish(now, self._own, round_, total)
-        return cohort, self._ended(context, losses, stop)
+        return cohort, self._round_result(context, losses, stop)
 
     def _train(self, round_: int, done: int, until: int) -> None:
-        """The steps of a round from ``done`` to ``until``."""
+        """Take the round's local steps ``done`` to ``until`` - 1 for every hosted party of the cohort."""
         self.executor.part = slice(done, until)
         for party, own in self._own.items():
             for trained in self.executor.train([party], own.model, round_):
@@ -112,12 +115,12 @@ class StreamingRounds(Rounds):
                 own.weights = self.cohort.weights(round_, [party], base)
                 own.losses = trained.loss.clone()
 
-    def _left_out(self, party: int, update: Tensor) -> None:
+    def _exclude(self, party: int, update: Tensor) -> None:
         self.causes.setdefault(party, self.model.why_left_out(update))
         self.executor.optimizers.pop(party, None)
 
-    def _ended(self, context: Round, losses: dict[int, float], stop: bool) -> ExchangeResult:
-        """What all ranks know of the round."""
+    def _round_result(self, context: Round, losses: dict[int, float], stop: bool) -> ExchangeResult:
+        """Combine the ranks' losses, exclusions and stop requests into the round's result (collective)."""
         sums = np.zeros(3)
         for party, own in self._own.items():
             if party not in self.causes:
@@ -150,4 +153,4 @@ class StreamingRounds(Rounds):
                 self.streams.apply_now(slice(start, stop), update, self._own)
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because this mode holds no resources."""

@@ -116,7 +116,7 @@ class StudentTrainer:
         for layer in self._norms:  # A single sample has no batch statistics, so it uses the running ones.
             layer.train(len(rows) > 1)
         if len(rows):
-            loss = self._distance(self.model(samples.x[rows]), answers[rows]) / len(chosen)
+            loss = self._distillation_loss(self.model(samples.x[rows]), answers[rows]) / len(chosen)
             loss.backward()  # type: ignore[no-untyped-call]
         return self.model.collect_grads()
 
@@ -162,7 +162,7 @@ class StudentTrainer:
         self.model.values[self.model.trainable :].copy_(values)
         self.model.publish()
 
-    def _distance(self, outputs: Tensor, answers: Tensor) -> Tensor:
+    def _distillation_loss(self, outputs: Tensor, answers: Tensor) -> Tensor:
         """Return the batch's summed KL divergence of softened classes, or else its squared error."""
         if self.work.loss is not LOSSES["cross_entropy"]:
             return F.mse_loss(outputs, answers, reduction="none").flatten(1).mean(1).sum()

@@ -50,7 +50,7 @@ from hpc_fl.training.seeding import Stream
 from hpc_fl.training.targets import Target, record_of, sums_of
 
 _TOWER, _TOP = "tower", "top"
-"""By which names a party keeps its layers, and the judge's first party those behind the sum."""
+"""The checkpoint prefixes of a party's tower, and of the label owner's layers after the sum."""
 
 
 @dataclass(frozen=True)
@@ -105,35 +105,35 @@ class VerticalRounds(Rounds):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        device, self._whole = self.model.device, as_towers(self.model.module)
+        device, self._towers_model = self.model.device, as_towers(self.model.module)
         self._towers = {
-            party: self._whole.tower(party, columns).to(device)
+            party: self._towers_model.tower(party, columns).to(device)
             for party, columns in zip(self.hosted, self.columns, strict=True)
         }
-        judges = self.transport.rank == self.judge
-        self._top = self._whole.own_top().to(device) if judges else None
-        having = np.flatnonzero(allgather_integers(self.transport, len(self.hosted))).tolist()
-        others = [rank for rank in having if rank != self.judge]
+        owns_labels = self.transport.rank == self.judge
+        self._top = self._towers_model.own_top().to(device) if owns_labels else None
+        hosting_ranks = np.flatnonzero(allgather_integers(self.transport, len(self.hosted))).tolist()
+        others = [rank for rank in hosting_ranks if rank != self.judge]
         transforms = self.transforms or Transforms()
         self._link = Activations(
             self.transport, self.ledger, self.judge, others, self.codec, transforms, self.mechanism
         )
-        self._label_owner = self.hosted[0] if judges else None
-        self._x = [self._own(self.store[party][0], place) for place, party in enumerate(self.hosted)]
+        self._label_owner = self.hosted[0] if owns_labels else None
+        self._x = [self._own_features(self.store[party][0], place) for place, party in enumerate(self.hosted)]
         x, self._test_y = read_samples(self.test, np.arange(len(self.test)), device)
-        self._test_x = [self._own(x, place) for place in range(len(self.hosted))]
+        self._test_x = [self._own_features(x, place) for place in range(len(self.hosted))]
         self.registry.add_tensor("params", self._gather_params, partial(copy_into, self.params))
         self.registry.add_parties(_TOWER, self._tower_states, self._restore_towers)
         self.registry.add_parties(_TOP, self._top_state, self._restore_top)
         self._register_transforms(transforms)
 
-    def _own(self, x: Tensor, place: int) -> Tensor:
+    def _own_features(self, x: Tensor, place: int) -> Tensor:
         """Select the features of the ``place``-th hosted party, in the dtype of its tower."""
         x = x.flatten(1) if self.apart else x.flatten(1)[:, self.columns[place]]
         return fitting_input(self._towers[self.hosted[place]], x)
 
     @property
-    def _parts(self) -> list[nn.Module]:
+    def _local_modules(self) -> list[nn.Module]:
         """The modules that this rank trains."""
         return [*self._towers.values(), *([] if self._top is None else [self._top])]
 
@@ -144,27 +144,27 @@ class VerticalRounds(Rounds):
         }
         with self.spans("train"):
             loss = self._train(round_) if self.hosted else 0.0
-        sound = np.isfinite(loss) and all(
-            one.isfinite().all() for part in self._parts for one in part.parameters()
+        finite = np.isfinite(loss) and all(
+            one.isfinite().all() for part in self._local_modules for one in part.parameters()
         )
         samples = len(self.store[self.hosted[0]][1]) if self._top is not None else 0
-        facts = torch.tensor(
-            [stop, not sound, 0.0 if self._top is None or not sound else loss, samples]
+        totals = torch.tensor(
+            [stop, not finite, 0.0 if self._top is None or not finite else loss, samples]
         ).double()
-        self.transport.allreduce(facts)
-        stop, unsound, loss, samples = facts.tolist()
-        if unsound:
+        self.transport.allreduce(totals)
+        stop, diverged, loss, samples = totals.tolist()
+        if diverged:
             self.registry.restore_parties(before)
         cohort = self.cohort(round_)
         mixed = ExchangeResult(
             buffers={},
-            weight=0.0 if unsound else samples,
-            loss=torch.nan if unsound else loss,
+            weight=0.0 if diverged else samples,
+            loss=torch.nan if diverged else loss,
             parties=self.parties,
             left_out=(),
             stop=bool(stop),
             dense_bytes=0,
-            counted=() if unsound else cohort,
+            counted=() if diverged else cohort,
         )
         return cohort, mixed
 
@@ -173,14 +173,14 @@ class VerticalRounds(Rounds):
         work, total = self.work, torch.zeros((), dtype=torch.float64, device=self.model.device)
         samples = len(self._x[0])
         plan = plan_batches(step_count(work), np.array([samples]), [0], work.seed, round_)
-        leaves = [one for part in self._parts for one in part.parameters() if one.requires_grad]
+        leaves = [one for part in self._local_modules for one in part.parameters() if one.requires_grad]
         optimizer = work.optimizer.stepper(leaves, work.optimizer.learning_rate(round_)) if leaves else None
-        for part in self._parts:
+        for part in self._local_modules:
             part.train()
         batch_rows = plan.rows_on(self.model.device)
         for step in range(len(plan.rows)):
             stream = key(work.seed, Stream.LOCAL, round_, step)
-            total += self._learn(batch_rows(step), stream, round_ * len(plan.rows) + step)
+            total += self._backward_batch(batch_rows(step), stream, round_ * len(plan.rows) + step)
             if optimizer is not None:
                 work.optimizer.set_rate(optimizer, round_, step)
                 optimizer.step()
@@ -188,24 +188,24 @@ class VerticalRounds(Rounds):
                 leaf.grad = None
         return total.item() / max(1, len(plan.rows))
 
-    def _learn(self, rows: Tensor, stream: int, number: int) -> Tensor | float:
+    def _backward_batch(self, rows: Tensor, stream: int, number: int) -> Tensor | float:
         """Backpropagate batch ``number`` with dropout seeded by ``stream``. Return the label owner's loss."""
-        own = self._made([x[rows] for x in self._x], stream, number)
+        own = self._tower_outputs([x[rows] for x in self._x], stream, number)
         loss: Tensor | float = 0.0
         sums = self._link.add_up(own, number)
-        slopes = torch.empty_like(own)
+        gradients = torch.empty_like(own)
         if sums is not None:
             seed_generators(key(stream, self.parties), [self.model.device])
             outputs = self._top_outputs(sums.requires_grad_())
             found = batch_loss(self.work.loss, outputs, self.store[self.hosted[0]][1][rows])
             found.backward()  # type: ignore[no-untyped-call]
-            loss, slopes = found.detach(), slopes if sums.grad is None else sums.grad
-        slopes = self._link.hand_back(slopes, number)
+            loss, gradients = found.detach(), gradients if sums.grad is None else sums.grad
+        gradients = self._link.hand_back(gradients, number)
         if own.requires_grad:
-            own.backward(slopes)  # type: ignore[no-untyped-call]
+            own.backward(gradients)  # type: ignore[no-untyped-call]
         return loss
 
-    def _made(self, x: Sequence[Tensor], stream: int = 0, number: int = 0) -> Tensor:
+    def _tower_outputs(self, x: Sequence[Tensor], stream: int = 0, number: int = 0) -> Tensor:
         """Return the summed tower outputs (b, width) of the hosted parties.
 
         Those of every party but the label owner are clipped and noised separately, whichever rank hosts it.
@@ -213,25 +213,25 @@ class VerticalRounds(Rounds):
         found = []
         for (party, tower), own in zip(self._towers.items(), x, strict=True):
             seed_generators(key(stream, party), [self.model.device])
-            made = tower(own)
+            activations = tower(own)
             if party != self._label_owner and (self.transforms or self.mechanism) is not None:
-                made = self._link.protect(_widened(made), party, number)
-            found.append(made)
-        return _widened(torch.stack(found).sum(0))
+                activations = self._link.protect(_to_float32(activations), party, number)
+            found.append(activations)
+        return _to_float32(torch.stack(found).sum(0))
 
     def _top_outputs(self, sums: Tensor) -> Tensor:
         """Run the layers after the sum in the dtype of their parameters."""
         assert self._top is not None
-        return _widened(self._top(sums.to(next(self._top.parameters(), sums).dtype)))
+        return _to_float32(self._top(sums.to(next(self._top.parameters(), sums).dtype)))
 
     @torch.no_grad()
     def _outputs(self, x: Sequence[Tensor]) -> Tensor | None:
         """Return the model's outputs in evaluation mode at the label owner. Every rank must call this."""
         if not self.hosted:
             return None
-        for part in self._parts:
+        for part in self._local_modules:
             part.eval()
-        sums = self._link.add_up(self._made(x), 0)
+        sums = self._link.add_up(self._tower_outputs(x), 0)
         return None if sums is None else self._top_outputs(sums)
 
     def evaluate(self) -> Scores:
@@ -247,21 +247,24 @@ class VerticalRounds(Rounds):
     def finish(self, folder: Path) -> Mapping[str, str]:
         if self.apart is None:
             return {}
-        outputs, told = self._outputs([self._own(self.apart.asked, 0) for _ in self.hosted]), b""
+        outputs, description = (
+            self._outputs([self._own_features(self.apart.asked, 0) for _ in self.hosted]),
+            b"",
+        )
         if outputs is not None and len(outputs):
-            told = self.apart.answer(outputs, folder).encode()
-        told = broadcast_bytes(self.transport, told, self.judge)
-        return {"scores": told.decode()} if told else {}
+            description = self.apart.answer(outputs, folder).encode()
+        description = broadcast_bytes(self.transport, description, self.judge)
+        return {"scores": description.decode()} if description else {}
 
     @torch.no_grad()
-    def _put(self) -> None:
+    def _copy_layers_into_model(self) -> None:
         """Copy this rank's layers into the model, and zero those of other ranks."""
         self.model.values.zero_()
         self.model.publish()
         for (party, tower), columns in zip(self._towers.items(), self.columns, strict=True):
-            self._whole.put(party, columns, tower)
+            self._towers_model.put(party, columns, tower)
         if self._top is not None:
-            self._whole.put_top(self._top)
+            self._towers_model.put_top(self._top)
         for segment, parameter in zip(self.model.segments, self.model.parameters, strict=True):
             if segment.dtype != torch.float32:  # fp16 and bf16 parameters are no views of the flat buffer.
                 segment.of(self.model.values).copy_(parameter)
@@ -275,7 +278,7 @@ class VerticalRounds(Rounds):
         """Assemble the model from all ranks' layers, or return zeros if parties keep theirs private."""
         if self.apart is not None:
             return self.params.zero_()
-        self._put()
+        self._copy_layers_into_model()
         self.transport.allreduce(self.model.values)
         self.model.publish()
         return self.params.copy_(self.model.values)
@@ -297,7 +300,7 @@ class VerticalRounds(Rounds):
         top = states.get(self.hosted[0], {})
         if top.keys() != self._top.state_dict().keys():
             raise CheckpointError(
-                "the targets were with another party when the run began: go on with the same"
+                "the targets were with another party when the run began: resume with the same label owner"
             )
         self._top.load_state_dict(top)
 
@@ -305,6 +308,6 @@ class VerticalRounds(Rounds):
         return
 
 
-def _widened(x: Tensor) -> Tensor:
+def _to_float32(x: Tensor) -> Tensor:
     """Convert fp16 and bf16 to float32."""
     return x.to(torch.promote_types(x.dtype, torch.float32))

@@ -1,44 +1,79 @@
-"""Algorithms: one file each, its paper cited on top.
+"""Federated and decentralised algorithms. Each has its own module, which cites its paper.
 
-Names are loaded when they are first used: the algorithms' specifications need neither NumPy nor torch.
+The names are imported lazily, so that reading the strategies' specifications loads neither NumPy nor torch.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from hpc_fl.strategies.admm import ADMM as ADMM
-    from hpc_fl.strategies.adpsgd import ADPSGD as ADPSGD
-    from hpc_fl.strategies.d2 import D2 as D2
-    from hpc_fl.strategies.decentralised import MODEL as MODEL
-    from hpc_fl.strategies.decentralised import Decentralised as Decentralised
-    from hpc_fl.strategies.decentralised import LocalWorkResult as LocalWorkResult
-    from hpc_fl.strategies.decentralised import Own as Own
-    from hpc_fl.strategies.decentralised import buffers_of as buffers_of
-    from hpc_fl.strategies.decentralised import schedule_of as schedule_of
-    from hpc_fl.strategies.diloco import DiLoCo as DiLoCo
-    from hpc_fl.strategies.distil import Distil as Distil
-    from hpc_fl.strategies.ditto import Ditto as Ditto
-    from hpc_fl.strategies.dpsgd import DPSGD as DPSGD
-    from hpc_fl.strategies.easgd import EASGD as EASGD
-    from hpc_fl.strategies.ensemble import Ensemble as Ensemble
-    from hpc_fl.strategies.fedasync import FedAsync as FedAsync
-    from hpc_fl.strategies.fedavg import FedAvg as FedAvg
-    from hpc_fl.strategies.fedavgm import FedAvgM as FedAvgM
-    from hpc_fl.strategies.fedbuff import FedBuff as FedBuff
-    from hpc_fl.strategies.feddyn import FedDyn as FedDyn
-    from hpc_fl.strategies.fednova import FedNova as FedNova
-    from hpc_fl.strategies.fedopt import FedAdagrad as FedAdagrad
-    from hpc_fl.strategies.fedopt import FedAdam as FedAdam
-    from hpc_fl.strategies.fedopt import FedYogi as FedYogi
-    from hpc_fl.strategies.fedprox import FedProx as FedProx
-    from hpc_fl.strategies.fedsgd import FedSGD as FedSGD
-    from hpc_fl.strategies.gradient_tracking import GradientTracking as GradientTracking
-    from hpc_fl.strategies.noloco import NoLoCo as NoLoCo
-    from hpc_fl.strategies.quasi_global import QuasiGlobal as QuasiGlobal
-    from hpc_fl.strategies.scaffold import Scaffold as Scaffold
-    from hpc_fl.strategies.sgp import SGP as SGP
-    from hpc_fl.strategies.strategy import Strategy as Strategy
+    from hpc_fl.strategies.admm import ADMM
+    from hpc_fl.strategies.adpsgd import ADPSGD
+    from hpc_fl.strategies.d2 import D2
+    from hpc_fl.strategies.decentralised import (
+        MODEL,
+        Decentralised,
+        LocalWorkResult,
+        Own,
+        buffers_of,
+        schedule_of,
+    )
+    from hpc_fl.strategies.diloco import DiLoCo
+    from hpc_fl.strategies.distil import Distil
+    from hpc_fl.strategies.ditto import Ditto
+    from hpc_fl.strategies.dpsgd import DPSGD
+    from hpc_fl.strategies.easgd import EASGD
+    from hpc_fl.strategies.ensemble import Ensemble
+    from hpc_fl.strategies.fedasync import FedAsync
+    from hpc_fl.strategies.fedavg import FedAvg
+    from hpc_fl.strategies.fedavgm import FedAvgM
+    from hpc_fl.strategies.fedbuff import FedBuff
+    from hpc_fl.strategies.feddyn import FedDyn
+    from hpc_fl.strategies.fednova import FedNova
+    from hpc_fl.strategies.fedopt import FedAdagrad, FedAdam, FedYogi
+    from hpc_fl.strategies.fedprox import FedProx
+    from hpc_fl.strategies.fedsgd import FedSGD
+    from hpc_fl.strategies.gradient_tracking import GradientTracking
+    from hpc_fl.strategies.noloco import NoLoCo
+    from hpc_fl.strategies.quasi_global import QuasiGlobal
+    from hpc_fl.strategies.scaffold import Scaffold
+    from hpc_fl.strategies.sgp import SGP
+    from hpc_fl.strategies.strategy import Strategy
+
+__all__ = [
+    "ADMM",
+    "ADPSGD",
+    "D2",
+    "DPSGD",
+    "EASGD",
+    "MODEL",
+    "SGP",
+    "Decentralised",
+    "DiLoCo",
+    "Distil",
+    "Ditto",
+    "Ensemble",
+    "FedAdagrad",
+    "FedAdam",
+    "FedAsync",
+    "FedAvg",
+    "FedAvgM",
+    "FedBuff",
+    "FedDyn",
+    "FedNova",
+    "FedProx",
+    "FedSGD",
+    "FedYogi",
+    "GradientTracking",
+    "LocalWorkResult",
+    "NoLoCo",
+    "Own",
+    "QuasiGlobal",
+    "Scaffold",
+    "Strategy",
+    "buffers_of",
+    "schedule_of",
+]
 
 _HOME: Final = {
     **dict.fromkeys(
@@ -47,7 +82,7 @@ _HOME: Final = {
     **dict.fromkeys(("FedAdagrad", "FedAdam", "FedYogi"), "fedopt"),
     "GradientTracking": "gradient_tracking", "QuasiGlobal": "quasi_global",
 }  # fmt: skip
-"""Where a name is found, if that is not the file of its name."""
+"""The module of each name that does not live in the module of its own lower-case name."""
 
 
 def __getattr__(name: str) -> Any:

@@ -1,22 +1,23 @@
-"""Consensus ADMM: parties solve their own problem, held to the agreed model by a spring and a price.
+"""Consensus ADMM: each party minimises its augmented Lagrangian around the global model.
 
 Boyd, Parikh, Chu, Peleato, Eckstein: Distributed Optimization and Statistical Learning via the Alternating
-Direction Method of Multipliers, 2011, section 7.1. With s_i the sum of what party i has added in all rounds,
-and s that of the agreed model's moves, the price is y_i = rho (s_i - s). p_i: its share of all weight.
+Direction Method of Multipliers, 2011, section 7.1. Let s_i be the sum of party i's updates over all rounds, s
+the sum of the global model's changes, and p_i the party's share of the total weight. The dual variable is y_i
+= rho (s_i - s).
 
     local steps follow g + rho (x_i - x) + y_i
     x, s <- x, s + sum_i p_i (x_i - x)
 
-With a penalty l1 |x| the new x is S(sum_i p_i (x_i + y_i / rho)), where S brings every element l1 / rho
-nearer to zero (there, section 6.4: the lasso), and s moves with it. m below is sum_i p_i s_i.
+With the lasso penalty l1 |x| (section 6.4), the new x is S(sum_i p_i (x_i + y_i / rho)), where S is soft
+thresholding by l1 / rho, and s changes by the same amount as x. The state ``mean_way`` is sum_i p_i s_i.
 
-The dual residual, rho times the length of the agreed model's last move, is zero where all parties agree on
-the optimum (there, section 3.3): the record has it.
+Each record has the dual residual (section 3.3): rho times the norm of the global model's last change. It is
+zero at the optimum.
 
-A party that is absent keeps its place in the mean: so it converges for a random choice of parties, too (Peng,
-Xu, Yan, Yin: ARock, SIAM J. Sci. Comput. 2016), and where nobody waits for the slowest (Zhang, Kwok:
-Asynchronous Distributed ADMM for Consensus Optimization, ICML 2014): x and s are then those with which the
-party began, and however often each arrives, the end point is the optimum.
+An absent party's last contribution stays in the mean. ADMM therefore also converges with random cohorts
+(Peng, Xu, Yan, Yin: ARock, SIAM J. Sci. Comput. 2016) and asynchronously (Zhang, Kwok: Asynchronous
+Distributed ADMM for Consensus Optimization, ICML 2014). In that case x and s are those from which the party
+started, and the fixed point is the optimum however often each party arrives.
 """
 
 from dataclasses import dataclass
@@ -38,7 +39,12 @@ _MEAN: Final = "mean_way"
 
 @dataclass(frozen=True)
 class ADMM(AdmmSpec, Dual):
-    """``rho``: the stiffness of the spring; ``l1``: the penalty for each parameter's magnitude."""
+    """Consensus ADMM.
+
+    Attributes:
+        rho: The penalty parameter of the augmented Lagrangian.
+        l1: The strength of the lasso penalty on all parameters.
+    """
 
     from_start: ClassVar[bool] = True
 

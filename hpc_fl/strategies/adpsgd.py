@@ -1,8 +1,8 @@
 """Asynchronous decentralised parallel SGD, in rounds: train, then average with one neighbour at a time.
 
-Lian, Zhang, Zhang, Liu: Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML 2018. Rounds
-meet at their end, for the record; who is averaged with whom, and in which order, is nobody's plan. Without
-rounds: :class:`hpc_fl.optimizers.AsynchronousOptimizer`.
+Lian, Zhang, Zhang, Liu: Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML 2018. Ranks
+synchronise only at the end of a round, to record metrics. The pairs and their order depend on timing. For a
+version without rounds, see :class:`hpc_fl.optimizers.AsynchronousOptimizer`.
 """
 
 from dataclasses import dataclass
@@ -14,6 +14,6 @@ from hpc_fl.strategies.specs import AdpsgdSpec
 
 @dataclass(frozen=True)
 class ADPSGD(AdpsgdSpec, Decentralised):
-    """One party a rank; an undirected topology says who may be asked."""
+    """AD-PSGD: pairwise averaging with neighbours in an undirected topology, with one party per rank."""
 
     pairwise: ClassVar[bool] = True

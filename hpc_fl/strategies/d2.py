@@ -1,15 +1,15 @@
-"""Exact diffusion, D2: gossip that parties with different data do not bias.
+"""Exact diffusion (D2): gossip that is not biased by non-IID data.
 
 Yuan, Ying, Zhao, Sayed: Exact Diffusion for Distributed Optimization and Learning, part I, IEEE TSP 2019,
 equations 20 to 22; Tang, Lian, Yan, Zhang, Liu: D2: Decentralized Training over Decentralized Data, ICML
-2018. With u_i what the local work adds to x_i, psi_i that of the round before (x_i at first), W symmetric:
+2018. With u_i the local update, psi_i the previous round's psi_i' (initially x_i), and W symmetric:
 
     psi_i' = x_i + u_i      x_i <- sum_j w'_ij (psi_j' + x_j - psi_j)      W' = (I + W) / 2
 
-The corrections x_i - psi_i sum to zero over the parties, and nothing brings them back to it: were what the
-mixing rounds off added to them in every round, the models would drift from the optimum, the faster the
-smaller the learning rate. So only the upper bits of a model are mixed, and the party adds the others to what
-it gets back: few enough for products with the weights of :func:`hpc_fl.topology.weights.lazy` to be exact.
+The corrections x_i - psi_i must sum to zero over the parties, and nothing restores that sum. Rounding errors
+of the mixing would accumulate in it and move the models off the optimum, faster at small learning rates.
+Therefore only the high mantissa bits of a model are mixed, few enough that their products with the weights of
+:func:`hpc_fl.topology.weights.lazy` are exact. The party adds its low bits back afterwards.
 """
 
 from dataclasses import dataclass
@@ -23,14 +23,16 @@ from hpc_fl.strategies.specs import D2Spec
 
 _BEFORE: Final = "psi"
 _REST: Final = "rest"
-_LOWER: Final = 9
-"""Bits of a model that stay with its party: as many as weights take over graphs of a small degree."""
+_LOW_BITS: Final = 9
+"""The number of low mantissa bits that are not mixed: as many as the weights of a low-degree graph need."""
 
 
 @dataclass(frozen=True)
 class D2(D2Spec, Decentralised):
-    """Kept: ``psi`` (n,), the party's model as its last local work left it; while models are mixed, ``rest``
-    (n,) besides: what is not mixed.
+    """Exact diffusion (D2) over an undirected topology.
+
+    Each party stores ``psi`` (n,), its model after its last local training, and during the mixing also
+    ``rest`` (n,), the low bits that are not mixed.
     """
 
     lazy: ClassVar[bool] = True
@@ -45,7 +47,7 @@ class D2(D2Spec, Decentralised):
         model, before = own.model, own.kept[_BEFORE]
         correction = model - before
         torch.add(model, local.update, out=before).add_(correction)
-        model.copy_(_upper(before))
+        model.copy_(_clear_low_bits(before))
         own.kept[_REST] = before - model
         before.sub_(correction)
 
@@ -53,7 +55,6 @@ class D2(D2Spec, Decentralised):
         own.model.add_(own.kept.pop(_REST))
 
 
-def _upper(x: Tensor) -> Tensor:
-    """x without its lower bits."""
+def _clear_low_bits(x: Tensor) -> Tensor:
     bits = torch.int32 if x.dtype == torch.float32 else torch.int64
-    return x.view(bits).bitwise_and(-(1 << _LOWER)).view(x.dtype)
+    return x.view(bits).bitwise_and(-(1 << _LOW_BITS)).view(x.dtype)

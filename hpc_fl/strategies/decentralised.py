@@ -1,8 +1,8 @@
-"""What a decentralised algorithm is: what a party does to its own buffers before and after they are mixed.
+"""The interface of decentralised (gossip) strategies, which act before and after each mixing step.
 
-There is no server and no agreed model. Every party has buffers of its own, which the exchange mixes with
-those of its neighbours: ``model``, and what else the algorithm needs. A new algorithm is a file with a
-subclass; to be named in a configuration it needs one of :mod:`hpc_fl.strategies.specs`, too.
+There is no server and no global model. Each party has its own buffers, ``model`` and any that the algorithm
+adds, and the exchange mixes them with the neighbours'. To add a strategy, subclass :class:`Decentralised`. To
+name it in a configuration, give it a specification in :mod:`hpc_fl.strategies.specs`.
 """
 
 from collections.abc import Mapping
@@ -21,19 +21,24 @@ from hpc_fl.training.context import Round
 from hpc_fl.training.executor import StepHook
 
 MODEL: Final = "model"
-"""The buffer that every algorithm mixes: a party's trainable parameters (n,). Averaged statistics (BatchNorm)
-are mixed beside it, and no algorithm's matter.
+"""The name of the buffer that every strategy mixes: a party's shared trainable parameters (n,).
+
+Averaged statistics (BatchNorm) are mixed separately and do not concern the strategy.
 """
 
 MASS: Final = "mass"
-"""The push-sum weight of a party (1,), float64: a buffer of one element travels as it is."""
+"""The name of a party's push-sum weight (1,), float64. One-element buffers are sent uncompressed."""
 
 
 @dataclass(frozen=True)
 class LocalWorkResult:
-    """One party's finished local work: ``update`` (n,), local values minus those that it started from, which
-    may be overwritten; ``rate``: learning rate times local steps. ``sound``: whether all of it was finite;
-    where it was not, ``update`` is zeros: the party keeps its model and takes part in the mixing.
+    """The result of one party's local training in a gossip round.
+
+    Attributes:
+        update: Local minus starting values (n,). It may be overwritten.
+        rate: The learning rate times the number of local steps.
+        sound: Whether the update and the loss were finite. If not, ``update`` is zero, and the party still
+            takes part in the mixing.
     """
 
     update: Tensor
@@ -43,8 +48,11 @@ class LocalWorkResult:
 
 @dataclass(frozen=True)
 class Own:
-    """One party's buffers: ``mixed`` by name, views whose values the exchange mixes in place; ``kept`` by
-    name, what else it remembers between rounds. Both are saved in checkpoints.
+    """One party's state in a gossip run, all of which is saved in checkpoints.
+
+    Attributes:
+        mixed: The buffers, by name, that the exchange mixes in place with the neighbours'.
+        kept: Other tensors, by name, that the party stores between rounds and never sends.
     """
 
     mixed: Mapping[str, Tensor]
@@ -57,13 +65,16 @@ class Own:
 
 
 class Decentralised(DecentralisedNames):
-    """An algorithm over rounds. Here: only the model is mixed, after the local work; nothing else is kept.
+    """The base class of gossip strategies. By default a party adds its local update, then mixes its model.
 
-    ``overlap``: models are mixed while the parties train, from copies that :meth:`after_mixing` adds up with
-    what :meth:`before_mixing` left. ``directed``: made for column-stochastic mixing (push-sum); others need
-    matrices whose rows and columns sum to one. ``round``: the one under way. ``lazy``: needs (I + W) / 2,
-    whose eigenvalues are not negative, in place of W. ``pairwise``: averages with one neighbour at a time, in
-    no order, in place of mixing by the matrix.
+    Attributes:
+        overlap: Whether copies of the models are mixed while the parties train. :meth:`after_mixing` must
+            then combine the mixed copy with what :meth:`before_mixing` stored.
+        round: The current round.
+        directed: Whether the strategy works with column-stochastic weights (push-sum). Otherwise it needs
+            doubly stochastic weights.
+        lazy: Whether it mixes with (I + W) / 2, which has no negative eigenvalues, instead of W.
+        pairwise: Whether it averages with one neighbour at a time, instead of applying the mixing matrix.
     """
 
     overlap: bool = False
@@ -77,35 +88,51 @@ class Decentralised(DecentralisedNames):
     """
 
     def travels(self, n: int) -> Mapping[str, int]:
-        """The names of the mixed buffers besides the model, and their lengths; they begin as zeros."""
+        """Return the name and length of each further buffer to mix, for a model of n elements.
+
+        These buffers start as zeros.
+        """
         return {}
 
     def init(self, own: Own) -> None:
-        """Before a party's first round; its model is the common initial one."""
+        """Initialise a party's state before its first round, when all parties have the same model."""
 
     def parties_gone(self, own: Own) -> None:
-        """When other parties are gone for good: what holds for all parties together no longer does."""
+        """Reset any of a party's state that relies on a sum over all parties, after some have left."""
 
     def hook(self, kept: PartyStates) -> StepHook | None:
-        """What is done during the local steps of the parties hosted here, if anything."""
+        """Return the hook for this round's local steps, if any, given the hosted parties' stored state."""
         return None
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
-        """Takes the local work into the buffers that are mixed next."""
+        """Apply a party's local result to its buffers, which are mixed next."""
         own.model.add_(local.update)
 
     def mass(self, own: Own) -> float:
-        """What the party's mixed buffers are multiples of: 1, but for push-sum."""
+        """Return the party's push-sum weight, by which its mixed buffers are scaled. The default is 1."""
         return 1.0
 
     def after_mixing(self, own: Own, mixed: Tensor, rate: float) -> None:
-        """``mixed`` (n,) is the mixed model: ``own.model`` itself, unless the algorithm overlaps. ``rate`` as
-        in :class:`LocalWorkResult`.
+        """Update a party's state after the mixing.
+
+        Args:
+            own: The party's state.
+            mixed: The mixed model (n,). It is ``own.model`` itself unless ``overlap`` is set.
+            rate: The learning rate times the number of local steps.
         """
 
 
 def buffers_of(strategy: Decentralised, model: FlatModel, count: int) -> dict[str, Tensor]:
-    """What ``strategy`` mixes of ``count`` parties that begin with ``model``; see :func:`rows_of`."""
+    """Allocate the buffers that a strategy mixes, for parties that start from a model.
+
+    Args:
+        strategy: The algorithm, which names its buffers and their lengths.
+        model: The model whose parameters every party starts from.
+        count: The number of parties.
+
+    Returns:
+        A (count, length) tensor for each name. The model's rows hold its parameters and the others zeros.
+    """
     return rows_of(strategy, model.params, count)
 
 
@@ -129,11 +156,17 @@ def rows_of(strategy: Decentralised, params: Tensor, count: int) -> dict[str, Te
 
 
 def schedule_of(strategy: Decentralised, topology: Topology, weights: Rule | None = None) -> Schedule:
-    """The mixing matrices that ``strategy`` takes over ``topology``. ``weights``: a rule; None: those that
-    came with the topology, else push-sum where the strategy is made for it, else doubly stochastic ones.
+    """Return the mixing matrices that a strategy uses over a topology.
 
-    Raises :class:`TopologyError` for weights with which the strategy goes wrong: rows that do not sum to one,
-    where there is no push-sum; not symmetric, for exact diffusion.
+    Args:
+        strategy: The algorithm.
+        topology: The communication graph.
+        weights: The rule for the mixing weights. None takes the topology's own, or else doubly stochastic
+            ones. A push-sum strategy uses push-sum weights unless the topology has its own.
+
+    Raises:
+        TopologyError: If the weights are not doubly stochastic and the strategy has no push-sum, or if they
+            are not symmetric and the strategy is exact diffusion.
     """
     pushes = strategy.directed and topology.given is None
     schedule = Schedule(topology, push_sum if pushes else weights, lazy=strategy.lazy)

@@ -1,10 +1,9 @@
-"""Distillation: the mean of parties' models learns to answer as all of them do together.
+"""Ensemble distillation: the averaged model is trained to match the ensemble of the parties' models.
 
 Sun, Chen, Bian, Liu, Liu: Ensemble-Compression: A New Method for Parallel Training of Deep Neural Networks,
-ECML PKDD 2017, where parties' own samples get the ensemble's answers. Lin, Kong, Stich, Jaggi: Ensemble
-Distillation for Robust Model Fusion in Federated Learning, NeurIPS 2020, algorithm 1, where others that
-everybody has get them. What it does after the parameters are averaged is in
-:mod:`hpc_fl.rounds.callbacks.distillation`.
+ECML PKDD 2017, distil on the parties' own samples. Lin, Kong, Stich, Jaggi: Ensemble Distillation for Robust
+Model Fusion in Federated Learning, NeurIPS 2020, algorithm 1, distil on shared unlabelled samples. The
+distillation itself is in :mod:`hpc_fl.rounds.callbacks.distillation`.
 """
 
 from dataclasses import dataclass
@@ -15,6 +14,11 @@ from hpc_fl.strategies.specs import DistilSpec
 
 @dataclass(frozen=True)
 class Distil(DistilSpec, FedAvg):
-    """``steps`` with the local optimiser on ``temperature``-softened answers. ``shared``: the samples' files
-    (.npy, or .npz with x); None: the parties' own samples, for which every model goes to every rank.
+    """FedAvg followed by distillation from the parties' models.
+
+    Attributes:
+        steps: Distillation steps per round, taken with the local optimiser.
+        temperature: The softmax temperature.
+        shared: Files (.npy, or .npz with x) of unlabelled samples that all ranks have. None uses the parties'
+            own samples, and then every model is sent to every rank.
     """

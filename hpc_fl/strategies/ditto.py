@@ -1,8 +1,8 @@
-"""Ditto: beside the model that all agree on, each party has its own, held near to it.
+"""Ditto: each party trains a personalised model that is regularised towards the global model.
 
 Li, Hu, Beirami, Smith: Ditto: Fair and Robust Federated Learning Through Personalization, ICML 2021,
-algorithm 1. The agreed model is FedAvg's. A party's own model v_i takes as many local steps, from where it
-was, along g + mu (v_i - x); it never travels.
+algorithm 1. The global model x is trained by FedAvg. In each round, a party's personalised model v_i takes
+the same number of local steps along g + mu (v_i - x). It is never sent.
 """
 
 from dataclasses import dataclass
@@ -16,7 +16,11 @@ from hpc_fl.training.executor import Corrected, StepHook
 
 @dataclass(frozen=True)
 class Ditto(DittoSpec, FedAvg):
-    """``mu``: how strongly a party's own model is held to the agreed one. 0: parties learn alone."""
+    """FedAvg with a personalised model for each party.
+
+    Attributes:
+        mu: The strength of the pull towards the global model. With 0, each party learns from its data alone.
+    """
 
     def own_hook(self, agreed: Tensor) -> StepHook:
         return Corrected(lambda _, params, grads, __: grads.add_(params - agreed, alpha=self.mu))

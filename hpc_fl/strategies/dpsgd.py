@@ -1,7 +1,7 @@
 """Decentralised parallel SGD: train, then average with the neighbours; or both at once.
 
 Lian, Zhang, Zhang, Hsieh, Zhang, Liu: Can Decentralized Algorithms Outperform Centralized Algorithms?
-NeurIPS 2017, algorithm 1. With u_i what the local work adds to x_i:
+NeurIPS 2017, algorithm 1. With u_i the local update:
 
     x_i <- sum_j w_ij (x_j + u_j)             train, then mix (adapt, then combine)
     x_i <- sum_j w_ij x_j + u_i               mix while training (``overlap``; the paper's order)
@@ -20,7 +20,11 @@ from hpc_fl.strategies.specs import DpsgdSpec
 
 @dataclass(frozen=True)
 class DPSGD(DpsgdSpec, Decentralised):
-    """``overlap``: models travel while the parties train, at the price of one buffer more a party."""
+    """Decentralised parallel SGD (D-PSGD).
+
+    Attributes:
+        overlap: Mix the models while the parties train, which takes one more buffer per party.
+    """
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         if self.overlap:

@@ -22,7 +22,13 @@ from hpc_fl.training.executor import Received, Trained
 
 @dataclass(frozen=True)
 class EASGD(EasgdSpec, Walking):
-    """EASGD. ``way`` (trainable,) is the distance of the global or a party's model from the initial one."""
+    """Elastic averaging SGD.
+
+    The state ``way`` (trainable,) is the offset of the global or a party's model from the initial model.
+
+    Attributes:
+        rho: The strength of the elastic pull.
+    """
 
     paired: ClassVar[tuple[str, ...]] = ("update",)
 

@@ -1,8 +1,8 @@
-"""An ensemble: parties' models stay apart, and judge together.
+"""An ensemble of the parties' models, which are never averaged.
 
 Sun, Chen, Bian, Liu, Liu: Ensemble-Compression: A New Method for Parallel Training of Deep Neural Networks,
-ECML PKDD 2017: losses are convex in a model's outputs and not in its parameters, so the mean of outputs is
-never worse than the models are on the average, which the mean of parameters may well be.
+ECML PKDD 2017. Losses are convex in a model's outputs but not in its parameters. The mean of the outputs is
+therefore never worse than the average model, whereas the mean of the parameters can be.
 """
 
 from dataclasses import dataclass
@@ -16,9 +16,13 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 
 @dataclass(frozen=True)
 class Ensemble(EnsembleSpec, Strategy):
-    """Nothing travels but how it goes. ``combine``: the members' outputs are averaged, or each has a vote."""
+    """Trains one independent model per party and predicts with all of them. No updates are sent.
+
+    Attributes:
+        combine: Whether the members' outputs are averaged (``mean``) or each member has a ``vote``.
+    """
 
     personal: ClassVar[tuple[str, ...]] = ("*",)
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        """No parameter is shared."""
+        """Do nothing, because no parameter is shared."""

@@ -1,6 +1,7 @@
 """FedAsync: each arrival pulls the global model towards its own, with a discount for staleness.
 
-Xie, Koyejo, Gupta: Asynchronous Federated Optimization, 2019, algorithm 1. x <- x + alpha s(age) (x_i - x).
+Xie, Koyejo, Gupta: Asynchronous Federated Optimization, 2019, algorithm 1. x <- x + alpha s(a) (x_i - x),
+where a is the staleness.
 """
 
 from collections.abc import Callable, Mapping
@@ -24,7 +25,12 @@ AGES: Final[Mapping[str, Callable[[int], float]]] = {
 
 @dataclass(frozen=True)
 class FedAsync(FedAsyncSpec, Strategy):
-    """One arrival makes a version."""
+    """FedAsync, in which every arriving update makes a new version of the global model.
+
+    Attributes:
+        alpha: The mixing weight of an update with staleness 0.
+        staleness: The staleness discount: ``constant``, ``hinge`` or ``polynomial``.
+    """
 
     def discount(self, staleness: int) -> float:
         return AGES[self.staleness](staleness)

@@ -14,7 +14,11 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 
 @dataclass(frozen=True)
 class FedAvg(FedAvgSpec, Strategy):
-    """``lr`` 1 is plain averaging."""
+    """Federated averaging, which adds the weighted mean update to the global model.
+
+    Attributes:
+        lr: The server learning rate. 1 is plain averaging.
+    """
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         params.add_(update, alpha=self.lr)

@@ -15,7 +15,12 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 
 @dataclass(frozen=True)
 class FedAvgM(FedAvgMSpec, Strategy):
-    """State ``momentum`` (trainable,)."""
+    """FedAvg with server momentum. The server state is ``momentum`` (trainable,).
+
+    Attributes:
+        lr: The server learning rate.
+        momentum: The momentum coefficient.
+    """
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {"momentum": torch.zeros(trainable, device=device)}

@@ -1,13 +1,14 @@
-"""FedBuff: every so many arrivals make a version, whatever version they began with.
+"""FedBuff: buffered asynchronous aggregation, with a server step after every ``buffer`` arrivals.
 
 Nguyen, Malik, Zhan, Yousefpour, Rabbat, Malek, Huba: Federated Learning with Buffered Asynchronous
-Aggregation, AISTATS 2022, algorithm 1. With u_i what party i has added to the version that it began with:
+Aggregation, AISTATS 2022, algorithm 1. With u_i party i's update of the version x_start that it started from,
+a_i its staleness, and s the staleness discount:
 
-    x <- x + lr * mean of s(age_i) u_i
+    x <- x + lr * mean of s(a_i) u_i
 
 Delay compensation (Zheng, Meng, Wang, Chen, Yu, Ma, Liu: Asynchronous Stochastic Gradient Descent with Delay
-Compensation, ICML 2017) brings the gradient g_i that u_i stands for to where the model is now: g_i +
-``compensate`` * g_i^2 (x - x_began), element by element.
+Compensation, ICML 2017) extrapolates the gradient g_i that u_i represents to the current model. It uses g_i +
+``compensate`` * g_i^2 (x - x_start), element by element.
 """
 
 from collections.abc import Mapping
@@ -25,7 +26,14 @@ from hpc_fl.training.executor import Trained
 
 @dataclass(frozen=True)
 class FedBuff(FedBuffSpec, Strategy):
-    """``buffer`` arrivals make a version."""
+    """Buffered asynchronous aggregation.
+
+    Attributes:
+        buffer: The number of arrivals per server step.
+        lr: The server learning rate.
+        staleness: The staleness discount: ``constant``, ``hinge`` or ``polynomial``.
+        compensate: The strength of delay compensation. 0 turns it off.
+    """
 
     from_start: ClassVar[bool] = True
 

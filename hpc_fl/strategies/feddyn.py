@@ -1,7 +1,7 @@
-"""FedDyn: each party's loss gets a term that grows until all parties agree on the optimum of their sum.
+"""FedDyn: dynamic regularisation aligns each party's local optimum with the global one.
 
 Acar, Zhao, Matas Navarro, Mattina, Whatmough, Saligrama: Federated Learning Based on Dynamic Regularization,
-ICLR 2021, algorithm 1. With s_i the sum of what party i has added in all rounds, s their weighted sum (the
+ICLR 2021, algorithm 1. With s_i the sum of party i's updates over all rounds, s their weighted sum (the
 paper keeps -alpha s_i and -alpha s), and p_i the party's share of all parties' weight:
 
     local steps follow g + alpha (x_i - x + s_i)
@@ -24,7 +24,11 @@ from hpc_fl.training.executor import StepHook
 
 @dataclass(frozen=True)
 class FedDyn(FedDynSpec, Dual):
-    """``alpha``: how strongly a party is held to the others."""
+    """Federated learning with dynamic regularisation.
+
+    Attributes:
+        alpha: The strength of the regulariser.
+    """
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         return held(self.alpha, parties)

@@ -24,7 +24,12 @@ from hpc_fl.training.executor import Trained
 
 @dataclass(frozen=True)
 class FedNova(FedNovaSpec, FedAvgM):
-    """``momentum`` is the server's."""
+    """Normalised averaging, for parties that take different numbers of local steps.
+
+    Attributes:
+        lr: The server learning rate.
+        momentum: The server momentum.
+    """
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         steps = [self.round.steps[party] or 1.0 for party in trained.party_ids]

@@ -18,7 +18,7 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 
 @dataclass(frozen=True)
 class _Adaptive(AdaptiveSpec, Strategy):
-    """State ``m`` and ``v`` (trainable,)."""
+    """An adaptive server optimiser whose state is the moments ``m`` and ``v``, (trainable,) each."""
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
         return {
@@ -34,12 +34,12 @@ class _Adaptive(AdaptiveSpec, Strategy):
 
     @abstractmethod
     def second_moment(self, v: Tensor, square: Tensor) -> None:
-        """Changes ``v`` (trainable,) in place, given the squared mean update."""
+        """Update the second moment ``v`` in place, given the squared mean update."""
 
 
 @dataclass(frozen=True)
 class FedAdam(FedAdamSpec, _Adaptive):
-    """v <- beta2 v + (1 - beta2) d^2: the mean square of the updates, exponentially forgotten."""
+    """Adam as the server optimiser, without bias correction: v <- beta2 v + (1 - beta2) d^2."""
 
     def second_moment(self, v: Tensor, square: Tensor) -> None:
         v.lerp_(square, 1 - self.beta2)
@@ -47,7 +47,7 @@ class FedAdam(FedAdamSpec, _Adaptive):
 
 @dataclass(frozen=True)
 class FedYogi(FedYogiSpec, _Adaptive):
-    """v <- v - (1 - beta2) d^2 sign(v - d^2): as FedAdam, but large values are forgotten slowly."""
+    """Yogi as the server optimiser: v <- v - (1 - beta2) d^2 sign(v - d^2), so a large v decays slowly."""
 
     def second_moment(self, v: Tensor, square: Tensor) -> None:
         v.addcmul_(square, (v - square).sign_(), value=self.beta2 - 1)
@@ -55,7 +55,7 @@ class FedYogi(FedYogiSpec, _Adaptive):
 
 @dataclass(frozen=True)
 class FedAdagrad(FedAdagradSpec, _Adaptive):
-    """v <- v + d^2: the sum of the squared updates, never forgotten. The paper uses beta1 = 0."""
+    """Adagrad as the server optimiser: v <- v + d^2. The paper uses beta1 = 0."""
 
     def second_moment(self, v: Tensor, square: Tensor) -> None:
         v.add_(square)

@@ -1,4 +1,4 @@
-"""FedProx: federated averaging whose parties are held near the model that they received.
+"""FedProx: federated averaging with a proximal term in each party's loss.
 
 Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith: Federated Optimization in Heterogeneous Networks, MLSys 2020,
 algorithm 2. Party i minimises its loss plus mu/2 ||x_i - x||^2: its local steps follow g + mu (x_i - x).
@@ -15,7 +15,11 @@ from hpc_fl.training.executor import Corrected, StepHook
 
 @dataclass(frozen=True)
 class FedProx(FedProxSpec, FedAvg):
-    """With ``mu`` 0 it is FedAvg, to the bit."""
+    """FedAvg with a proximal term that keeps local models near the global model.
+
+    Attributes:
+        mu: The strength of the term. With 0, the result is bitwise identical to FedAvg's.
+    """
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         if not self.mu:

@@ -1,8 +1,9 @@
-"""Synchronous SGD: one gradient per party and round, one step on their mean.
+"""Synchronous SGD: one gradient per party and round, and one server step on their mean.
 
 McMahan et al., AISTATS 2017 (FedSGD); Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed
-Synchronous SGD, 2016. m <- momentum * m + g; x <- x - lr * (m + decay * x), with g the weighted mean gradient
-of one batch of each party. ``training.schedule`` applies to lr.
+Synchronous SGD, 2016. With g the weighted mean of the gradients of one batch per party:
+
+    m <- momentum * m + g + weight_decay * x      x <- x - lr * m
 """
 
 from dataclasses import dataclass
@@ -17,7 +18,13 @@ from hpc_fl.strategies.strategy import ServerState, Strategy
 
 @dataclass(frozen=True)
 class FedSGD(FedSgdSpec, Strategy):
-    """State ``momentum`` (trainable,) where momentum is used."""
+    """FedSGD, or synchronous data-parallel SGD.
+
+    Attributes:
+        lr: The server learning rate, which follows ``training.schedule``.
+        momentum: The momentum coefficient. Above 0, the server state is ``momentum`` (trainable,).
+        weight_decay: The L2 penalty, which is added to the mean gradient.
+    """
 
     gradient_only: ClassVar[bool] = True
 

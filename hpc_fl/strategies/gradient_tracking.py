@@ -3,7 +3,7 @@
 Di Lorenzo, Scutari: NEXT, IEEE TSIPN 2016; Nedic, Olshevsky, Shi: Achieving Geometric Convergence for
 Distributed Optimization over Time-Varying Graphs, SIAM J. Optim. 2017; with local steps: Liu, Lin, Koloskova,
 Stich: Decentralized Gradient Tracking with Local Steps, 2023 (K-GT). Local steps follow g + c_i. With G_i the
-mean of the round's local gradients g, and u_i what the local work adds to x_i:
+mean of the round's local gradients g, and u_i the local update:
 
     x_i <- sum_j w_ij (x_j + u_j)      y_i = G_i + c_i      c_i <- sum_j w_ij y_j - G_i
 
@@ -30,10 +30,10 @@ _STEPS: Final = "steps"
 
 @dataclass(frozen=True)
 class GradientTracking(GradientTrackingSpec, Decentralised):
-    """Mixes ``tracker`` (n,), y above, besides the model: twice the bytes.
+    """Gradient tracking, which mixes a ``tracker`` (y) as well as the model and so sends twice the bytes.
 
-    Kept: ``correction`` (c) and ``gradients``, the mean of the round's local gradients, (n,) each,
-    and their number.
+    Each party stores its ``correction`` (c), the running mean ``gradients`` of the round's local gradients,
+    and their number ``steps``.
     """
 
     host_state: ClassVar[tuple[str, ...]] = (_STEPS,)
@@ -47,7 +47,7 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
         own.kept[_STEPS] = torch.zeros(1)
 
     def parties_gone(self, own: Own) -> None:
-        own.kept[_CORRECTION].zero_()  # they sum to zero over those that remain, too
+        own.kept[_CORRECTION].zero_()  # the remaining parties' corrections must sum to zero
 
     def hook(self, kept: PartyStates) -> StepHook | None:
         def correct(party_ids: Sequence[int], _: Tensor, grads: Tensor, __: Tensor) -> None:

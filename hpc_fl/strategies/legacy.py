@@ -1,7 +1,7 @@
-"""Algorithms as the first release (6520c21) wanted them written: they run as they are.
+"""Adapters that run strategies written for the interface of the first release (6520c21).
 
-There a party's gradients were changed by ``correction``, and an algorithm of parties with models of their own
-had other names for its steps. :func:`agreed` and :func:`decentralised` give such a one today's interface.
+That interface changed gradients through ``correction``, and had other method names for gossip strategies.
+:func:`agreed` and :func:`decentralised` wrap such a strategy in the current interface.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from hpc_fl.training.executor import Corrected, StepHook
 
 S = TypeVar("S")
 Correction = Callable[[Sequence[int], Tensor, Tensor, Tensor], None]
-"""(party_ids, params, grads, received): changes the gradients in place before a local step."""
+"""A function (party_ids, params, grads, received) that changes the gradients in place before a local step."""
 
 
 class AgreedNames:
-    """What an algorithm of one agreed model had besides; its subclasses may call or replace it."""
+    """The first release's method of global-model strategies, which old subclasses may call or override."""
 
     def correction(self, state: dict[str, Tensor], parties: PartyStates) -> Correction | None:
-        """The change to every local gradient of this round, if there is one."""
+        """Return the function that modifies this round's local gradients, if any. Superseded by ``hook``."""
         return _correction(cast(Any, self).hook(state, parties))
 
 
 class DecentralisedNames:
-    """What the steps of an algorithm of parties with own models were called."""
+    """The first release's method names of gossip strategies, which forward to the current methods."""
 
     @property
     def overlaps(self) -> bool:
@@ -52,19 +52,21 @@ class DecentralisedNames:
 
 
 def agreed(strategy: S) -> S:
-    """``strategy``, or where it is written for the first release, the same with today's interface."""
+    """Wrap a global-model strategy in an adapter if it uses the first release's interface."""
     last = [*signature(cast(Any, strategy).apply).parameters.values()][-1]
-    old = _replaces(strategy, AgreedNames) or (last.name == "trainable" and last.default is Parameter.empty)
-    return cast(S, _Agreed(strategy)) if old else strategy
+    old = _overrides_any(strategy, AgreedNames) or (
+        last.name == "trainable" and last.default is Parameter.empty
+    )
+    return cast(S, _GlobalModelAdapter(strategy)) if old else strategy
 
 
 def decentralised(strategy: S) -> S:
-    """The same for an algorithm of parties with models of their own."""
-    return cast(S, _Mixing(strategy)) if _replaces(strategy, DecentralisedNames) else strategy
+    """Wrap a gossip strategy in an adapter if it uses the first release's interface."""
+    return cast(S, _GossipAdapter(strategy)) if _overrides_any(strategy, DecentralisedNames) else strategy
 
 
-def _replaces(strategy: object, names: type) -> bool:
-    """Whether the class of ``strategy`` has something of its own under one of the old ``names``."""
+def _overrides_any(strategy: object, names: type) -> bool:
+    """Return whether the strategy's class overrides any public member of the class ``names``."""
     return any(
         getattr(type(strategy), name, None) is not old
         for name, old in vars(names).items()
@@ -72,7 +74,7 @@ def _replaces(strategy: object, names: type) -> bool:
     )
 
 
-class _Old:
+class _Adapter:
     def __init__(self, strategy: Any) -> None:
         self._strategy: Final = strategy
 
@@ -80,7 +82,7 @@ class _Old:
         return getattr(self._strategy, name)
 
 
-class _Agreed(_Old):
+class _GlobalModelAdapter(_Adapter):
     def hook(self, state: dict[str, Tensor], parties: PartyStates) -> StepHook | None:
         return _hook(self._strategy.correction(state, parties))
 
@@ -88,7 +90,7 @@ class _Agreed(_Old):
         self._strategy.apply(params, mixed, state, len(params))
 
 
-class _Mixing(_Old):
+class _GossipAdapter(_Adapter):
     @property
     def overlap(self) -> bool:
         return bool(self._strategy.overlaps)
@@ -117,7 +119,7 @@ def _hook(correction: Correction | None) -> StepHook | None:
 
 
 def _correction(hook: StepHook | None) -> Correction | None:
-    """Takes vectors for a single party, as the first release did."""
+    """Convert a hook into a correction, which also accepts a single party's vectors instead of rows."""
     if hook is None:
         return None
 

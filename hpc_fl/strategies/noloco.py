@@ -1,8 +1,8 @@
-"""NoLoCo: DiLoCo without an allreduce. After many local steps a party meets its neighbours of the round only.
+"""NoLoCo: DiLoCo without an allreduce. After many local steps, a party averages only with its neighbours.
 
 Kolehmainen, Blagoev, Donaghy, Ersoy, Nies: NoLoCo: No-all-reduce Low Communication Training Method for Large
-Models, 2025. With x_i a party's model, u_i what its local steps have added, and bars for means over the
-neighbours and itself:
+Models, 2025. With x_i a party's model, u_i its local update, and means taken over the party and its
+neighbours of the round:
 
     m_i <- momentum m_i + lr mean(u) - pull (x_i - mean(x));   x_i <- x_i + m_i
 """
@@ -24,8 +24,14 @@ _BEFORE: Final = "before"
 
 @dataclass(frozen=True)
 class NoLoCo(NoLoCoSpec, Decentralised):
-    """Mixes ``update`` (n,) besides the model: twice the bytes. Kept: ``momentum``, and ``before``, the
-    party's own model, (n,) each.
+    """NoLoCo, which mixes the local ``update`` as well as the model and so sends twice the bytes.
+
+    Each party stores its outer ``momentum`` and ``before``, its model before the mixing, (n,) each.
+
+    Attributes:
+        lr: The outer learning rate.
+        momentum: The outer momentum.
+        pull: The strength of the pull towards the neighbours' mean.
     """
 
     def travels(self, n: int) -> Mapping[str, int]:

@@ -1,4 +1,4 @@
-"""Quasi-global momentum: momentum along the way that the mixed models go, not along the local gradients.
+"""Quasi-global momentum: momentum that follows the change of the mixed model instead of local gradients.
 
 Lin, Karimireddy, Stich, Jaggi: Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
 Heterogeneous Data, ICML 2021, algorithm 1 (QG-DSGDm). Local steps follow g + beta m_i. After mixing, with
@@ -25,10 +25,13 @@ _BEFORE: Final = "before"
 
 @dataclass(frozen=True)
 class QuasiGlobal(QuasiGlobalSpec, Decentralised):
-    """``momentum`` is beta, ``decay`` mu (the paper: the same). It takes the place of the local optimiser's
-    momentum, which should be 0.
+    """Gossip with quasi-global momentum, which replaces the local optimiser's momentum.
 
-    Kept: ``momentum`` (n,), and ``before``: the model that the round started from.
+    Each party stores ``momentum`` and ``before``, its model at the start of the round, (n,) each.
+
+    Attributes:
+        momentum: The weight beta of the momentum buffer in local steps.
+        decay: The decay mu of the momentum buffer per round. The paper sets it equal to beta.
     """
 
     def init(self, own: Own) -> None:
@@ -48,5 +51,5 @@ class QuasiGlobal(QuasiGlobalSpec, Decentralised):
 
     def after_mixing(self, own: Own, mixed: Tensor, rate: float) -> None:
         if rate > 0:
-            way = own.kept[_BEFORE].sub_(mixed)
-            own.kept[_MOMENTUM].mul_(self.decay).add_(way, alpha=(1 - self.decay) / rate)
+            change = own.kept[_BEFORE].sub_(mixed)
+            own.kept[_MOMENTUM].mul_(self.decay).add_(change, alpha=(1 - self.decay) / rate)

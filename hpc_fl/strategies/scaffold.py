@@ -29,11 +29,15 @@ _VARIATE: Final = "variate"
 
 @dataclass(frozen=True)
 class Scaffold(ScaffoldSpec, FedAvg):
-    """SCAFFOLD. The server and each party hold ``variate`` (trainable,), c and c_i, which start at zero.
+    """SCAFFOLD, which corrects client drift with control variates and sends twice the bytes of FedAvg.
 
-    ``option`` 2 of the paper is the one above and needs SGD as the local ``optimizer``. With option 1, the
-    new c_i is the party's full gradient at x, which takes another pass over its samples. None chooses option
-    2 where that is possible.
+    The server and each party hold a ``variate`` (trainable,), c and c_i, which start at zero.
+
+    Attributes:
+        option: The paper's rule for the new c_i. 1 takes the party's full gradient at the global model, which
+            needs another pass over its samples. 2 estimates it from the update, and needs local SGD. None
+            chooses 2 where that is possible.
+        optimizer: The name of the local optimiser.
     """
 
     travels: ClassVar[tuple[str, ...]] = ("update", _VARIATE)

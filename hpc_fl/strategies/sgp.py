@@ -2,7 +2,7 @@
 
 Assran, Loizou, Ballas, Rabbat: Stochastic Gradient Push for Distributed Deep Learning, ICML 2019, algorithm
 1; push-sum: Kempe, Dobra, Gehrke, FOCS 2003. With P column-stochastic, m_i a party's mass (1 at first), z_i
-its model, u_i what the local work adds to it:
+its model, u_i its local update:
 
     x_i = m_i z_i + u_i      x_i <- sum_j p_ij x_j      m_i <- sum_j p_ij m_j      z_i <- x_i / m_i
 """
@@ -19,7 +19,10 @@ from hpc_fl.strategies.specs import SgpSpec
 
 @dataclass(frozen=True)
 class SGP(SgpSpec, Decentralised):
-    """The party's model is z; the numerator x is formed for the mixing only, in its place."""
+    """Stochastic gradient push (push-sum) for directed graphs.
+
+    A party's model buffer holds the de-biased z, and holds the numerator x only during the mixing.
+    """
 
     directed: ClassVar[bool] = True
 

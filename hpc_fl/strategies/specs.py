@@ -1,7 +1,7 @@
-"""What each algorithm is: its options with their limits, and with what else it can go.
+"""The specification of each strategy: its options with their limits, and its compatibility flags.
 
-The algorithms inherit these classes; the configuration and the tables of the documentation read them. Imports
-neither NumPy nor torch: the check of a configuration must not wait for them.
+The strategies inherit from these classes, and the configuration and the documentation's tables read them.
+This module imports neither NumPy nor torch, so that validating a configuration is fast.
 """
 
 from dataclasses import dataclass
@@ -10,19 +10,23 @@ from typing import ClassVar, Final, Literal
 from hpc_fl.limits import Count, Fraction, NotNegative, Positive, Share, Whole
 
 Weighting = Literal["samples", "equal", "tokens"]
-"""By what parties count: their samples, one each, or their tokens that have a label."""
+"""A party's weight in the mean: its number of samples, 1, or its number of labelled tokens."""
 
 
 @dataclass(frozen=True)
 class StrategySpec:
-    """The options of an algorithm, and what is true of it.
+    """The options of a strategy, as dataclass fields, and its properties, as class variables.
 
-    ``made_by``: its class, ``module:Class`` of this package. ``corrects``: it changes the gradients of local
-    steps, so that the loss does not tell the whole of them. ``by_share``: it accounts for what each party has
-    added, and must know everyone's share. ``whole_models``: it has whole models of parties, each on one rank.
-    ``no_momentum``: why the local optimiser must have none; empty where it may. ``paces``: in which it goes,
-    the usual one first. ``keeps_optimizer``: parties' local optimisers remember their earlier rounds.
-    ``keeps``: buffers of the model's size that it remembers of each party.
+    Attributes:
+        name: The strategy's name in a configuration.
+        made_by: Its class, as ``module:Class`` within this package.
+        corrects: Whether it modifies local gradients, so that they are not those of the loss alone.
+        by_share: Whether its server step needs each party's share of the total weight.
+        whole_models: Whether it needs parties' whole models, each on one rank.
+        no_momentum: The reason why the local optimiser must have no momentum, or "" if it may.
+        paces: The supported synchronisation modes, with the default first.
+        keeps_optimizer: Whether local optimiser state persists across rounds.
+        keeps: The number of model-sized buffers that it stores for each party.
     """
 
     name: ClassVar[str]
@@ -38,7 +42,7 @@ class StrategySpec:
 
 @dataclass(frozen=True, kw_only=True)
 class AgreedSpec(StrategySpec):
-    """An algorithm of parties that agree on one model; ``weighting``: by what they count in it."""
+    """The base specification of strategies with a global model. ``weighting`` sets the parties' weights."""
 
     weighting: Weighting = "samples"
 
@@ -65,9 +69,7 @@ class FedAvgMSpec(AgreedSpec):
 
 @dataclass(frozen=True)
 class DiLoCoSpec(FedAvgMSpec):
-    """Many local steps by an optimiser that each party keeps, then one of Nesterov's on their mean; the model
-    may travel in fragments meanwhile.
-    """
+    """DiLoCo: many local steps, then an outer Nesterov step. The model may be streamed in fragments."""
 
     lr: Positive = 0.7
     nesterov: bool = True
@@ -81,7 +83,7 @@ class DiLoCoSpec(FedAvgMSpec):
 
 @dataclass(frozen=True)
 class FedProxSpec(FedAvgSpec):
-    """Federated averaging whose parties are held near the model that they received."""
+    """Federated averaging with a proximal term in the local loss."""
 
     mu: NotNegative = 0.01
 
@@ -91,7 +93,7 @@ class FedProxSpec(FedAvgSpec):
 
 @dataclass(frozen=True)
 class ScaffoldSpec(FedAvgSpec):
-    """Control variates take out of a party's gradients what is only its own; twice the bytes."""
+    """SCAFFOLD: control variates correct client drift, at twice the bytes."""
 
     option: Literal[1, 2] | None = None
 
@@ -103,7 +105,7 @@ class ScaffoldSpec(FedAvgSpec):
 
 @dataclass(frozen=True)
 class FedNovaSpec(FedAvgMSpec):
-    """Parties with unlike numbers of steps do not pull the optimum their way."""
+    """FedNova: updates are normalised by their number of local steps."""
 
     momentum: Fraction = 0.0
 
@@ -113,7 +115,7 @@ class FedNovaSpec(FedAvgMSpec):
 
 @dataclass(frozen=True)
 class FedDynSpec(AgreedSpec):
-    """Each party's loss gets a term that grows until all agree on the optimum of the sum."""
+    """FedDyn: dynamic regularisation aligns the local optima with the global one."""
 
     alpha: Positive = 0.1
 
@@ -124,7 +126,7 @@ class FedDynSpec(AgreedSpec):
 
 @dataclass(frozen=True)
 class AdmmSpec(AgreedSpec):
-    """Consensus ADMM: parties are held to the agreed model by a spring and a price."""
+    """Consensus ADMM, with an optional lasso penalty."""
 
     rho: Positive = 0.1
     l1: NotNegative = 0.0
@@ -137,7 +139,7 @@ class AdmmSpec(AgreedSpec):
 
 @dataclass(frozen=True)
 class EasgdSpec(AgreedSpec):
-    """Elastic averaging: parties keep models of their own, each on a spring to the centre."""
+    """Elastic averaging: each party keeps its own model, which is pulled towards the global model."""
 
     rho: Positive = 1.0
 
@@ -148,7 +150,7 @@ class EasgdSpec(AgreedSpec):
 
 @dataclass(frozen=True)
 class EnsembleSpec(AgreedSpec):
-    """Parties' models stay apart; their outputs are averaged, or vote."""
+    """An ensemble of the parties' models, whose outputs are averaged or vote."""
 
     combine: Literal["mean", "vote"] = "mean"
 
@@ -159,7 +161,7 @@ class EnsembleSpec(AgreedSpec):
 
 @dataclass(frozen=True)
 class DistilSpec(FedAvgSpec):
-    """Federated averaging, after which the model learns the answers of all parties' models."""
+    """Federated averaging followed by distillation from the parties' models."""
 
     steps: Count = 100
     temperature: Positive = 1.0
@@ -172,7 +174,7 @@ class DistilSpec(FedAvgSpec):
 
 @dataclass(frozen=True)
 class DittoSpec(FedAvgSpec):
-    """Federated averaging, and a model of its own for each party, held near the agreed one."""
+    """Ditto: federated averaging, plus a personalised model for each party."""
 
     mu: NotNegative = 0.1
 
@@ -194,7 +196,7 @@ class FedSgdSpec(AgreedSpec):
 
 
 Ages = Literal["constant", "hinge", "polynomial"]
-"""How the weight of an update falls with the versions that came since it began."""
+"""The functions that discount an update by its staleness."""
 
 
 @dataclass(frozen=True)
@@ -259,7 +261,7 @@ class FedYogiSpec(AdaptiveSpec):
 
 @dataclass(frozen=True)
 class MixedSpec(StrategySpec):
-    """An algorithm of parties that keep models of their own, over ``exchange.topology``."""
+    """The base specification of gossip strategies, which mix the parties' models over a topology."""
 
 
 @dataclass(frozen=True)
@@ -280,7 +282,7 @@ class SgpSpec(MixedSpec):
 
 @dataclass(frozen=True)
 class D2Spec(MixedSpec):
-    """Exact diffusion: not biased by parties' different data."""
+    """Exact diffusion: gossip that is not biased by non-IID data."""
 
     name, made_by = "d2", "d2:D2"
 
@@ -296,7 +298,7 @@ class GradientTrackingSpec(MixedSpec):
 
 @dataclass(frozen=True)
 class QuasiGlobalSpec(MixedSpec):
-    """Momentum along the way of the mixed models, in place of the local optimiser's."""
+    """Gossip with quasi-global momentum, which replaces the local optimiser's momentum."""
 
     momentum: Fraction = 0.9
     decay: Fraction = 0.9
@@ -307,7 +309,7 @@ class QuasiGlobalSpec(MixedSpec):
 
 @dataclass(frozen=True)
 class NoLoCoSpec(MixedSpec):
-    """DiLoCo by gossip: many local steps, then one on the neighbours' mean; twice the bytes."""
+    """DiLoCo by gossip: many local steps, then an outer step on the neighbours' mean."""
 
     lr: Positive = 0.7
     momentum: Fraction = 0.5
@@ -329,4 +331,4 @@ SPECS: Final[dict[str, type[StrategySpec]]] = {
     for one in list(vars().values())
     if isinstance(one, type) and issubclass(one, StrategySpec) and "made_by" in vars(one)
 }
-"""By name: all above that have a class."""
+"""The specifications of all built-in strategies, by name."""

@@ -1,9 +1,11 @@
-"""A model that travels in fragments, each at its own time, while the training goes on; it is blended in when
-it arrives (Douillard, Donchev, Rush et al.: Streaming DiLoCo with overlapping communication, 2025):
+"""Streaming DiLoCo: fragments of the model are exchanged at staggered steps while training continues.
 
-    step        1    2    3    4    5    6    7    8    9   10        every 4, 2 fragments, delay 1
-    fragment 0  .    sent here .    .    sent here .    .    sent
-    fragment 1  .    .    .    sent here .    .    .    sent here
+Douillard, Donchev, Rush et al.: Streaming DiLoCo with overlapping communication, 2025. For example, with 4
+steps per round, 2 fragments and a delay of 1:
+
+    step        1     2     3     4     5     6     7     8     9
+    fragment 0  .     send  apply .     .     send  apply .     .
+    fragment 1  .     .     .     send  apply .     .     send  apply
 """
 
 from __future__ import annotations
@@ -27,8 +29,10 @@ from hpc_fl.strategies.diloco import DiLoCo
 
 
 def cut(segments: Sequence[Segment], fragments: int) -> list[Sequence[Segment]]:
-    """The parameters of each fragment, which are whole, as even as these allow. Raises :class:`ConfigError`
-    where there are fewer parameters than fragments.
+    """Split the parameter tensors into ``fragments`` consecutive groups of about equal size.
+
+    Raises:
+        ConfigError: If there are fewer tensors than fragments.
     """
     if fragments > len(segments):
         raise ConfigError(
@@ -36,7 +40,9 @@ def cut(segments: Sequence[Segment], fragments: int) -> list[Sequence[Segment]]:
         )
     ends, places = [segment.stop for segment in segments], [0]
     for number in range(1, fragments):
-        free = range(places[-1] + 1, len(ends) - (fragments - number) + 1)  # the later ones need some, too
+        free = range(
+            places[-1] + 1, len(ends) - (fragments - number) + 1
+        )  # leave one for each later fragment
         wanted = ends[-1] * number / fragments
         places.append(min(free, key=lambda place: abs(ends[place - 1] - wanted)))
     return [segments[start:stop] for start, stop in pairwise([*places, len(ends)])]
@@ -44,8 +50,15 @@ def cut(segments: Sequence[Segment], fragments: int) -> list[Sequence[Segment]]:
 
 @dataclass(eq=False)
 class Fragment:
-    """The ``place`` of some parameters, and the ``exchange`` that they travel by. ``due``: after how many
-    steps the mean ``update`` is taken, of parties with this ``weight``; 0 where none is expected.
+    """A part of the model that is exchanged on its own schedule.
+
+    Attributes:
+        place: Its range in the flat model.
+        exchange: The exchange that aggregates its updates.
+        due: The step after which ``update`` is applied, or 0 if none is pending.
+        weight: The total weight of the parties in ``update``.
+        under_way: The exchange in flight, if any.
+        update: The most recent mean update.
     """
 
     place: slice
@@ -59,17 +72,18 @@ class Fragment:
         self.update = torch.zeros(1).expand(self.place.stop - self.place.start)
 
     def arrived(self, mixed: ExchangeResult) -> None:
+        """Store the result of a finished exchange."""
         self.update, self.weight, self.under_way = mixed.buffers["update"], mixed.weight, None
 
     def wait(self) -> None:
-        """Returns when the update is here."""
+        """Block until the exchange in flight, if any, has finished."""
         if self.under_way is not None:
             self.arrived(self.under_way.wait())
 
 
 @dataclass(eq=False)
 class PartyModel:
-    """A party of this rank: its own ``model`` (n,), its weight and the loss of its last steps, (1,) each."""
+    """A hosted party's local ``model`` (n,), with its weight (1,) and its latest training loss (1,)."""
 
     model: Tensor
     weights: NDArray[np.float32] = field(default_factory=lambda: np.ones(1, np.float32))
@@ -78,13 +92,18 @@ class PartyModel:
 
 @dataclass(eq=False)
 class Streams:
-    """The fragments of a model, each of which travels once in ``every`` steps; ``agreed`` (n,): the same bits
-    on every rank. ``local``: parties keep what nobody has sent, see
-    :class:`hpc_fl.exchange.personal_sparsity.LocalResidualSparsifier`.
+    """Sends each fragment once per round and applies the results. All ranks must make the same calls.
 
-    Every rank must make the same calls. ``serve``: called with each exchange before it begins. ``left_out``:
-    called with each party of this rank whose update is not finite, and that update; the party goes on with
-    what is agreed.
+    Attributes:
+        strategy: The outer optimiser, with the delay and the blend.
+        every: The number of local steps per round.
+        agreed: The global model (n,), bitwise identical on every rank.
+        fragments: The parts of the model.
+        local: Whether parties keep their own values of elements that no party sent; see
+            :class:`hpc_fl.exchange.personal_sparsity.LocalResidualSparsifier`.
+        serve: Called with each exchange before it begins.
+        left_out: Called with each hosted party whose update is not finite, and that update. The party then
+            continues from the global model.
     """
 
     strategy: DiLoCo
@@ -100,42 +119,46 @@ class Streams:
         momentum = self.strategy.init(len(self.agreed), torch.device("cpu"))["momentum"]
         self.momentum = place_like(momentum, self.agreed)
 
-    def _sent(self, steps: int) -> list[Fragment]:
-        """Those that leave after so many steps, from 1."""
+    def _due_to_send(self, steps: int) -> list[Fragment]:
+        """Return the fragments that are sent after step number ``steps``, counted from 1."""
         times = [(number + 1) * self.every // len(self.fragments) for number in range(len(self.fragments))]
         pairs = zip(self.fragments, times, strict=True)
         return [fragment for fragment, at in pairs if steps and (steps - at) % self.every == 0]
 
     def meets(self, steps: int) -> bool:
-        """Whether something leaves or is taken after so many steps."""
-        return bool(self._sent(steps)) or any(fragment.due == steps for fragment in self.fragments)
+        """Return whether any fragment is sent or applied after step number ``steps``."""
+        return bool(self._due_to_send(steps)) or any(fragment.due == steps for fragment in self.fragments)
 
     def meet(
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
     ) -> bool:
-        """Sends and takes what is due; whether something was taken. ``total``: see :class:`Exchange`."""
+        """Send and apply the fragments that are due after step ``steps``, and return whether any was applied.
+
+        ``round_`` and ``total`` are passed to :class:`Exchange`.
+        """
         delay, taken = self.strategy.delay, False
-        for fragment in self._sent(steps):
+        for fragment in self._due_to_send(steps):
             self._send(fragment, parties, round_, total, wait=not delay)
             fragment.due = steps + delay
         for fragment in self.fragments:
             if fragment.due == steps:
-                self._take(fragment, parties)
+                self._apply(fragment, parties)
                 taken = True
         return taken
 
     def finish(
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
     ) -> None:
-        """Ends the training after so many steps, :meth:`meet` included: takes what is under way, and lets
-        travel what has changed since it was sent.
+        """Apply the fragments in flight, then exchange all remaining changes, at the end of training.
+
+        Call this after :meth:`meet` for the same ``steps``.
         """
         for fragment in self.fragments:
             if fragment.due:
-                self._take(fragment, parties)
-            if steps and fragment not in self._sent(steps):
+                self._apply(fragment, parties)
+            if steps and fragment not in self._due_to_send(steps):
                 self._send(fragment, parties, round_, total, wait=True)
-                self._take(fragment, parties)
+                self._apply(fragment, parties)
 
     def _send(
         self, fragment: Fragment, parties: Mapping[int, PartyModel], round_: int, total: float, *, wait: bool
@@ -155,7 +178,7 @@ class Streams:
                 self.left_out(party, own.model - self.agreed)
                 own.model.copy_(self.agreed)
 
-    def _take(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
+    def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
         fragment.wait()
         fragment.due = 0
         self.apply_now(fragment.place, fragment.update, parties, counted=fragment.weight > 0)

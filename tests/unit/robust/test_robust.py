@@ -1,6 +1,4 @@
-"""Aggregators of parties' own buffers: what a few wrong parties can do to them, and that an exchange uses
-them.
-"""
+"""Robust aggregation rules: their bounds on Byzantine influence, and their use by the exchange."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -40,7 +38,7 @@ from hpc_fl.training.context import Round, with_round
 
 
 @given(st.lists(st.floats(-(2.0**100), 2.0**100, width=32), min_size=1, max_size=9))
-def test_the_median_is_numpys(values: Sequence[float]) -> None:
+def test_median_matches_numpy(values: Sequence[float]) -> None:
     column = torch.tensor(values).unsqueeze(1)
     found = Median()(column.clone(), torch.ones(len(values)))
     np.testing.assert_allclose(
@@ -51,7 +49,9 @@ def test_the_median_is_numpys(values: Sequence[float]) -> None:
 @pytest.mark.parametrize(
     ("aggregator", "wrong"), [(Median(), 4), (TrimmedMean(0.4), 4), (TrimmedMean(0.2), 2)]
 )
-def test_wrong_parties_cannot_leave_the_range_of_right_ones(aggregator: Aggregator, wrong: int) -> None:
+def test_byzantine_parties_cannot_move_the_result_outside_the_honest_range(
+    aggregator: Aggregator, wrong: int
+) -> None:
     rows = torch.randn(10, 50, generator=torch.Generator().manual_seed(0))
     right = rows[wrong:]
     rows[:wrong] = torch.tensor([3e38, -3e38, 3e38, 3e38])[:wrong, None]
@@ -60,13 +60,13 @@ def test_wrong_parties_cannot_leave_the_range_of_right_ones(aggregator: Aggregat
     assert (found <= right.max(0).values).all()
 
 
-def test_a_trim_of_nothing_is_the_mean() -> None:
+def test_trimmed_mean_with_zero_trim_is_the_mean() -> None:
     rows = torch.randn(7, 5)
     torch.testing.assert_close(TrimmedMean(0.0)(rows.clone(), torch.ones(7)), rows.mean(0))
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_an_exchange_gives_them_every_partys_own_buffer(size: int) -> None:
+def test_exchange_passes_every_partys_update_to_the_aggregator(size: int) -> None:
     def run(transport: Transport) -> None:
         exchange = PayloadExchange(
             transport,
@@ -96,7 +96,7 @@ def attacked(lie: float, parties: int, wrong: int, seed: int) -> tuple[torch.Ten
 
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES.keys())
 @pytest.mark.parametrize(("parties", "wrong"), [(5, 1), (10, 3), (11, 4)])
-def test_lies_move_a_rule_as_little_as_is_proven(lie: float, parties: int, wrong: int) -> None:
+def test_attacks_stay_within_each_rules_proven_bound(lie: float, parties: int, wrong: int) -> None:
     """With r the greatest distance of right ones to their mean, D that between two of them."""
     for seed in range(5):
         rows, right = attacked(lie, parties, wrong, seed)
@@ -116,13 +116,13 @@ def test_lies_move_a_rule_as_little_as_is_proven(lie: float, parties: int, wrong
 @pytest.mark.parametrize(
     ("rule", "pull"), [(NormBound(2.0), 2.0), (CentredClipping(0.5, 4), 4 * 0.5), (NormBound(), 7.0)]
 )
-def test_whoever_lies_pulls_only_so_far(rule: Aggregator, pull: float) -> None:
+def test_clipping_rules_bound_an_attackers_influence(rule: Aggregator, pull: float) -> None:
     """However he lies: at most from one end of his reach to the other, times his share."""
     found = [rule(attacked(lie, 10, 3, 0)[0], torch.ones(10)) for lie in (1e30, -1e30, 0.0)]
     assert max((one - other).norm() for one in found for other in found) <= 2 * pull * 0.3 * 1.001
 
 
-def test_buckets_are_drawn_anew_and_lose_nobody() -> None:
+def test_buckets_are_redrawn_each_round_and_include_every_party() -> None:
     rows = torch.eye(7)
     bucketing = Bucketing(TrimmedMean(0.0), 3)
     found = bucketing(rows.clone(), torch.ones(7))
@@ -137,7 +137,7 @@ def test_norms_do_not_depend_on_the_order_of_sums() -> None:
     assert norm(torch.zeros(5)) == 0
 
 
-def test_rules_that_count_attackers_need_enough_others() -> None:
+def test_krum_rules_need_enough_parties_for_their_attackers() -> None:
     with pytest.raises(ConfigError, match="krum needs 9 buckets"):
         make_config({"parties": 8, "exchange": {"aggregator": {"name": "krum", "attackers": 3}}})
 
@@ -149,10 +149,10 @@ def test_rules_that_count_attackers_need_enough_others() -> None:
         ({"name": "median", "bucket": 8}, True),
     ],
 )  # fmt: skip
-def test_a_rule_that_leaves_out_nobody_says_so(rule: Any, is_mean: bool, tmp_path: Path) -> None:
+def test_rule_that_degenerates_to_the_mean_is_reported(rule: Any, is_mean: bool, tmp_path: Path) -> None:
     tree = {"parties": 8, "exchange": {"aggregator": rule}, "partition": "shuffle"}
     session = Session(make_config(tree), solo(), run_dir=tmp_path / "run")
-    assert is_mean == any("one wrong party spoils it" in note for note in session.site.remarks())
+    assert is_mean == any("a single Byzantine party can corrupt" in note for note in session.site.remarks())
 
 
 def test_a_neighbour_pulls_no_further_than_the_radius() -> None:
@@ -174,7 +174,7 @@ def test_a_neighbour_pulls_no_further_than_the_radius() -> None:
         torch.testing.assert_close(found[i], x[i] + 0.25 * torch.stack(away).sum(0))
 
 
-def test_who_is_near_is_mixed_as_ever() -> None:
+def test_neighbour_within_the_radius_is_mixed_unclipped() -> None:
     matrix, x = MixingMatrix.from_dense(np.full((3, 3), 1 / 3)), torch.eye(3)
 
     def rank(transport: Transport) -> torch.Tensor:
@@ -185,7 +185,7 @@ def test_who_is_near_is_mixed_as_ever() -> None:
     torch.testing.assert_close(torch.cat(run_ranks(3, rank)), torch.full((3, 3), 1 / 3))
 
 
-def test_a_radius_needs_rows_as_they_are() -> None:
+def test_gossip_radius_rejects_codecs_that_need_error_feedback() -> None:
     config = make_config({"exchange": {"topology": "complete", "gossip": {"radius": 1.0}}})
     assert config.exchange.gossip.radius == 1
     with pytest.raises(ConfigError, match="without error feedback"):

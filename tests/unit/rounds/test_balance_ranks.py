@@ -30,7 +30,7 @@ def sleeping(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return cross_entropy(outputs, targets, reduction="none")
 
 
-def test_parties_go_where_they_are_trained_sooner() -> None:
+def test_parties_move_to_faster_ranks() -> None:
     """Rank 1 is three times as fast; the last rank serves the others."""
     sizes = np.array([40, 10, 10, 10, 10, 20, 20])
 
@@ -48,7 +48,7 @@ def test_parties_go_where_they_are_trained_sooner() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_with_the_same_bits_where_parties_have_moved(tmp_path: Path) -> None:
+def test_run_is_bitwise_identical_after_parties_move(tmp_path: Path) -> None:
     def run(transport: Transport, balance: bool) -> tuple[torch.Tensor, tuple[int, ...]]:
         slow.here = transport.rank == 0
         asked = config(

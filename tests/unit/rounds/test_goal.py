@@ -1,4 +1,4 @@
-"""``stop``: a run ends once it has learned enough or learns nothing more, on all ranks alike."""
+"""Early stopping: all ranks end the run together when a target is reached or progress stalls."""
 
 from pathlib import Path
 from typing import Any
@@ -48,13 +48,13 @@ def goal_after(stop: Stop, *scores: tuple[float, float | None]) -> str | None:
         ({"patience": 2}, [(float("nan"), None)] * 2, "evaluations without a better loss: 2"),
     ],
 )
-def test_what_is_reached(
+def test_early_stopping_reports_the_criterion_that_was_met(
     stop: dict[str, Any], scores: list[tuple[float, float | None]], reached: str
 ) -> None:
     assert goal_after(Stop(**stop), *scores) == reached
 
 
-def test_a_run_ends_with_the_first_evaluation_that_reaches_its_goal_and_goes_on_for_a_higher_one(
+def test_run_stops_at_its_target_and_resumes_with_a_higher_one(
     tmp_path: Path,
 ) -> None:
     whole = run(solo(), tmp_path / "whole", rounds=ROUNDS)
@@ -96,6 +96,6 @@ def test_a_run_ends_with_the_first_evaluation_that_reaches_its_goal_and_goes_on_
     torch.testing.assert_close(params_of(higher), params_of(whole), rtol=1e-4, atol=1e-5)
 
 
-def test_an_accuracy_that_regression_does_not_have_is_refused() -> None:
+def test_accuracy_target_is_rejected_for_regression() -> None:
     with pytest.raises(ConfigError, match=r"stop\.accuracy: got 0\.9 .* expected stop\.loss"):
         EarlyStopping(Stop(accuracy=0.9), classifies=False)

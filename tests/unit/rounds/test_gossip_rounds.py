@@ -1,4 +1,4 @@
-"""Runs of parties with models of their own: the laws over threads, and what goes wrong."""
+"""Gossip runs on thread ranks: their properties and their errors."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -23,7 +23,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("law", gossip_training_laws.LAWS)
-def test_law(law: Callable[[Transport, Path], None], tmp_path: Path) -> None:
+def test_gossip_run_property(law: Callable[[Transport, Path], None], tmp_path: Path) -> None:
     run_ranks(1, lambda transport: law(transport, tmp_path))
 
 
@@ -33,7 +33,7 @@ def spoilt(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return torch.where(targets == 2, torch.inf, 1.0) * loss
 
 
-def test_a_party_whose_work_is_not_finite_is_named_and_harms_nobody(tmp_path: Path) -> None:
+def test_non_finite_party_is_reported_and_does_not_affect_its_neighbours(tmp_path: Path) -> None:
     changes: dict[str, Any] = {
         "exchange": {"topology": "ring"},
         "partition": {"name": "shards", "labels_per_party": 1},
@@ -103,7 +103,7 @@ def test_a_party_whose_work_is_not_finite_is_named_and_harms_nobody(tmp_path: Pa
         ),
     ],
 )
-def test_what_cannot_work_is_refused_when_read(changes: dict[str, Any], message: str) -> None:
+def test_invalid_gossip_settings_are_rejected_at_load_time(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         make_config(changes)
 
@@ -116,7 +116,7 @@ def test_what_cannot_work_is_refused_when_read(changes: dict[str, Any], message:
         {"exchange": {"topology": "ring", "codec": "bf16"}},
     ],
 )
-def test_what_a_refusal_of_choco_expects_is_taken(instead: dict[str, Any]) -> None:
+def test_setting_that_a_choco_error_suggests_is_accepted(instead: dict[str, Any]) -> None:
     refused = {
         "strategy": "sgp",
         "cohort": {"name": "uniform", "size": 2},

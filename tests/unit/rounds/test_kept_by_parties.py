@@ -1,4 +1,4 @@
-"""What parties keep for themselves from round to round: their optimisers' state, and parts of the model."""
+"""Per-party state that persists across rounds: optimiser state and personal parameters."""
 
 from pathlib import Path
 from typing import Any, ClassVar
@@ -29,7 +29,7 @@ OPTIMIZERS: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("clip", [None, 0.5], ids=["", "clipped"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda one: one["name"])
-def test_an_optimizer_that_is_kept_does_not_notice_rounds(
+def test_kept_optimizer_continues_across_round_boundaries(
     optimizer: dict[str, Any], clip: float | None, tmp_path: Path
 ) -> None:
     """One party, all of its samples in a batch: so many rounds of a step are a round of so many steps."""
@@ -45,7 +45,7 @@ def test_an_optimizer_that_is_kept_does_not_notice_rounds(
 
 
 @pytest.mark.parametrize("topology", [None, "ring"])
-def test_it_is_in_checkpoints(topology: str | None, tmp_path: Path) -> None:
+def test_kept_optimizer_state_is_checkpointed(topology: str | None, tmp_path: Path) -> None:
     training = {
         "batch_size": 8,
         "epochs": 1,
@@ -65,7 +65,7 @@ def test_it_is_in_checkpoints(topology: str | None, tmp_path: Path) -> None:
         torch.testing.assert_close(found, whole, rtol=1e-4, atol=1e-6)
 
 
-def test_the_memory_for_it_is_said(tmp_path: Path) -> None:
+def test_memory_of_kept_optimizer_state_is_reported(tmp_path: Path) -> None:
     training = {"optimizer": {"name": "Adam", "lr": 0.01}, "keep_optimizer": True, "executor": "loop"}
     session = Session(config(training=training), solo(), run_dir=tmp_path)
     (line,) = [line for line in session.site.remarks() if "keep_optimizer" in line]
@@ -134,7 +134,7 @@ def test_neighbours_mix_what_is_not_personal(strategy: str, tmp_path: Path) -> N
     assert torch.equal(params_of(resumed), params_of(whole))
 
 
-def test_personal_parameters_do_not_travel(tmp_path: Path) -> None:
+def test_personal_parameters_are_not_sent(tmp_path: Path) -> None:
     def sent(ranks: int, folder: str, personal: list[str]) -> int:
         training = {"batch_size": 10, "optimizer": {"lr": 0.3}, "personal": personal}
         run_ranks(ranks, lambda t: two_heads(t, tmp_path / folder, rounds=2, training=training) and None)
@@ -145,7 +145,7 @@ def test_personal_parameters_do_not_travel(tmp_path: Path) -> None:
     assert sent(2, "body", ["head.*"]) == 2 * 4 * (body + 5)
 
 
-def test_a_run_with_personal_parameters_goes_on_with_the_same_bits(tmp_path: Path) -> None:
+def test_run_with_personal_parameters_resumes_bitwise(tmp_path: Path) -> None:
     whole = two_heads(solo(), tmp_path / "whole", rounds=6)
     two_heads(solo(), tmp_path / "parts", rounds=3)
     parts = two_heads(solo(), tmp_path / "parts", rounds=6, resume=True)
@@ -165,7 +165,9 @@ def test_a_run_with_personal_parameters_goes_on_with_the_same_bits(tmp_path: Pat
         ({"training": {"keep_optimizer": True, "executor": "vmap"}}, "training.keep_optimizer"),
     ],
 )
-def test_what_does_not_fit_is_refused(changes: dict[str, Any], line: str, tmp_path: Path) -> None:
+def test_invalid_party_state_settings_are_rejected(
+    changes: dict[str, Any], line: str, tmp_path: Path
+) -> None:
     with pytest.raises((ConfigError, ModelError)) as error:
         two_heads(solo(), tmp_path, **changes)
     assert line in str(error.value)
@@ -221,7 +223,7 @@ class Alone(Decentralised):
     """Mixes as D-PSGD does."""
 
 
-def test_ones_own_strategy_by_name(tmp_path: Path) -> None:
+def test_custom_strategy_is_selected_by_import_path(tmp_path: Path) -> None:
     half = params_of(run(solo(), tmp_path / "own", strategy=f"{__name__}:Half"))
     same = params_of(run(solo(), tmp_path / "ours", strategy={"name": "fedavg", "lr": 0.5}))
     torch.testing.assert_close(half, same)
@@ -252,7 +254,7 @@ def shifted() -> Dataset:
     return from_arrays("shifted", x, y, x[:4], y[:4], groups=groups)
 
 
-def test_personal_normalisation_takes_its_statistics_along(tmp_path: Path) -> None:
+def test_personal_normalisation_layers_keep_their_statistics_local(tmp_path: Path) -> None:
     """Averaged ones fit neither party."""
     worst = {}
     for name, personal in (("own", ["norm.*"]), ("shared", [])):

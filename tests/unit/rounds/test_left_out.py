@@ -1,4 +1,4 @@
-"""A party whose work does not count leaves nothing behind, and a round without any changes nothing."""
+"""An excluded party's state is rolled back, and a round without valid updates changes nothing."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -42,7 +42,7 @@ def same(one: State, other: State) -> bool:
 
 
 @pytest.mark.parametrize("exchange", [{}, {"topology": "ring"}])
-def test_its_own_buffers_are_as_they_were(exchange: dict[str, Any], tmp_path: Path) -> None:
+def test_excluded_partys_local_buffers_are_rolled_back(exchange: dict[str, Any], tmp_path: Path) -> None:
     session = start(tmp_path, exchange=exchange, **OWN_BUFFERS)
     spoil(session, 1)  # has never kept any
     session.federation.step()
@@ -59,7 +59,7 @@ def test_its_own_buffers_are_as_they_were(exchange: dict[str, Any], tmp_path: Pa
     session.close()
 
 
-def test_a_party_whose_own_buffer_overflows_is_left_out(tmp_path: Path) -> None:
+def test_party_whose_local_buffer_overflows_is_excluded(tmp_path: Path) -> None:
     """Its update is finite: of a variance beyond float32, normalisation makes zeros."""
     session = start(tmp_path, **OWN_BUFFERS)
     session.parties.store[1][0][0] = 1e30
@@ -100,7 +100,7 @@ class Remembering(FedAvg):
 
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 @pytest.mark.parametrize("cohort", [{"name": "all"}, {"name": "all", "first": 2}])
-def test_what_an_algorithm_keeps_of_it_is_as_it_was(
+def test_excluded_partys_strategy_state_is_rolled_back(
     executor: str, cohort: dict[str, Any], tmp_path: Path
 ) -> None:
     """Diverged, or too late: ``rounds`` are those that counted, and ``steps`` belong to them."""
@@ -134,7 +134,7 @@ def test_what_an_algorithm_keeps_of_it_is_as_it_was(
         {"name": "fedsgd", "momentum": 0.9, "weight_decay": 0.1},
     ],
 )
-def test_where_nothing_counted_the_server_stays(strategy: dict[str, Any], tmp_path: Path) -> None:
+def test_server_state_is_unchanged_when_no_update_counts(strategy: dict[str, Any], tmp_path: Path) -> None:
     session = start(tmp_path, strategy=strategy)
     session.federation.step()
     before = {name: tensor.clone() for name, tensor in session.federation.rounds.state().shared.items()}
@@ -144,7 +144,7 @@ def test_where_nothing_counted_the_server_stays(strategy: dict[str, Any], tmp_pa
     session.close()
 
 
-def test_under_gossip_momentum_stays_where_nothing_counted(tmp_path: Path) -> None:
+def test_gossip_momentum_is_unchanged_when_no_update_counts(tmp_path: Path) -> None:
     session = start(tmp_path, strategy="quasi_global", exchange={"topology": "ring"})
     rounds = session.federation.rounds
     assert isinstance(rounds, GossipRounds)

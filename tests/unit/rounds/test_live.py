@@ -1,4 +1,4 @@
-"""Asynchrony in real time: a slow party holds nobody up."""
+"""Asynchronous training in real time."""
 
 import threading
 from pathlib import Path
@@ -52,7 +52,7 @@ def own_classes(rank: int) -> Any:
 
 @pytest.mark.parametrize("codec", ["identity", "topk"])
 @pytest.mark.parametrize("strategy", [{"name": "fedasync"}, {"name": "fedbuff", "buffer": 3}])
-def test_a_slow_party_holds_nobody_up(strategy: dict[str, Any], codec: str, tmp_path: Path) -> None:
+def test_slow_party_does_not_delay_the_others(strategy: dict[str, Any], codec: str, tmp_path: Path) -> None:
     globals()["gate"] = Gate(60)
 
     def rank(transport: Transport) -> torch.Tensor:
@@ -80,7 +80,7 @@ def test_more_first_parties_than_have_samples_are_refused() -> None:
         buffer_size(first_four, 3)
 
 
-def test_one_rank_learns_and_goes_on(tmp_path: Path) -> None:
+def test_single_rank_learns_and_resumes(tmp_path: Path) -> None:
     changes: dict[str, Any] = {"strategy": {"name": "fedbuff", "buffer": 2}, "training": TRAINING}
     run(solo(), tmp_path, rounds=10, checkpoint={"every": 5}, **changes)
     run(solo(), tmp_path, rounds=60, resume=True, checkpoint={"every": 5}, **changes)
@@ -105,7 +105,7 @@ BATCHNORM: dict[str, Any] = {
 }  # fmt: skip
 
 
-def test_what_parties_keep_is_what_counted(tmp_path: Path) -> None:
+def test_party_state_reflects_only_updates_that_counted(tmp_path: Path) -> None:
     """Threads may have trained further when a checkpoint is written."""
     changes: dict[str, Any] = {**BATCHNORM, "exchange": {"overlap": True}}
     whole = run(solo(), tmp_path / "whole", rounds=5, **changes)
@@ -118,14 +118,14 @@ def test_what_parties_keep_is_what_counted(tmp_path: Path) -> None:
         assert all(torch.equal(tensor, again[party][name]) for name, tensor in buffers.items())
 
 
-def test_parties_that_nobody_waits_for_keep_what_is_theirs(tmp_path: Path) -> None:
+def test_asynchronous_parties_keep_their_personal_state(tmp_path: Path) -> None:
     session = run(solo(), tmp_path, rounds=12, strategy={"name": "fedbuff", "buffer": 3}, **BATCHNORM)
     kept = session.federation.rounds.buffers.state()
     means = [next(tensor for name, tensor in kept[party].items() if "mean" in name) for party in range(6)]
     assert not any(torch.equal(means[0], other) for other in means[1:])
 
 
-def test_parties_send_and_fetch_apart(tmp_path: Path) -> None:
+def test_push_and_pull_intervals_work_in_real_time(tmp_path: Path) -> None:
     pace = {"name": "asynchronous", "push": 2, "pull": 3}
     strategy = {"name": "fedbuff", "buffer": 2}
     run(solo(), tmp_path, rounds=40, strategy=strategy, training=TRAINING, pace=pace)
@@ -135,7 +135,7 @@ def test_parties_send_and_fetch_apart(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bound", [0, 2])
-def test_in_real_time_nobody_is_too_far_ahead(bound: int, tmp_path: Path) -> None:
+def test_real_time_ssp_respects_the_staleness_bound(bound: int, tmp_path: Path) -> None:
     def rank(transport: Transport) -> None:
         run(transport, tmp_path, rounds=40, training=TRAINING, pace={"name": "ssp", "bound": bound})
 
@@ -160,7 +160,7 @@ def test_an_error_in_the_thread_ends_the_run(tmp_path: Path) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "hpc_fl parties"]
 
 
-def test_nobody_begins_with_a_version_that_is_over(tmp_path: Path) -> None:
+def test_no_party_starts_from_an_outdated_version(tmp_path: Path) -> None:
     """A full buffer without age is federated averaging, however long evaluations take."""
     changes: dict[str, Any] = {"training": TRAINING, "rounds": 6, "evaluate": {"every": 1}}
     buffer = {"name": "fedbuff", "buffer": 6, "staleness": "constant"}

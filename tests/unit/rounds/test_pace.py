@@ -1,4 +1,4 @@
-"""Virtual time: who arrives when, what that does to the model, and which strategies wait for nobody."""
+"""Virtual time: the order of arrivals, staleness, and the asynchronous strategies."""
 
 from heapq import heappop, heappush
 from pathlib import Path
@@ -74,7 +74,9 @@ def test_a_slow_party_arrives_with_an_old_version() -> None:
     some.sampled_from(["constant", "exponential", "lognormal"]),
 )  # fmt: skip
 @settings(max_examples=60)
-def test_arrivals_keep_their_laws(periods: list[float], under_way: int, buffer: int, law: str) -> None:
+def test_arrival_schedules_satisfy_their_invariants(
+    periods: list[float], under_way: int, buffer: int, law: str
+) -> None:
     parties = len(periods)
     under_way = min(under_way, parties)
     buffer = min(buffer, under_way)
@@ -94,7 +96,7 @@ def test_arrivals_keep_their_laws(periods: list[float], under_way: int, buffer: 
 
 @given(some.lists(some.floats(0.1, 9), min_size=2, max_size=6), some.integers(0, 4))
 @settings(max_examples=40)
-def test_nobody_is_further_ahead_than_the_bound(periods: list[float], bound: int) -> None:
+def test_ssp_respects_the_staleness_bound(periods: list[float], bound: int) -> None:
     pace, done = VirtualSSP(range(len(periods)), Durations(periods, 0), bound), [0] * len(periods)
     for number in range(60):
         (party,) = pace.arrivals(number).parties
@@ -103,7 +105,7 @@ def test_nobody_is_further_ahead_than_the_bound(periods: list[float], bound: int
     assert min(done) > 0
 
 
-def test_the_first_are_those_that_arrive_first() -> None:
+def test_cohort_first_takes_the_earliest_arrivals() -> None:
     times = Durations((3.0, 1.0, 2.0, 9.0), 0, links=(0.0, 0.0, 5.0, 0.0))
     everybody = Listed([range(4)])
     assert VirtualSynchronous(everybody, times).arrivals(0).seconds == 9.0
@@ -124,13 +126,13 @@ def test_the_first_eight_of_ten_do_not_wait_long(counts: bool, share: float) -> 
     assert len(first.parties) == 8
 
 
-def test_of_those_that_arrive_together_chance_takes_some() -> None:
+def test_simultaneous_arrivals_are_chosen_at_random() -> None:
     pace = VirtualSynchronous(Listed([range(4)]), Durations((1.0,), 3), first=2)
     counted = [party for number in range(600) for party in pace.arrivals(number).parties]
     assert all(counted.count(party) == pytest.approx(300, abs=45) for party in range(4))
 
 
-def test_who_was_late_once_comes_back() -> None:
+def test_late_party_rejoins_later_rounds() -> None:
     """Party 3 needs 10 s for its first round, and is then as quick as the others."""
     times = Durations((1.0,), 0, trace=((1.0,), (1.0,), (1.5,), (10.0, *[1.2] * 50)))
     pace = VirtualSynchronous(Listed([range(4)]), times, first=3)
@@ -176,7 +178,7 @@ def test_late_work_counts_in_the_next_round(tmp_path: Path) -> None:
     assert point(tmp_path, rounds=2, **changes) == pytest.approx(expected, abs=1e-5)
 
 
-def test_a_full_buffer_without_age_is_federated_averaging(tmp_path: Path) -> None:
+def test_full_buffer_without_staleness_equals_fedavg(tmp_path: Path) -> None:
     """To the bit."""
     buffer = {"name": "fedbuff", "buffer": 6, "staleness": "constant"}
     full = params_of(run(solo(), tmp_path / "buffer", strategy=buffer, simulate={}))
@@ -184,7 +186,7 @@ def test_a_full_buffer_without_age_is_federated_averaging(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_buffer_leans_towards_fast_parties(tmp_path: Path) -> None:
+def test_fedbuff_is_biased_towards_fast_parties(tmp_path: Path) -> None:
     """With small steps x ends at the mean of the b_i, weighed by their slopes and by how often they come."""
     periods = np.array([1.0, 2.0, 4.0])
     found = point(
@@ -243,7 +245,9 @@ def versions(strategy: dict[str, Any], buffer: int, rounds: int) -> float:
         ({"name": "fedbuff", "buffer": 2, "compensate": 0.3}, 2),
     ],
 )
-def test_versions_are_those_of_the_paper(strategy: dict[str, Any], buffer: int, tmp_path: Path) -> None:
+def test_asynchronous_server_steps_match_the_papers_formulas(
+    strategy: dict[str, Any], buffer: int, tmp_path: Path
+) -> None:
     """On one rank, on three, and resumed."""
     changes: dict[str, Any] = {
         "strategy": {**strategy, "weighting": "equal"}, "simulate": {"periods": [1.0, 1.5, 4.0]},
@@ -274,7 +278,7 @@ def test_a_party_in_real_time_is_held_where_the_algorithm_holds_it(mu: float, tm
 
 
 @pytest.mark.parametrize("mu", [0.0, 2.0])
-def test_a_round_travels_while_the_next_one_trains(mu: float, tmp_path: Path) -> None:
+def test_overlap_trains_each_round_from_the_previous_version(mu: float, tmp_path: Path) -> None:
     """So each but the first begins with the version before the newest; on three ranks, and resumed."""
     models = [3.0]
     for number in range(9):
@@ -291,7 +295,7 @@ def test_a_round_travels_while_the_next_one_trains(mu: float, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("push", "pull"), [(2, 1), (1, 2), (2, 3), (3, 2), (2, 2)])
-def test_parties_send_and_fetch_when_they_are_to(push: int, pull: int, tmp_path: Path) -> None:
+def test_parties_push_and_pull_at_their_intervals(push: int, pull: int, tmp_path: Path) -> None:
     """Worked off as it happens; then on three ranks, and resumed."""
     periods, x = [1.0, 1.5, 4.0], 3.0
     models, unsent, turns = [x] * 3, [0.0] * 3, [0] * 3
@@ -319,7 +323,7 @@ def test_parties_send_and_fetch_when_they_are_to(push: int, pull: int, tmp_path:
     assert run_ranks(3, rank) == pytest.approx([x] * 3, abs=1e-5)
 
 
-def test_without_any_lead_it_is_federated_averaging(tmp_path: Path) -> None:
+def test_ssp_with_bound_zero_equals_fedavg(tmp_path: Path) -> None:
     """SSP with bound 0: three arrivals are a round."""
     averaged = point(tmp_path / "fedavg", rounds=5)
     changes: dict[str, Any] = {"pace": {"name": "ssp", "bound": 0}, "simulate": {"periods": [1, 2, 5]}}
@@ -328,7 +332,7 @@ def test_without_any_lead_it_is_federated_averaging(tmp_path: Path) -> None:
     assert record["virtual_seconds"] == 25.0
 
 
-def test_nobody_waits_for_the_slowest(tmp_path: Path) -> None:
+def test_asynchronous_rounds_do_not_wait_for_the_slowest_party(tmp_path: Path) -> None:
     """With one slow party of six the buffer reaches a loss in less virtual time than all together."""
     simulate = {"periods": [1, 1, 1, 1, 1, 10]}
     when, goal = {}, 0.0
@@ -351,7 +355,7 @@ def test_a_trace_says_how_long_rounds_take(tmp_path: Path) -> None:
         point(tmp_path / "wrong", rounds=3, simulate={"trace": str(trace)})
 
 
-def test_times_are_of_the_parties_that_there_are(tmp_path: Path) -> None:
+def test_simulated_durations_must_match_the_number_of_parties(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"simulate\.periods: got 2; expected 1 or 6"):
         run(solo(), tmp_path, simulate={"periods": [1, 2]})
 
@@ -381,6 +385,6 @@ def test_times_are_of_the_parties_that_there_are(tmp_path: Path) -> None:
         ({"cohort": {"name": "all", "first": 4, "within": 2, "late": "next"}}, "Remove cohort.within"),
     ],
 )
-def test_what_does_not_go_together_is_refused(changes: dict[str, Any], line: str) -> None:
+def test_conflicting_timing_settings_are_rejected(changes: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError, match=line):
         make_config(changes)

@@ -1,4 +1,4 @@
-"""Weights that matter little go, and stay away."""
+"""Pruning zeroes the smallest weights, and they stay zero."""
 
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,7 @@ def pruned(folder: Path, name: str, rounds: int = 6, **more: Any) -> Session:
 
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
 @pytest.mark.parametrize("name", ["magnitude", "lottery"])
-def test_a_quarter_of_the_weights_is_left(name: str, codec: str, tmp_path: Path) -> None:
+def test_magnitude_pruning_reaches_the_target_density(name: str, codec: str, tmp_path: Path) -> None:
     session = pruned(tmp_path, name, exchange={"codec": codec, "collective": "allgather"})
     weights = [s.of(params_of(session)) for s in session.site.model.segments if len(s.shape) > 1]
     total = sum(w.numel() for w in weights)
@@ -36,7 +36,7 @@ def test_a_quarter_of_the_weights_is_left(name: str, codec: str, tmp_path: Path)
     assert left[0] == pytest.approx(0.25 + 0.75 * 0.75**3, abs=1 / total)
 
 
-def test_whole_units_go(tmp_path: Path) -> None:
+def test_structured_pruning_zeroes_hidden_units_and_keeps_output_layer(tmp_path: Path) -> None:
     session = pruned(tmp_path, "structured")
     first, last = (s.of(params_of(session)) for s in session.site.model.segments if len(s.shape) > 1)
     alive = (first != 0).any(1)
@@ -45,7 +45,7 @@ def test_whole_units_go(tmp_path: Path) -> None:
     assert (last != 0).all()  # no class is forgotten
 
 
-def test_a_lottery_begins_anew_however_few_weights_there_are(tmp_path: Path) -> None:
+def test_lottery_rewinds_even_with_very_few_weights(tmp_path: Path) -> None:
     """Also where the last ones went a round early."""
     prune = {"name": "lottery", "keep": 0.9, "rounds": 4}
     training = {"epochs": 2, "batch_size": 8, "executor": "loop", "prune": prune}
@@ -56,7 +56,7 @@ def test_a_lottery_begins_anew_however_few_weights_there_are(tmp_path: Path) -> 
     assert session.federation.round == 5
 
 
-def test_what_cannot_be_pruned_is_refused(tmp_path: Path) -> None:
+def test_unprunable_model_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="would end at its initial values"):
         pruned(tmp_path / "end", "lottery", rounds=4)
     training = {"personal": ["*weight"], "prune": {"name": "magnitude", "keep": 0.5, "rounds": 1}}
@@ -64,14 +64,14 @@ def test_what_cannot_be_pruned_is_refused(tmp_path: Path) -> None:
         run(solo(), tmp_path / "personal", training=training)
 
 
-def test_winners_begin_anew_from_the_first_values(tmp_path: Path) -> None:
+def test_lottery_resets_surviving_weights_to_their_initial_values(tmp_path: Path) -> None:
     session = pruned(tmp_path, "lottery", rounds=5, strategy={"name": "fedavg", "lr": 1e-30})
     first = Session(config(), solo(), run_dir=tmp_path / "first").federation.params
     found = params_of(session)
     assert torch.equal(found[found != 0], first[found != 0])
 
 
-def test_a_round_in_which_nothing_counted_only_delays_it() -> None:
+def test_round_without_updates_only_delays_pruning() -> None:
     model = FlatModel(nn.Linear(8, 5))
     pruning, params = Pruning(model=model, keep=0.2, rounds=3), model.values.clone()
     for round_ in (0, 1, 3):  # the last round of the schedule is missing
@@ -90,7 +90,7 @@ def test_a_resumed_run_prunes_the_same(tmp_path: Path) -> None:
         torch.testing.assert_close(found, whole, rtol=1e-4, atol=1e-6)
 
 
-def test_without_an_agreed_model_it_is_refused(tmp_path: Path) -> None:
+def test_pruning_is_rejected_without_a_global_model(tmp_path: Path) -> None:
     for changes in ({"strategy": "ensemble"}, {"exchange": {"topology": "ring"}}):
         with pytest.raises(ConfigError, match="no global model"):
             pruned(tmp_path, "magnitude", **changes)

@@ -1,6 +1,4 @@
-"""Random schedules: whoever arrives, diverges, or is absent, and however often a run is stopped,
-each update counts once.
-"""
+"""Each update counts exactly once under random arrivals, divergence, absences and restarts."""
 
 from pathlib import Path
 from typing import Any

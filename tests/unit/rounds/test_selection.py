@@ -1,4 +1,4 @@
-"""Who takes part: cohorts drawn by clusters, by loss, by the size of updates."""
+"""Client selection by clusters, by loss and by update norm."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -21,7 +21,7 @@ from hpc_fl.training.cohort import Clustered
 
 
 @given(some.lists(some.floats(0.01, 100), min_size=1, max_size=12), some.integers(1, 12))
-def test_the_likely_are_as_many_as_asked_for(norms: list[float], size: int) -> None:
+def test_sampling_probabilities_sum_to_the_requested_size(norms: list[float], size: int) -> None:
     found = likely(np.array(norms), size)
     assert found.sum() == pytest.approx(min(size, len(norms)))
     assert ((found > 0) & (found <= 1)).all()
@@ -30,7 +30,7 @@ def test_the_likely_are_as_many_as_asked_for(norms: list[float], size: int) -> N
     assert np.allclose(ratios, ratios[:1])
 
 
-def test_clusters_draw_by_samples_and_leave_less_to_chance() -> None:
+def test_clustered_sampling_is_proportional_to_samples_with_less_variance() -> None:
     sizes = np.array([50, 20, 10, 10, 5, 5, 0])
     cohort, rounds = Clustered(4, 0, sizes), 4000
     draws = [cohort.draws(round_) for round_ in range(rounds)]
@@ -48,7 +48,7 @@ class Alone:
         pass
 
 
-def test_the_sum_of_those_who_send_is_that_of_all_in_the_mean() -> None:
+def test_norm_sampling_is_unbiased() -> None:
     rows, weights = (
         torch.randn(5, 3, generator=torch.Generator().manual_seed(0)),
         np.arange(1, 6, dtype=np.float32),
@@ -66,7 +66,7 @@ def test_the_sum_of_those_who_send_is_that_of_all_in_the_mean() -> None:
     assert (found.mean(0) - everybody).abs().max() < 4 * float(found.std(0).max()) / 3000**0.5
 
 
-def test_updates_that_are_as_expected_need_not_be_sent() -> None:
+def test_predictable_updates_are_not_sent() -> None:
     """Of five parties one may speak a round. All hear of each in turn, and then know every update."""
     generator = torch.Generator().manual_seed(0)
     rows, weights = torch.randn(5, 3, generator=generator), np.arange(1, 6, dtype=np.float32)
@@ -87,7 +87,7 @@ def test_updates_that_are_as_expected_need_not_be_sent() -> None:
     assert float(sent.buffers["update"].norm()) < 1e-6
 
 
-def test_an_expected_update_fades_as_updates_do() -> None:
+def test_predicted_update_decays_at_the_fitted_rate() -> None:
     row, weights = torch.ones(1, 4), np.ones(1, np.float32)
     selection = Predicted(size=1, measure=cast(Any, Alone()))
     for round_ in range(5):
@@ -98,7 +98,7 @@ def test_an_expected_update_fades_as_updates_do() -> None:
     assert sent.buffers["update"].abs().max() < 1e-6
 
 
-def test_who_has_no_news_sends_nothing_and_counts_again() -> None:
+def test_lazy_party_skips_sending_and_its_last_update_is_reused() -> None:
     """With steady updates only the one whose turn it is sends, and the mean is that of all."""
     generator = torch.Generator().manual_seed(0)
     rows, weights = torch.randn(5, 3, generator=generator), np.arange(1, 6, dtype=np.float32)
@@ -117,7 +117,7 @@ def test_who_has_no_news_sends_nothing_and_counts_again() -> None:
         torch.testing.assert_close(means["update"], everybody)
 
 
-def test_who_will_be_left_out_says_so_and_changes_nothing() -> None:
+def test_non_finite_update_is_reported_and_leaves_selection_state_unchanged() -> None:
     """The exchange leaves out whose loss is not finite, whatever its update is."""
     alone, losses = cast(Any, Alone()), torch.tensor([1.0, 1.0, torch.nan])
     lazy = Lazy(threshold=0.8, memory=3, shares=np.ones(3) / 3, measure=alone)
@@ -131,7 +131,7 @@ def test_who_will_be_left_out_says_so_and_changes_nothing() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", ["identity", "onebit"])
-def test_what_is_not_sent_is_not_missed(codec: str, tmp_path: Path) -> None:
+def test_skipping_updates_does_not_harm_learning(codec: str, tmp_path: Path) -> None:
     found = {}
     for cohort in ("all", "lazy"):
         exchange = {"collective": "allgather", "codec": codec}
@@ -143,14 +143,14 @@ def test_what_is_not_sent_is_not_missed(codec: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["norm", "ornstein_uhlenbeck"])
-def test_where_all_send_it_is_federated_averaging(name: str, tmp_path: Path) -> None:
+def test_selection_in_which_all_send_equals_fedavg(name: str, tmp_path: Path) -> None:
     everybody = params_of(run(solo(), tmp_path / "all"))
     chosen = params_of(run(solo(), tmp_path / "chosen", cohort={"name": name, "size": 6}))
     torch.testing.assert_close(chosen, everybody)
 
 
 @pytest.mark.parametrize("cohort", [{"name": "ornstein_uhlenbeck", "size": 2}, {"name": "lazy"}])
-def test_expectations_go_on_where_a_run_was_interrupted(cohort: dict[str, Any], tmp_path: Path) -> None:
+def test_predicted_updates_survive_a_resume(cohort: dict[str, Any], tmp_path: Path) -> None:
     changes: dict[str, Any] = {"checkpoint": {"every": 1}, "exchange": {"collective": "allgather"}}
     whole = params_of(run(solo(), tmp_path / "whole", cohort=cohort, rounds=4, **changes))
     run(solo(), tmp_path / "parts", cohort=cohort, rounds=2, **changes)
@@ -194,7 +194,7 @@ def test_all_ranks_choose_alike(cohort: dict[str, Any], codec: str, tmp_path: Pa
     assert len({tuple(one) for one in counted}) > 1
 
 
-def test_those_of_whom_the_model_knows_least_come_first(tmp_path: Path) -> None:
+def test_power_of_choice_selects_the_highest_losses(tmp_path: Path) -> None:
     """Two parties with labels that nobody else has lose most where the others have trained for long."""
     changes: dict[str, Any] = {
         "partition": {"name": "shards", "labels_per_party": 1},
@@ -221,7 +221,7 @@ def test_those_of_whom_the_model_knows_least_come_first(tmp_path: Path) -> None:
         ({"cohort": {"name": "norm", "size": 3}, "strategy": "fednova"}, "fixed share of the weight"),
     ],
 )
-def test_what_does_not_fit_is_refused(changes: dict[str, Any], line: str) -> None:
+def test_incompatible_selection_settings_are_rejected(changes: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError) as error:
         make_config({"parties": 6, **changes})
     assert line in str(error.value)

@@ -1,4 +1,4 @@
-"""Smaller models: one that learns from the run's, and weights of 8 bits."""
+"""Model compression: a distilled student, and int8 export."""
 
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,7 @@ def student(**more: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_smaller_model_answers_like_the_larger_one(tmp_path: Path) -> None:
+def test_student_matches_the_teachers_predictions(tmp_path: Path) -> None:
     def ranks(transport: Transport) -> None:
         session = Session(config(student=student(), **DIGITS), transport, run_dir=tmp_path / "run")
         result = session.run()
@@ -62,7 +62,7 @@ def too_narrow() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 3))
 
 
-def test_small_weights_are_near_to_what_they_were() -> None:
+def test_int8_weights_are_close_to_the_originals() -> None:
     first, second = nn.Conv2d(3, 5, 3), nn.Linear(45, 4)
     module = nn.Sequential(first, nn.Flatten(), second, nn.BatchNorm1d(4))
     with torch.no_grad():

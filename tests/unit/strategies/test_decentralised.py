@@ -109,14 +109,14 @@ def schedule(strategy: Decentralised, *, directed: bool = False) -> Schedule:
 
 
 @pytest.mark.parametrize("make", METHODS.values(), ids=METHODS)
-def test_all_come_near_the_optimum_of_all_parties(make: Callable[[], Decentralised]) -> None:
+def test_every_gossip_strategy_approaches_the_global_optimum(make: Callable[[], Decentralised]) -> None:
     world = World(make(), schedule(make())).run(500)
     assert (world.models - world.optimum).norm(dim=1).max() < 0.6 * world.b.norm(dim=1).max()
     assert (world.models.mean(0) - world.optimum).norm() < 0.35
 
 
 @pytest.mark.parametrize(("make", "steps"), [(D2, 1), (GradientTracking, 1), (GradientTracking, 3)])
-def test_corrected_ones_reach_it_where_plain_gossip_is_biased(
+def test_corrected_strategies_reach_the_optimum_where_plain_gossip_is_biased(
     make: Callable[[], Decentralised], steps: int
 ) -> None:
     exact = World(make(), schedule(make()), steps=steps).run(500)
@@ -174,7 +174,7 @@ def test_corrections_sum_to_zero() -> None:
 
 
 @pytest.mark.parametrize("make", METHODS.values(), ids=METHODS)
-def test_work_that_is_not_finite_is_forgotten(make: Callable[[], Decentralised]) -> None:
+def test_non_finite_local_work_is_discarded(make: Callable[[], Decentralised]) -> None:
     """Its party keeps its model, mixes it, and goes on as before when its work is sound again."""
     world = World(make(), schedule(make()))
     world.run(3)
@@ -225,7 +225,7 @@ def lose(world: World, gone: frozenset[int]) -> Tensor:
 
 
 @pytest.mark.parametrize("make", [D2, GradientTracking])
-def test_corrected_ones_reach_the_optimum_of_those_that_remain(make: Callable[[], Decentralised]) -> None:
+def test_corrected_strategies_reach_the_remaining_parties_optimum(make: Callable[[], Decentralised]) -> None:
     world = World(make(), schedule(make())).run(100)
     optimum = lose(world, frozenset({1}))
     world.run(800)

@@ -1,4 +1,4 @@
-"""DiLoCo: an outer step is the paper's, whole or in fragments, late or not, also where a rank is missing."""
+"""DiLoCo's outer step against the paper: whole or streamed, with a delay, and with a missing rank."""
 
 import shutil
 from itertools import pairwise
@@ -74,7 +74,7 @@ def by_hand(ranks: int, steps: int, every: int, bounds: list[int], delay: int, b
     ("bounds", "delay", "blend"),
     [([0, 24], 0, 0.0), ([0, 12, 24], 0, 0.0), ([0, 24], 2, 0.5), ([0, 5, 15, 24], 1, 0.3)],
 )
-def test_a_step_is_that_of_the_paper(ranks: int, bounds: list[int], delay: int, blend: float) -> None:
+def test_outer_step_matches_the_paper(ranks: int, bounds: list[int], delay: int, blend: float) -> None:
     """Resumed after 9 steps, with a fragment under way."""
     options: dict[str, Any] = {"every": 4, "fragments": len(bounds) - 1, "delay": delay, "blend": blend}
 
@@ -120,7 +120,7 @@ def test_ranks_agree_at_the_end_and_send_little() -> None:
     assert sent < 2 * 2200  # a bit of each parameter, twice
 
 
-def test_what_nobody_has_sent_stays_in_the_models() -> None:
+def test_unsent_elements_stay_in_the_local_models() -> None:
     """There they differ, and only there."""
 
     def rank(transport: Transport) -> tuple[torch.Tensor, torch.Tensor]:
@@ -135,7 +135,7 @@ def test_what_nobody_has_sent_stays_in_the_models() -> None:
     assert torch.equal(first == second, changed)
 
 
-def test_nothing_is_lost_at_the_end() -> None:
+def test_finish_applies_all_remaining_changes() -> None:
     """A rank alone that takes whole steps has what its own optimiser made."""
     flat = model()
     outer, expected = DiLoCo(flat, solo(), every=4, fragments=3, lr=1.0, momentum=0.0), flat.params.clone()
@@ -155,7 +155,7 @@ def test_nothing_is_lost_at_the_end() -> None:
         ({"blend": 1.0}, "a share below 1"),
     ],
 )
-def test_what_does_not_go_together_is_refused(options: dict[str, Any], line: str) -> None:
+def test_conflicting_diloco_settings_are_rejected(options: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError, match=line):
         DiLoCo(model(), solo(), **options)
 
@@ -217,7 +217,7 @@ def test_rounds_take_the_same_steps(
     np.testing.assert_allclose(np.stack([found[party].numpy() for party in range(3)]), expected, atol=2e-6)
 
 
-def test_a_party_that_is_lost_begins_anew() -> None:
+def test_excluded_party_restarts_from_the_global_model() -> None:
     """It is named in that round alone, and trains on from what the others agree on."""
 
     def rank(transport: Transport) -> tuple[list[tuple[int, ...]], bool]:

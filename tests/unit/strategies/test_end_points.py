@@ -1,4 +1,4 @@
-"""Algorithms on quadratics a_i/2 (w - b_i)^2, where every round can be written down, and so can its end."""
+"""Strategies on quadratics a_i/2 (w - b_i)^2, whose rounds and fixed points have closed forms."""
 
 import math
 import sys
@@ -71,7 +71,7 @@ def w_after(
     ],
     ids=lambda value: value["name"] if isinstance(value, dict) else "",
 )
-def test_corrected_ones_end_at_the_optimum_whatever_the_steps(
+def test_drift_correction_reaches_the_optimum_with_unequal_steps(
     strategy: dict[str, Any], rounds: int, numbers: int, tmp_path: Path
 ) -> None:
     weighting = ("equal", "samples")[numbers]
@@ -85,7 +85,7 @@ def test_corrected_ones_end_at_the_optimum_whatever_the_steps(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["scaffold", {"name": "feddyn", "alpha": 1.0}], ids=str)
-def test_they_come_there_encoded_on_several_ranks_and_resumed(strategy: Any, tmp_path: Path) -> None:
+def test_drift_correction_converges_with_codecs_ranks_and_resume(strategy: Any, tmp_path: Path) -> None:
     """In 16 bits, with what was rounded off sent later; a party is absent now and then."""
     changes: dict[str, Any] = {
         "strategy": strategy,
@@ -112,7 +112,7 @@ def test_they_come_there_encoded_on_several_ranks_and_resumed(strategy: Any, tmp
         ),
     ],
 )
-def test_what_cannot_come_to_an_end_is_refused(changes: dict[str, Any], said: str) -> None:
+def test_settings_that_cannot_converge_are_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         make_config({"model": "mlp", **changes})
 
@@ -140,7 +140,7 @@ def reached(rate: float) -> Any:
 @pytest.mark.slow
 @pytest.mark.usefixtures("numbers")
 @pytest.mark.parametrize("strategy", ["fedavg", "fednova", "fedprox", "easgd"])
-def test_ends_and_factors_are_those_of_the_formula(strategy: str, tmp_path: Path) -> None:
+def test_fixed_points_and_rates_match_the_closed_form(strategy: str, tmp_path: Path) -> None:
     """x <- x + sum_i g_i (end_i - x): the end is where the sum is 0, and 1 - sum g_i is left of the error.
     Where parties keep models of their own that has no single factor.
     """
@@ -176,7 +176,7 @@ def test_fednova_ends_nearer_to_the_optimum_with_a_smaller_rate(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("numbers")
-def test_models_of_ones_own_end_where_they_are_held(tmp_path: Path) -> None:
+def test_personal_models_converge_to_their_regularised_optima(tmp_path: Path) -> None:
     """Ditto's between the party's optimum and the agreed model, an ensemble's members at their own."""
     for strategy, mu in (
         ({"name": "ditto", "mu": 0.6, "weighting": "equal"}, 0.6),

@@ -1,4 +1,4 @@
-"""The server halves against their formulas, written out in float64."""
+"""Server steps against their formulas, written out in float64."""
 
 from pathlib import Path
 
@@ -78,13 +78,13 @@ class Unused(torch.nn.Linear):
         self.unused = torch.nn.Parameter(torch.ones(2))
 
 
-def test_fedsgd_passes_by_what_has_no_gradient(tmp_path: Path) -> None:
+def test_fedsgd_skips_elements_without_a_gradient(tmp_path: Path) -> None:
     strategy = {"name": "fedsgd", "weight_decay": 0.1, "momentum": 0.9}
     session = run(solo(), tmp_path / "run", strategy=strategy, model=f"{__name__}:Unused")
     assert session.site.model.module.get_parameter("unused").tolist() == [1.0, 1.0]
 
 
-def test_weights() -> None:
+def test_weighting_uses_samples_or_equal_weights() -> None:
     samples = np.array([3, 0, 5])
     assert FedAvg().weights(samples).tolist() == [3, 0, 5]
     assert FedAvg(weighting="equal").weights(samples).tolist() == [1, 0, 1]
