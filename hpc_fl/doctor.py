@@ -1,4 +1,4 @@
-"""What a run finds on this machine, and what to do about what is missing."""
+"""The checks of ``hpc-fl doctor``: what is installed on this machine, and how to fix what is missing."""
 
 import os
 import shutil
@@ -19,14 +19,22 @@ from hpc_fl.versions import version_of
 _INSTRUCTION_SETS: Final = ("avx2", "fma", "avx512f", "avx512bw", "avx512vl", "asimd", "sve")
 _OPTIONAL: Final = (
     ("tensorboard", "tensorboard", "TensorBoard files"),
-    ("matplotlib", "matplotlib", "reports and pictures"),
+    ("matplotlib", "matplotlib", "reports and plots"),
     ("sklearn", "scikit-learn", "the digits and breast_cancer data"),
 )
+
+__all__ = ["Finding", "findings", "print_doctor"]
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing looked for, what was found, and what to do about it if that is not as wished."""
+    """The result of one check.
+
+    Attributes:
+        topic: The component that was checked.
+        found: A description of what was found.
+        advice: How to fix the problem, or empty if there is none.
+    """
 
     topic: str
     found: str
@@ -34,7 +42,7 @@ class Finding:
 
     @property
     def ok(self) -> bool:
-        """Whether there is nothing to do."""
+        """Whether the check found no problem."""
         return not self.advice
 
 
@@ -58,8 +66,8 @@ def _mpi() -> Iterator[Finding]:
     cuda = mpi_takes_device_memory()
     yield Finding("MPI", f"{vendor} {'.'.join(map(str, version))}, standard {standard}")
     yield Finding("MPI threads", levels[MPI.Query_thread()])
-    yield Finding("ULFM", used if ulfm else "no", "" if ulfm else "to hear of dead ranks: Open MPI 5")
-    yield Finding("CUDA-aware MPI", "yes" if cuda else "no: GPU tensors travel through pinned host memory")
+    yield Finding("ULFM", used if ulfm else "no", "" if ulfm else "install Open MPI 5 to detect failed ranks")
+    yield Finding("CUDA-aware MPI", "yes" if cuda else "no: GPU tensors are staged in pinned host memory")
 
 
 def _mpirun() -> Iterator[Finding]:
@@ -140,7 +148,7 @@ def _gpu_kernels() -> Iterator[Finding]:
 
 
 def _nvidia_smi() -> str:
-    """The GPUs that the driver reports; empty without a driver."""
+    """Return the GPU names that the driver reports, or an empty string without a driver."""
     program = shutil.which("nvidia-smi")
     if program is None:
         return ""
@@ -150,7 +158,7 @@ def _nvidia_smi() -> str:
 
 
 def _frameworks() -> Iterator[Finding]:
-    """CuPy and Horovod, which a run can do without."""
+    """Check the optional CuPy and Horovod installations."""
     from hpc_fl.backends.cupy_launcher import INSTALL
 
     names = "cupy", "cupy-cuda12x", "cupy-cuda13x"
@@ -181,17 +189,17 @@ _CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
 
 
 def findings() -> list[Finding]:
-    """Everything looked for, in the order in which it is printed. Starts MPI and imports torch (3 s)."""
+    """Run all checks and return their results in display order. This initialises MPI and imports torch."""
     return [finding for check in _CHECKS for finding in check()]
 
 
 def print_doctor() -> None:
-    """Print the findings as a table, with what to do about each that is not as wished."""
+    """Print the results of all checks as a table, with advice for each problem."""
     from rich.table import Table
     from rich.text import Text
 
     table = Table(box=None, pad_edge=False)
-    for column in ("", "looked for", "found", "what to do"):
+    for column in ("", "component", "found", "what to do"):
         table.add_column(column, overflow="fold")
     for finding in findings():
         mark = Text("ok", "green") if finding.ok else Text("missing", "yellow")

@@ -1,4 +1,4 @@
-"""Benchmarks: each number beside a yardstick measured in the same run."""
+"""Benchmarks, each of which compares its measurements with a baseline from the same run."""
 
 from collections.abc import Mapping, Sequence
 from importlib import import_module
@@ -34,56 +34,69 @@ class BenchmarkOptions(dict[str, str]):
         super().__init__({**default, **given})
 
     def names(self, key: str, known: Mapping[str, object]) -> tuple[str, ...]:
-        """Names of ``known`` with commas between them. Raises :class:`ConfigError` for another."""
+        """Parse an option as comma-separated keys of ``known``, or raise :class:`ConfigError`."""
         found = tuple(filter(None, self[key].split(",")))
         if bad := [name for name in found if name not in known]:
-            raise ConfigError(f"{key}: got {bad[0]!r}, expected of {', '.join(known)}")
+            raise ConfigError(f"{key}: got {bad[0]!r}, expected any of {', '.join(known)}")
         return found
 
     def numbers(self, key: str, least: int = 1) -> tuple[int, ...]:
-        """Numbers with commas between them; 25e6 is one. Raises :class:`ConfigError` below ``least``."""
+        """Parse an option as comma-separated integers, such as ``4,25e6``.
+
+        Raises :class:`ConfigError` if one is not a number or is below ``least``.
+        """
         try:
             found = tuple(int(float(word)) for word in self[key].split(",") if word)
         except ValueError:
             found = (least - 1,)
         if any(number < least for number in found):
-            raise ConfigError(f"{key}: got {self[key]!r}, expected numbers from {least} on")
+            raise ConfigError(f"{key}: got {self[key]!r}, expected numbers of at least {least}")
         return found
 
     def number(self, key: str, least: int = 1) -> int:
-        """A single number. Raises :class:`ConfigError` as :meth:`numbers` does."""
+        """Parse an option as one integer of at least ``least``, or raise :class:`ConfigError`."""
         if len(found := self.numbers(key, least)) != 1:
-            raise ConfigError(f"{key}: got {self[key]!r}, expected a number from {least} on")
+            raise ConfigError(f"{key}: got {self[key]!r}, expected one number of at least {least}")
         return found[0]
 
 
 def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, quick: bool = False) -> bool:
-    """Runs the benchmark; whether every bar holds.
+    """Run a benchmark and print its records as they are measured.
 
-    What is measured is printed, and written to ``json_file``, at once: it is kept, whatever ends the run.
-    ``quick``: a look of two minutes at most, where ``options`` do not ask for more.
+    Args:
+        name: A key of ``BENCHMARKS``.
+        options: The benchmark's options, as ``key=value`` strings.
+        json_file: A file that is rewritten after each case, so that an interrupted run keeps its results.
+        quick: Whether to apply the benchmark's reduced settings, which ``options`` override.
+
+    Returns:
+        Whether no record missed its target.
+
+    Raises:
+        ConfigError: If the name or an option is invalid.
+        HpcFlError: If ``json_file`` cannot be written, or a worker process fails.
     """
     from hpc_fl.bench.record import TITLES, Record, caption, header, print_records, write_records
     from hpc_fl.telemetry.track import say
 
     if name not in BENCHMARKS:
         raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")
-    minutes, few = BENCHMARKS[name].minutes, BENCHMARKS[name].quick
-    pairs = [option.partition("=") for option in [*(few.split() if quick else ()), *options]]
+    minutes, quick_options = BENCHMARKS[name].minutes, BENCHMARKS[name].quick
+    pairs = [option.partition("=") for option in [*(quick_options.split() if quick else ()), *options]]
     if bad := [key for key, sign, _ in pairs if not sign]:
         raise ConfigError(f"bench {name}: {bad[0]!r}: options are written key=value")
     module = import_module(f"hpc_fl.bench.{name}")
     show = getattr(module, "show", print_records)
-    first, records = header(name), list[Record]()
+    head, records = header(name), list[Record]()
     if json_file is not None:
-        # A file that cannot be written is an error now, and not in a quarter of an hour.
-        write_records(json_file, first, records)
-    print(caption(first), "" if show is not print_records else f"\n{TITLES}", flush=True)
-    usual = "two minutes at most" if quick else f"about {minutes} minutes on 2 cores; --quick: two at most"
-    say(f"bench {name}: {usual}")
-    for found in module.run({key: value for key, _, value in pairs}):
-        show(found)
-        records += found
+        # Fail now, not after the first case, if the file cannot be written.
+        write_records(json_file, head, records)
+    print(caption(head), "" if show is not print_records else f"\n{TITLES}", flush=True)
+    duration = "two minutes at most" if quick else f"about {minutes} minutes on 2 cores; --quick: two at most"
+    say(f"bench {name}: {duration}")
+    for measured in module.run({key: value for key, _, value in pairs}):
+        show(measured)
+        records += measured
         if json_file is not None:
-            write_records(json_file, first, records)
+            write_records(json_file, head, records)
     return all(record.holds is not False for record in records)

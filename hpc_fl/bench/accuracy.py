@@ -1,4 +1,4 @@
-"""``hpc-fl bench accuracy``: held-out accuracy of the shipped configurations, by runs of the real command."""
+"""``hpc-fl bench accuracy``: test accuracy of the example configurations, trained with ``hpc-fl train``."""
 
 import sys
 import tempfile
@@ -19,33 +19,39 @@ CONFIGS: Final = Path(__file__).parents[2] / "configs"
 """The folder of a source checkout; an installed package does not have it."""
 
 BARS: Final = {"digits": (30, 97.0), "breast_cancer": (30, 95.0)}
-"""By configuration: within how many rounds it is to reach which accuracy in per cent."""
+"""The number of rounds and the target accuracy in per cent, by configuration."""
 
 Found: TypeAlias = Sequence[Mapping[str, Any]]
-"""Of runs that differ in their seeds only, what :meth:`Runs.run` says."""
+"""The results of :meth:`Runs.run` for runs that differ only in their seed."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    """The accuracy is that after the last round, not the best on the way, as a mean over the seeds."""
-    got = BenchmarkOptions("accuracy", options, configs=str(CONFIGS))
-    for name in track({name: name for name in got.names("case", BARS)}):
+    """Yield each configuration's test accuracy after the last round, averaged over the seeds."""
+    opts = BenchmarkOptions("accuracy", options, configs=str(CONFIGS))
+    for name in track({name: name for name in opts.names("case", BARS)}):
         rounds, percent = BARS[name]
-        rounds = got.number("rounds") if got["rounds"] else rounds
-        config = Path(got["configs"]) / f"{name}.yaml"
-        runs = Runs(config, rounds, got.number("ranks"), got.numbers("seeds", 0))
-        found = runs.each()
+        rounds = opts.number("rounds") if opts["rounds"] else rounds
+        config = Path(opts["configs"]) / f"{name}.yaml"
+        runs = Runs(config, rounds, opts.number("ranks"), opts.numbers("seeds", 0))
+        results = runs.each()
         yield [
-            Record.at_least(f"{name}, {rounds} rounds", _percent(found), percent, "%", **runs.facts(found))
+            Record.at_least(
+                f"{name}, {rounds} rounds",
+                _mean_accuracy_percent(results),
+                percent,
+                "%",
+                **runs.facts(results),
+            )
         ]
 
 
-def _percent(runs: Found) -> float:
+def _mean_accuracy_percent(runs: Found) -> float:
     return 100 * float(mean(run["accuracy"] for run in runs))
 
 
 @dataclass(frozen=True)
 class Runs:
-    """Runs of one configuration, one for each seed: what those of a comparison have in common."""
+    """Launches ``hpc-fl train`` for one configuration with several seeds, and compares the results."""
 
     config: Path
     rounds: int
@@ -53,19 +59,23 @@ class Runs:
     seeds: tuple[int, ...]
 
     def each(self, *settings: str) -> list[dict[str, Any]]:
-        """What :meth:`run` found for each seed."""
+        """Train once per seed with the given overrides, and return the results of :meth:`run`."""
         return [self.run(seed, *settings) for seed in self.seeds]
 
     def run(self, seed: int, *settings: str) -> dict[str, Any]:
-        """One run of ``hpc-fl train``: the accuracy at its end (0 to 1) and after each round, the losses
-        there, the seconds until the end of each, parameters, threads of a rank, and bytes of the exchange, of
-        the rank that sent most, in the last round but one: the last may end what was under way.
+        """Run ``hpc-fl train`` once with the given seed and overrides.
 
-        Raises :class:`ConfigError` where the configuration is not found, :class:`HpcFlError` when the run
-        fails.
+        Returns:
+            The final ``accuracy`` (0 to 1) and ``bits`` per byte; per-round ``accuracies``, ``losses`` and
+            elapsed ``seconds``; the ``parameters`` and ``threads``; and the ``bytes`` that the busiest rank
+            sent in the second-to-last round, as the last round may flush exchanges in flight.
+
+        Raises:
+            ConfigError: If the configuration file does not exist.
+            HpcFlError: If the run fails.
         """
         if not self.config.exists():
-            advice = "bench accuracy configs=FOLDER says where the examples are"
+            advice = "give the examples' folder with bench accuracy configs=FOLDER"
             raise ConfigError(f"{self.config}: not found; {advice}")
         with tempfile.TemporaryDirectory() as temporary:
             folder = Path(temporary) / "run"
@@ -86,19 +96,30 @@ class Runs:
             "bytes": max(map(sum, zip(*exchanged, strict=True))),
         }
 
-    def facts(self, found: Found) -> dict[str, Any]:
-        """What a record of these runs says besides their accuracy."""
-        one = found[0]
+    def facts(self, results: Found) -> dict[str, Any]:
+        """Return the record fields ``n``, ``ranks``, ``threads`` and ``bytes`` of these results."""
+        one = results[0]
         return {"n": one["parameters"], "ranks": self.ranks, "threads": one["threads"], "bytes": one["bytes"]}
 
-    def compared(self, title: str, found: Found, beside: tuple[str, Found], behind: float | None) -> Record:
-        """Mean accuracies in per cent, those of ``found`` beside those of others with their name. ``behind``:
-        so many points below are good enough (below 0: so many above are wanted); None: no bar.
+    def compared(
+        self, title: str, results: Found, reference: tuple[str, Found], margin: float | None
+    ) -> Record:
+        """Build a record that compares the mean accuracy of some runs with that of baseline runs.
+
+        Args:
+            title: The record's case name.
+            results: The results of the measured runs.
+            reference: The baseline's name and results.
+            margin: The percentage points by which the runs may trail the baseline. A negative margin requires
+                a lead, and None sets no target.
         """
-        yardstick, others = beside
-        reached, wanted = _percent(found), _percent(others)
-        facts = {**self.facts(found), "unit": "%", "better": "higher"}
-        if behind is None:
-            return Record.of(title, reached, yardstick, wanted, None, **facts)
-        bar, holds = (wanted - behind) / wanted, reached >= wanted - behind
-        return Record.of(title, reached, yardstick, wanted, bar, holds=holds, **facts)
+        baseline, others = reference
+        accuracy, baseline_accuracy = _mean_accuracy_percent(results), _mean_accuracy_percent(others)
+        fields = {**self.facts(results), "unit": "%", "better": "higher"}
+        if margin is None:
+            return Record.of(title, accuracy, baseline, baseline_accuracy, None, **fields)
+        target, holds = (
+            (baseline_accuracy - margin) / baseline_accuracy,
+            accuracy >= baseline_accuracy - margin,
+        )
+        return Record.of(title, accuracy, baseline, baseline_accuracy, target, holds=holds, **fields)

@@ -1,7 +1,6 @@
-"""``hpc-fl bench convergence``: what the digits example reaches when updates travel compressed, beside the
-same runs uncompressed, by runs of the real command.
+"""``hpc-fl bench convergence``: accuracy on the digits with compressed updates, compared with dense ones.
 
-10 parties with different digits (Dirichlet 0.5), a small CNN; each codec with its default error feedback.
+Ten non-IID parties (Dirichlet 0.5) train a small CNN. Each codec uses its default error feedback.
 """
 
 from collections.abc import Iterator
@@ -15,11 +14,11 @@ from hpc_fl.config.load import DIGITS
 from hpc_fl.telemetry.track import track
 
 POINTS: Final = 0.5
-"""How far below the uncompressed runs, in per cent of the held-out samples, is good enough."""
+"""The target: at most this many percentage points below the uncompressed runs."""
 
 
 BARRED: Final = ("topk10", "topk1", "onebit")
-"""The cases that the bar is for."""
+"""The cases that have a target."""
 CASES: Final = {
     "topk10": ("top-k 10%", "{name: topk, ratio: 0.1}"),
     "topk1": ("top-k 1%", "{name: topk, ratio: 0.01}"),
@@ -34,23 +33,23 @@ CASES: Final = {
     "lowrank4": ("low rank 4", "{name: lowrank, rank: 4}"),
     "chain": ("top-k 1%, 4 bits", "{name: chain, sparsifier: {name: topk, ratio: 0.01}, values: qsgd}"),
 }
-"""By name: the title, and the key ``exchange.codec``."""
+"""Each case's title and its value of ``exchange.codec``."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    """Accuracies are those after the last round, as means over the seeds."""
-    got = BenchmarkOptions("convergence", options, config=str(DIGITS))
-    runs = Runs(Path(got["config"]), got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
+    """Yield each codec's accuracy after the last round, averaged over the seeds."""
+    opts = BenchmarkOptions("convergence", options, config=str(DIGITS))
+    runs = Runs(Path(opts["config"]), opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
     dense: list[dict[str, Any]] = []
-    for name in track({name: name for name in ("uncompressed", *got.names("codec", CASES))}):
+    for name in track({name: name for name in ("uncompressed", *opts.names("codec", CASES))}):
         if name not in CASES:
             dense = runs.each("exchange.codec=identity")
             continue
         case, codec = CASES[name]
-        # Each party's own payload: the hardest way, and the same on any number of ranks.
-        found = runs.each(f"exchange.codec={codec}", "exchange.collective=allgather")
+        # Compressing each party's update is the hardest case, and does not depend on the number of ranks.
+        results = runs.each(f"exchange.codec={codec}", "exchange.collective=allgather")
         # Nothing is sent on one rank.
         plain = dense[0]["bytes"]
-        share = f", {100 * found[0]['bytes'] / plain:.1f}% bytes" if plain else ""
+        share = f", {100 * results[0]['bytes'] / plain:.1f}% bytes" if plain else ""
         title = f"{case}, {runs.rounds} rounds{share}"
-        yield [runs.compared(title, found, ("dense", dense), POINTS if name in BARRED else None)]
+        yield [runs.compared(title, results, ("dense", dense), POINTS if name in BARRED else None)]

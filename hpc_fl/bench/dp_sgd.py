@@ -70,14 +70,14 @@ Trainer = Callable[[data.Dataset, float, Hyperparameters, int], float]
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the accuracy at each epsilon, then those of each model's step."""
-    got = BenchmarkOptions("dp_sgd", options)
-    cases = got.names("case", dict.fromkeys(("accuracy", "step")))
-    names, epsilons = got.names("model", MODELS), _positive(got, "epsilon")
+    opts = BenchmarkOptions("dp_sgd", options)
+    cases = opts.names("case", dict.fromkeys(("accuracy", "step")))
+    names, epsilons = opts.names("model", MODELS), _positive(opts, "epsilon")
     grid = [
         Hyperparameters(*one)
-        for one in product(got.numbers("epochs"), got.numbers("batches"), _positive(got, "lr"))
+        for one in product(opts.numbers("epochs"), opts.numbers("batches"), _positive(opts, "lr"))
     ]
-    tuning, seeds, times = got.number("tuning"), got.number("seeds"), got.number("times")
+    tuning, seeds, times = opts.number("tuning"), opts.number("seeds"), opts.number("times")
     _opacus()
     digits = data.digits()
     with warnings.catch_warnings():  # Opacus warns about its random source and about its own hooks.
@@ -88,13 +88,13 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             yield _step(digits, name, times)
 
 
-def _positive(got: BenchmarkOptions, key: str) -> list[float]:
+def _positive(opts: BenchmarkOptions, key: str) -> list[float]:
     try:
-        values = [float(word) for word in got[key].split(",")]
+        values = [float(word) for word in opts[key].split(",")]
     except ValueError:
         values = [0.0]
     if not all(value > 0 for value in values):
-        raise ConfigError(f"{key}: got {got[key]!r}, expected positive numbers")
+        raise ConfigError(f"{key}: got {opts[key]!r}, expected positive numbers")
     return values
 
 
@@ -115,8 +115,8 @@ def _accuracy(
 ) -> Record:
     def measure(trainer: Trainer) -> tuple[float, str]:
         best = max(grid, key=lambda one: fmean(trainer(digits, epsilon, one, seed) for seed in tuning))
-        found = [trainer(digits, epsilon, best, seed) for seed in seeds]
-        return fmean(found), f"{best}; standard error {pstdev(found) / sqrt(len(found)):.2f}"
+        results = [trainer(digits, epsilon, best, seed) for seed in seeds]
+        return fmean(results), f"{best}; standard error {pstdev(results) / sqrt(len(results)):.2f}"
 
     (ours, our_setting), (theirs, their_setting) = measure(_train_ours), measure(_train_opacus)
     return Record.of(
@@ -225,11 +225,11 @@ def _step(digits: data.Dataset, name: str, times: int) -> list[Record]:
     ]
     seconds = interleave(*(partial(timed, subject) for subject in subjects), times=times, warmup=2)
     ours, theirs, our_noise, their_noise = (total / _TIMED_STEPS for total in seconds)
-    facts, case = {"n": model.n, "threads": torch.get_num_threads()}, f"{name}, batch {_TIMED_BATCH}"
+    fields, case = {"n": model.n, "threads": torch.get_num_threads()}, f"{name}, batch {_TIMED_BATCH}"
     return [
         Record.of(
-            f"{case}: step without noise", ours - our_noise, "Opacus", theirs - their_noise, 1, **facts
+            f"{case}: step without noise", ours - our_noise, "Opacus", theirs - their_noise, 1, **fields
         ),
-        Record.of(f"{case}: noise", our_noise, "torch.normal, as in Opacus", their_noise, None, **facts),
-        Record.of(f"{case}: whole step", ours, "Opacus", theirs, None, **facts),
+        Record.of(f"{case}: noise", our_noise, "torch.normal, as in Opacus", their_noise, None, **fields),
+        Record.of(f"{case}: whole step", ours, "Opacus", theirs, None, **fields),
     ]

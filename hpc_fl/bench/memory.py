@@ -23,34 +23,34 @@ _ROUNDS: Final = 2
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected cases."""
-    got = BenchmarkOptions("memory", options)
-    features = got.number("features", least=10)
-    cases = {"parties": _many_parties(got), "ranks": over_ranks(features), "gpus": over_gpus(features)}
-    for name in got.names("case", cases):
+    opts = BenchmarkOptions("memory", options)
+    features = opts.number("features", least=10)
+    cases = {"parties": _many_parties(opts), "ranks": over_ranks(features), "gpus": over_gpus(features)}
+    for name in opts.names("case", cases):
         yield from cases[name]
 
 
-def _many_parties(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    width, times = got.number("width"), got.number("times")
+def _many_parties(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    width, times = opts.number("width"), opts.number("times")
     cases = {
         f"{executor} (ranks: {count})": (executor, count)
-        for executor in got["executor"].split(",")
-        for count in got.numbers("ranks")
+        for executor in opts["executor"].split(",")
+        for count in opts.numbers("ranks")
     }
-    least = 0.0
+    plain_peak = 0.0
     for executor, count in track({"plain process": ("", 1), **cases}):
         if not executor:
-            least = median(run_worker(plain, width) for _ in range(times))
+            plain_peak = median(run_worker(plain, width) for _ in range(times))
             continue
-        found = [run_worker(measure, executor, width, where=count) for _ in range(times)]
-        above, one = median(run["peak"] for run in found) - least, found[0]
+        results = [run_worker(measure, executor, width, where=count) for _ in range(times)]
+        above, one = median(run["peak"] for run in results) - plain_peak, results[0]
         title = f"FedAvg, {executor} ({one['executor']})" if executor == "auto" else f"FedAvg, {executor}"
-        facts = {"n": one["n"], "ranks": count, "threads": one["threads"]}
-        yield [Record.at_most(title, above / (4 * one["n"]), BAR, "buffers", **facts)]
+        fields = {"n": one["n"], "ranks": count, "threads": one["threads"]}
+        yield [Record.at_most(title, above / (4 * one["n"]), BAR, "buffers", **fields)]
 
 
 def config_for(width: int, ranks: int, executor: str) -> dict[str, Any]:
-    """10 samples a party, ten parties a round on each rank."""
+    """Return the settings: 10 samples per party, and 10 parties per rank in each round."""
     return synthetic_run(
         PARTIES * ranks, 10 * PARTIES * ranks, 784, executor=executor,
         model={"name": "mlp", "hidden": [width, width]},
@@ -60,7 +60,7 @@ def config_for(width: int, ranks: int, executor: str) -> dict[str, Any]:
 
 
 def measure(executor: str, width: int) -> dict[str, Any]:
-    """A run of two rounds with evaluation and the checkpoint at its end; the largest peak of a rank."""
+    """Run two rounds with evaluation and a checkpoint, and return the largest peak memory of any rank."""
     import torch
 
     from hpc_fl.comm.measured import slowest
@@ -82,7 +82,7 @@ def measure(executor: str, width: int) -> dict[str, Any]:
 
 
 def plain(width: int) -> int:
-    """The peak of training by hand: the model, the samples that a rank of ours holds, ten steps of SGD."""
+    """Return the peak memory in bytes of ten plain SGD steps with the same model and samples."""
     import numpy as np
     import torch
     from torch.nn import functional as F  # noqa: N812

@@ -1,4 +1,4 @@
-"""``hpc-fl bench pace``: what it is worth not to wait for the slowest party."""
+"""``hpc-fl bench pace``: asynchronous and overlapped rounds, compared with synchronous ones."""
 
 import os
 import resource
@@ -31,23 +31,23 @@ from hpc_fl.telemetry.track import say, track
 SLOWEST: Final = 4
 BUFFER: Final = "strategy={name: fedbuff, buffer: 4}"
 VIRTUAL: Final = 0.5
-"""Bar: of the time of synchronous rounds."""
+"""The target: FedBuff's virtual time to the accuracy, as a fraction of that of synchronous rounds."""
 KEPT: Final = 0.95
-"""Bar: of the rounds that fast parties do among themselves."""
+"""The target: the fraction of their throughput that fast parties keep when one party is slow."""
 PER_STEP: Final = 0.02
 MILLION: Final = 1_000_000
 ARRIVAL: Final = 100.0
 MEMORY: Final = 1000.0
-"""Bars: microseconds for an arrival of a million parties, and MB."""
+"""The targets with a million parties: microseconds per arrival (``ARRIVAL``), and peak memory in MB."""
 ADDITION: Final = 1.3
-"""Bar: a server's work for an update, beside an addition."""
+"""The target: a server's time to accumulate an update, relative to a plain addition."""
 SIZES: Final = {"22,602": "[282]", "10 million": "[133000]"}
-"""By the number of parameters, the hidden layer."""
+"""The MLP's hidden width, by the resulting number of parameters."""
 CODECS: Final = {"dense": "identity", "top-k 1%": "topk"}
 
 
 def sleeping(outputs: Tensor, targets: Tensor) -> Tensor:
-    """A loss that takes a while; on rank 0 four times as long, where that is asked for."""
+    """Return the cross-entropy after a sleep, four times as long on rank 0 if HPC_FL_BENCH_SLOW=1."""
     if is_grad_enabled():
         slow = (
             os.environ.get("HPC_FL_BENCH_SLOW") == "1" and os.environ.get("OMPI_COMM_WORLD_RANK", "0") == "0"
@@ -57,38 +57,40 @@ def sleeping(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("pace", options)
-    for case in got.names("case", CASES):
-        yield from CASES[case](got)
+    """Yield the records of the selected cases."""
+    opts = BenchmarkOptions("pace", options)
+    for case in opts.names("case", CASES):
+        yield from CASES[case](opts)
 
 
-def _virtual(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    runs = Runs(DIGITS, 4 * got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
+def _virtual(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Compare the virtual time to an accuracy of FedBuff and of synchronous rounds, with one slow party."""
+    runs = Runs(DIGITS, 4 * opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
     periods = f"simulate={{periods: {[1.0] * 9 + [float(SLOWEST)]}}}"
-    settings = "parties=10", periods, f"stop.accuracy={float(got['accuracy']) / 100}"
+    settings = "parties=10", periods, f"stop.accuracy={float(opts['accuracy']) / 100}"
     for seed in track({f"one slow party, seed {seed}": seed for seed in runs.seeds}):
         buffered, waiting = runs.run(seed, *settings, BUFFER), runs.run(seed, *settings)
         yield [
             Record.of(
-                f"virtual time to {got['accuracy']}%, fedbuff, seed {seed}", buffered["seconds"][-1],
-                "all wait", waiting["seconds"][-1], VIRTUAL, unit="s", **runs.facts([buffered]),
+                f"virtual time to {opts['accuracy']}%, fedbuff, seed {seed}", buffered["seconds"][-1],
+                "synchronous", waiting["seconds"][-1], VIRTUAL, unit="s", **runs.facts([buffered]),
             )
         ]  # fmt: skip
 
 
 def _real(_: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Four ranks with a party each, which mostly sleep."""
+    """Measure how one slow party affects the wall-clock throughput of three others, on four ranks."""
     for n, hidden in SIZES.items():
         for name, codec in CODECS.items():
             settings = f"model={{name: mlp, hidden: {hidden}}}", f"exchange.codec={codec}"
-            found = {slow: _rounds_of_others(slow, settings) for slow in (True, False)}
-            kept = 100 * found[True] / found[False]
-            case = f"rounds of three parties beside a slow one, {n} parameters, {name}"
+            results = {slow: _fast_party_throughput(slow, settings) for slow in (True, False)}
+            kept = 100 * results[True] / results[False]
+            case = f"throughput of three parties with a slow fourth, {n} parameters, {name}"
             yield [Record.at_least(case, kept, 100 * KEPT, "%", ranks=4)]
 
 
 def _arrivals(_: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Who comes next, of a million parties of whom a thousand are under way."""
+    """Time the arrival scheduler with a million parties, of which a thousand train concurrently."""
     times, count = Durations((1.0,), 1, "exponential"), 20_000
     pace = VirtualAsynchronous(range(MILLION), times, concurrency=1000, buffer=10, seed=0)
     began = time.perf_counter()
@@ -102,27 +104,27 @@ def _arrivals(_: BenchmarkOptions) -> Iterator[list[Record]]:
 
 
 def _server(_: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Two updates of 10 million parameters into their sum."""
+    """Time the accumulation of two updates of 10 million parameters."""
     x, out, codec = torch.randn(10_000_000), torch.zeros(10_000_000), Identity()
-    came = [(rank, 1.0, codec.encode(x)) for rank in (0, 1)]
+    received = [(rank, 1.0, codec.encode(x)) for rank in (0, 1)]
 
     def add() -> None:
         out.add_(x)
         out.add_(x)
 
-    ours = partial(timed, partial(add_up, codec, came, out))
-    taken_in, addition = interleave(ours, partial(timed, add), times=15)
-    case = "a server takes in two updates"
-    yield [Record.of(case, taken_in, "two additions", addition, ADDITION, n=len(x))]
+    ours = partial(timed, partial(add_up, codec, received, out))
+    accumulation, addition = interleave(ours, partial(timed, add), times=15)
+    case = "a server accumulates two updates"
+    yield [Record.of(case, accumulation, "two additions", addition, ADDITION, n=len(x))]
 
 
-def _overlap(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Two hosts, whose exchange of 10 million parameters takes about as long as their local work."""
-    if reason := netns.why_not(got["rate"]):
+def _overlap(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Time rounds with and without overlap, on two hosts whose exchange takes as long as their training."""
+    if reason := netns.why_not(opts["rate"]):
         say(f"overlap: no virtual cluster here: {reason}")
         return
-    found = {}
-    with NetLab(2, got["rate"]) as lab, TemporaryDirectory() as temporary:
+    results = {}
+    with NetLab(2, opts["rate"]) as lab, TemporaryDirectory() as temporary:
         for overlap in (True, False):
             folder = Path(temporary) / str(overlap)
             words = [
@@ -131,9 +133,9 @@ def _overlap(got: BenchmarkOptions) -> Iterator[list[Record]]:
             ]  # fmt: skip
             lab.run([sys.executable, "-m", "hpc_fl", "train", *words, "--run-dir", str(folder)], capture=True)
             records = read_jsonl(folder / "metrics.jsonl")[3:-1]
-            found[overlap] = sum(record["round_seconds"] for record in records) / len(records)
-    case, plain = "a round that travels while the next one trains", "one after the other"
-    yield [Record.of(case, found[True], plain, found[False], None, n=10_000_000, ranks=2, unit="s")]
+            results[overlap] = sum(record["round_seconds"] for record in records) / len(records)
+    case, plain = "a round with overlapped exchange", "no overlap"
+    yield [Record.of(case, results[True], plain, results[False], None, n=10_000_000, ranks=2, unit="s")]
 
 
 CASES: Final[dict[str, Callable[[BenchmarkOptions], Iterator[list[Record]]]]] = {
@@ -149,8 +151,8 @@ _LOCAL: Final = (
 )  # fmt: skip
 
 
-def _rounds_of_others(slow: bool, more: Sequence[str]) -> float:
-    """By the second, what the parties of ranks 1 to 3 do."""
+def _fast_party_throughput(slow: bool, more: Sequence[str]) -> float:
+    """Return the updates per second that the parties on ranks 1 to 3 contribute."""
     settings = (
         *_LOCAL, *more, "parties=4", "strategy=fedasync", "rounds=120", "evaluate.every=120",
     )  # fmt: skip
@@ -158,6 +160,6 @@ def _rounds_of_others(slow: bool, more: Sequence[str]) -> float:
         folder = Path(temporary) / "run"
         command = [sys.executable, "-m", "hpc_fl", "train", "-n", "4", *settings, "--run-dir", str(folder)]
         run_command(command, HPC_FL_BENCH_SLOW=str(int(slow)))
-        records: list[dict[str, Any]] = read_jsonl(folder / "metrics.jsonl")[20:]  # when all are under way
+        records: list[dict[str, Any]] = read_jsonl(folder / "metrics.jsonl")[20:]  # Skip the start-up.
     done = sum(party != 0 for record in records for party in record["counted"])
     return float(done / (records[-1]["elapsed"] - records[0]["elapsed"]))

@@ -1,7 +1,7 @@
-"""``hpc-fl bench predict``: the cost model, fitted on 2 and 3 hosts, against what 4 to 8 others take.
+"""``hpc-fl bench predict``: the error of the cost model, fitted on 2 and 3 hosts and tested on 4 to 8.
 
-On the virtual cluster (needs root and iproute2), where the network is the bottleneck: hosts share this
-machine's cores, which the model counts as crowding. No rate, size or number of hosts is one that was fitted.
+Runs on the virtual cluster (needs root and iproute2), where the network is the bottleneck. The hosts share
+this machine's cores, which the model counts as crowding. No tested rate, size or host count is in the fit.
 """
 
 from collections.abc import Iterator, Mapping
@@ -29,8 +29,9 @@ from hpc_fl.telemetry.track import track
 _FITTED: Final = (2, 3)
 _FITTED_RATE: Final = "50mbit"
 NETWORK: Final[Mapping[str, Any]] = {"mtu": 1500, "queue": 0.2}
-"""As at the edge of the Internet. With the short queues of a switch and long packets, those who send to one
-host at once lose packets, and wait for them: no part of the model.
+"""Link settings typical of the Internet's edge.
+
+With jumbo frames and a switch's short queues, concurrent senders lose packets, which the model ignores.
 """
 _POINTS: Final[Mapping[str, tuple[Codec, tuple[int, int]]]] = {
     "ring": (Identity(), (60_000, 150_000)),
@@ -39,39 +40,42 @@ _POINTS: Final[Mapping[str, tuple[Codec, tuple[int, int]]]] = {
     "onebit": (OneBit(), (1_000_000, 2_500_000)),
     "topk 1%": (TopK(ratio=0.01), (500_000, 1_500_000)),
 }
-"""By scheme of ``bench collectives``: its codec, and sizes at which a call takes some tenths of a second."""
-_MEDIAN, _MOST = 10.0, 25.0
-"""Bars, in percent: of the median error, and of that which nine of ten points stay below."""
+"""The codec of each scheme of ``bench collectives``, and sizes at which a call takes tenths of a second."""
+_MEDIAN_TARGET, _P90_TARGET = 10.0, 25.0
+"""The targets for the median and the 90th percentile of the error, in per cent."""
 _TIME_LIMIT: Final = 300.0
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("predict", options)
-    places = _places(got["points"])
+    """Fit the cost model, then yield measured and predicted times, and finally the error statistics."""
+    opts = BenchmarkOptions("predict", options)
+    places = _parse_points(opts["points"])
     if reason := netns.why_not(_FITTED_RATE):
         raise ConfigError(reason)
-    times, errors = got.number("times"), list[float]()
+    times, errors = opts.number("times"), list[float]()
     machine = joined([_fit(hosts) for hosts in track({f"fit on {hosts} hosts": hosts for hosts in _FITTED})])
     for hosts, rate in track({f"{hosts} hosts at {rate}": (hosts, rate) for hosts, rate in places}):
-        records = list(_compared(machine, hosts, rate, times))
+        records = list(_measure_and_predict(machine, hosts, rate, times))
         errors += (100 * abs(1 / record.ratio - 1) for record in records if record.ratio)
         yield records
-    told = {"n": len(errors), "ranks": max(hosts for hosts, _ in places)}
+    fields = {"n": len(errors), "ranks": max(hosts for hosts, _ in places)}
     yield [
-        Record.at_most("median error of the prediction", median(errors), _MEDIAN, "%", **told),
-        Record.at_most("error at nine of ten points", quantiles(errors, n=10)[-1], _MOST, "%", **told),
+        Record.at_most("median error of the prediction", median(errors), _MEDIAN_TARGET, "%", **fields),
+        Record.at_most(
+            "90th percentile of the error", quantiles(errors, n=10)[-1], _P90_TARGET, "%", **fields
+        ),
     ]
 
 
-def _places(text: str) -> list[tuple[int, str]]:
-    """Hosts and rates. Raises :class:`ConfigError`."""
-    found = [word.partition(":") for word in text.split(",") if word]
-    if not found or any(not hosts.isdecimal() or int(hosts) < 2 for hosts, _, _ in found):
+def _parse_points(text: str) -> list[tuple[int, str]]:
+    """Parse ``HOSTS:RATE,...`` into pairs, or raise :class:`ConfigError`."""
+    results = [word.partition(":") for word in text.split(",") if word]
+    if not results or any(not hosts.isdecimal() or int(hosts) < 2 for hosts, _, _ in results):
         raise ConfigError(f"points: got {text!r}, expected hosts and rates as in 4:20mbit,6:15mbit")
-    for _, _, rate in found:
+    for _, _, rate in results:
         if netns.bits_per_second(rate) is None:
             raise ConfigError(f"points: got rate {rate!r}, expected one that limits the links")
-    return [(int(hosts), rate) for hosts, _, rate in found]
+    return [(int(hosts), rate) for hosts, _, rate in results]
 
 
 def _fit(hosts: int) -> Machine:
@@ -79,8 +83,8 @@ def _fit(hosts: int) -> Machine:
         return Machine.model_validate(run_worker(measure, where=lab, timeout=_TIME_LIMIT))
 
 
-def _compared(machine: Machine, hosts: int, rate: str, times: int) -> Iterator[Record]:
-    """What calls take on so many hosts, beside what the model says of them."""
+def _measure_and_predict(machine: Machine, hosts: int, rate: str, times: int) -> Iterator[Record]:
+    """Time each scheme on ``hosts`` hosts, with the cost model's prediction as the baseline."""
     points = [(name, n) for name, (_, sizes) in _POINTS.items() for n in sizes]
     series = [Series(n, (name,), times=times, warmup=2, statistic="least") for name, n in points]
     with NetLab(hosts, rate, **NETWORK) as lab:
@@ -90,12 +94,12 @@ def _compared(machine: Machine, hosts: int, rate: str, times: int) -> Iterator[R
         codec = _POINTS[timing.name][0]
         predicted = agreement(world) + world.seconds(work_of(world, codec, timing.n))
         case = f"{timing.name}, {timing.n} elements at {rate}"
-        facts = {"n": timing.n, "ranks": hosts, "bytes": timing.bytes}
-        yield Record.of(case, timing.seconds, "predicted", predicted, None, **facts)
+        fields = {"n": timing.n, "ranks": hosts, "bytes": timing.bytes}
+        yield Record.of(case, timing.seconds, "predicted", predicted, None, **fields)
 
 
 def _world(machine: Machine, hosts: int, rate: str) -> ClusterModel:
-    """Hosts with links of another rate, of which the same share is payload."""
+    """Return the fitted cost model with its bandwidth scaled to links of ``rate``."""
     faster = (netns.bits_per_second(rate) or 0) / (netns.bits_per_second(_FITTED_RATE) or 1)
     link = Link(machine.between.latency.value, machine.between.bandwidth.value * faster)
     kernels = {name: speed.kernel for name, speed in machine.kernels.items()}
@@ -103,7 +107,7 @@ def _world(machine: Machine, hosts: int, rate: str) -> ClusterModel:
 
 
 def measure() -> dict[str, Any]:
-    """The machine that the lab is in which this rank is; every rank must call it."""
+    """Probe the virtual cluster and return the :class:`Machine` as a dict. Every rank must call this."""
     with worker() as (transport, _):
         machine = measure_machine(transport, crowding=max(1.0, transport.size / available_cores()))
         return machine.model_dump(mode="json")

@@ -1,8 +1,8 @@
-"""``hpc-fl bench preempt``: a run that is taken from the machine again and again, at random moments.
+"""``hpc-fl bench preempt``: a run that is preempted repeatedly at random times, and resumed each time.
 
-Half of the times it is asked to end, as before a time limit, and killed when the grace is over; else it is
-killed at once, as where a node fails. It is started again each time, as a requeued job is. No preemption may
-cost more than the round under way, and in the end the model must have the bits of an undisturbed run.
+Half of the preemptions send a signal and kill after a grace period, like a time limit. The others kill at
+once, like a node failure. None may lose more than one round, and the final model must be bitwise identical to
+that of an uninterrupted run.
 """
 
 import os
@@ -34,36 +34,46 @@ _SETTINGS: Final = (
     "checkpoint.every=1", "evaluate.every=1000000",
     "telemetry.progress=false", "telemetry.report=false", "telemetry.tensorboard=false",
 )  # fmt: skip
-"""Short rounds with much to remember: the server's moments, and what the codec keeps back."""
+"""Short rounds with much state to checkpoint: the server's moments and the error-feedback residual."""
 _ENDLESS: Final = 10**6
 _GRACE: Final = 2.0
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    """The moments lie within twice the time that the first round takes to come: half of them meet a run that
-    starts.
+    """Yield the most rounds that a preemption lost, then compare the model with an uninterrupted run's.
+
+    Preemption times are uniform within twice the time to the first round, so half of them hit the start-up.
     """
-    got = BenchmarkOptions("preempt", options)
-    times, ranks = got.number("times"), got.number("ranks")
-    chance = random.Random(got.number("seed", 0))
+    opts = BenchmarkOptions("preempt", options)
+    times, ranks = opts.number("times"), opts.number("ranks")
+    rng = random.Random(opts.number("seed", 0))
     with tempfile.TemporaryDirectory() as temporary:
-        short, disturbed, calm = (Path(temporary) / name for name in ("short", "disturbed", "calm"))
+        short, preempted, uninterrupted = (Path(temporary) / name for name in ("short", "disturbed", "calm"))
         began = time.time()
         run_command(_command(ranks, short, 1))
         within = 2 * (read_jsonl(short / "metrics.jsonl")[0]["time"] - began)
         lost = [
-            _preempted(_command(ranks, disturbed, _ENDLESS), disturbed, chance, within)
+            _preempted(_command(ranks, preempted, _ENDLESS), preempted, rng, within)
             for _ in track({f"preemption {number + 1}": None for number in range(times)})
         ]
-        last = max(rounds(disturbed / "checkpoints"), default=0) + 1
-        facts = {"ranks": ranks, "threads": 1}
-        yield [Record.at_most(f"lost by one of {times} preemptions", max(lost), 1, "rounds", **facts)]
-        for folder in (disturbed, calm):
+        last = max(rounds(preempted / "checkpoints"), default=0) + 1
+        fields = {"ranks": ranks, "threads": 1}
+        yield [Record.at_most(f"lost by one of {times} preemptions", max(lost), 1, "rounds", **fields)]
+        for folder in (preempted, uninterrupted):
             run_command(_command(ranks, folder, last))
-        ours, theirs = (np.fromfile(folder / "model.safetensors", np.uint8) for folder in (disturbed, calm))
+        ours, theirs = (
+            np.fromfile(folder / "model.safetensors", np.uint8) for folder in (preempted, uninterrupted)
+        )
         same = 100.0 * float((ours == theirs).mean()) if ours.shape == theirs.shape else 0.0
         yield [
-            Record.at_least(f"bytes as undisturbed, round {last}", same, 100, "%", n=len(ours) // 4, **facts)
+            Record.at_least(
+                f"bytes equal to an uninterrupted run's, round {last}",
+                same,
+                100,
+                "%",
+                n=len(ours) // 4,
+                **fields,
+            )
         ]
 
 
@@ -72,17 +82,17 @@ def _command(ranks: int, folder: Path, last: int) -> list[str]:
     return mpirun_command(ranks, [sys.executable, "-m", "hpc_fl", "train", *words])
 
 
-def _preempted(command: Sequence[str], folder: Path, chance: random.Random, within: float) -> int:
-    """Start the run and take it from the machine; how many rounds that were done have to be done again."""
+def _preempted(command: Sequence[str], folder: Path, rng: random.Random, within: float) -> int:
+    """Start the run, preempt it at a random time, and return how many finished rounds must be repeated."""
     with subprocess.Popen(
         command, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     ) as job:
         try:
-            _wait(job, chance.uniform(0, within))
-            if chance.random() < 0.5:
-                job.send_signal(signal.SIGUSR1)  # mpirun hands it on to the ranks
-                _wait(job, chance.uniform(0, _GRACE))
-        finally:  # Ctrl-C leaves nobody behind either
+            _wait(job, rng.uniform(0, within))
+            if rng.random() < 0.5:
+                job.send_signal(signal.SIGUSR1)  # mpirun forwards it to the ranks.
+                _wait(job, rng.uniform(0, _GRACE))
+        finally:  # Leave no process behind, even after Ctrl-C.
             ranks = children(job.pid) or ()
             job.kill()
             for rank in ranks:

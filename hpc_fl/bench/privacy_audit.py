@@ -138,11 +138,11 @@ CASES: Final[dict[str, AuditCase]] = {
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield two records for each case: the bound with the noise, and the bound without it."""
-    got = BenchmarkOptions("privacy_audit", options, case=",".join(CASES))
-    for name in track({name: name for name in got.names("case", CASES)}):
+    opts = BenchmarkOptions("privacy_audit", options, case=",".join(CASES))
+    for name in track({name: name for name in opts.names("case", CASES)}):
         case, records = CASES[name], []
         for noise in (True, False):
-            bound, reported = audit(case, got.number("seed", least=0), noise=noise)
+            bound, reported = audit(case, opts.number("seed", least=0), noise=noise)
             records.append(
                 Record.of(
                     f"{name}: lower bound{'' if noise else ' without the noise'}",

@@ -1,8 +1,8 @@
-"""Benchmarks run in processes of their own: nothing that one of them imported or cached helps the next.
+"""Runs measurements in fresh processes, so that none benefits from another's imports or caches.
 
     python -m hpc_fl.bench.processes MODULE FUNCTION '[arguments]'
 
-Every rank calls the function; what rank 0 gets is printed as JSON.
+Every rank calls the function, and rank 0 prints its result as JSON.
 """
 
 import json
@@ -23,18 +23,18 @@ from hpc_fl.launch.mpirun import environment, mpirun_command
 from hpc_fl.netlab.lab import NetLab
 
 TIME_LIMIT: Final = 1800.0
-"""Seconds."""
+"""The default timeout of a worker, in seconds."""
 _ANSWER: Final = "answer: "
 
 
 def run_command(command: Sequence[str], timeout: float | None = None, **variables: str) -> str:
-    """Runs a command with these environment variables besides its own; what it printed.
+    """Run a command with extra environment variables, and return its standard output.
 
-    Raises :class:`HpcFlError` with the command's own words when it fails.
+    Raises :class:`HpcFlError` with the end of its standard error if it fails.
     """
     env = environment({**os.environ, **variables})
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=timeout, check=False)
-    return _printed(done, " ".join(command))
+    return _checked_stdout(done, " ".join(command))
 
 
 def run_worker(
@@ -44,12 +44,18 @@ def run_worker(
     timeout: float = TIME_LIMIT,
     variables: dict[str, str] | None = None,
 ) -> Any:
-    """What ``work(*arguments)`` returns on rank 0, as JSON gives it back. ``where``: so many ranks (1:
-    without mpirun), or one on each host of a virtual cluster; ``variables``: of their environment.
+    """Call ``work(*arguments)`` in new processes with an empty cache, and return rank 0's result.
 
-    Choices that a run keeps for the next one (the executor) are made anew. Raises :class:`HpcFlError` with
-    the worker's own words when it fails, and in the cluster :class:`TransportTimeout` after ``timeout``
-    seconds.
+    Args:
+        work: A module-level function. Its arguments and its result must be JSON-serialisable.
+        *arguments: The arguments of ``work``.
+        where: The number of ranks (1 runs without mpirun), or a virtual cluster with one rank per host.
+        timeout: The time limit in seconds.
+        variables: Extra environment variables.
+
+    Raises:
+        HpcFlError: If the worker fails.
+        TransportTimeout: If a worker on a virtual cluster exceeds ``timeout``.
     """
     program = [sys.executable, "-m", __name__, work.__module__, work.__name__, json.dumps(arguments)]
     with tempfile.TemporaryDirectory() as cache:
@@ -58,12 +64,12 @@ def run_worker(
             printed = run_command(program if where == 1 else mpirun_command(where, program), timeout, **env)
         else:
             done = where.run(program, timeout=timeout, capture=True, env=env)
-            printed = _printed(done, f"{work.__module__} in the lab")
+            printed = _checked_stdout(done, f"{work.__module__} in the lab")
     [answer] = (line for line in printed.splitlines() if line.startswith(_ANSWER))
     return json.loads(answer.removeprefix(_ANSWER))
 
 
-def _printed(done: subprocess.CompletedProcess[str], what: str) -> str:
+def _checked_stdout(done: subprocess.CompletedProcess[str], what: str) -> str:
     if done.returncode:
         raise HpcFlError(f"{what} failed with {done.returncode}:\n{done.stderr[-2000:]}")
     return done.stdout
@@ -87,7 +93,7 @@ def synthetic_run(
     optimizer = {"lr": lr}
     return {
         "parties": parties,
-        "rounds": 100_000,  # far more than are measured: then the choice of executor is worth measuring
+        "rounds": 100_000,  # Long enough that executor: auto benchmarks its candidates.
         "data": {**data, "shape": shape},
         "partition": "shuffle",
         "device": "cpu",
@@ -99,8 +105,9 @@ def synthetic_run(
 
 @contextmanager
 def worker(threads: int | None = None) -> Iterator[tuple[Transport, Path]]:
-    """In a worker: the transport among its ranks, each with its share of the cores or so many ``threads``,
-    and a folder of this rank's that is removed in the end. Every rank must call it.
+    """Start the transport in a worker, and yield it with a temporary folder. Every rank must call this.
+
+    Each rank gets ``threads`` torch threads, or by default its share of the cores.
     """
     transport = runtime.start()
     with runtime.guard(transport), tempfile.TemporaryDirectory() as folder:
@@ -109,15 +116,18 @@ def worker(threads: int | None = None) -> Iterator[tuple[Transport, Path]]:
 
 
 def resident() -> dict[str, int]:
-    """Bytes by kind: ``VmHWM`` the peak and ``VmRSS`` the present total, ``RssAnon`` of this process alone,
-    ``RssFile`` and ``RssShmem`` of pages that others may share.
+    """Return this process's resident memory in bytes, by its name in ``/proc/self/status``.
+
+    ``VmHWM`` is the peak, ``VmRSS`` the current total, and ``RssAnon`` private memory. ``RssFile`` and
+    ``RssShmem`` count pages that other processes may share.
     """
     return _sizes("status", ("VmHWM", "VmRSS", "RssAnon", "RssFile", "RssShmem"))
 
 
 def peak_share() -> int:
-    """The peak of this process in bytes, pages that several processes share divided among them: so the sum
-    over ranks is what they occupy together.
+    """Return this process's peak memory in bytes, with shared pages divided among their users.
+
+    The sum over all ranks is therefore their joint footprint.
     """
     now = resident()
     shared = now["RssFile"] + now["RssShmem"]
@@ -126,12 +136,12 @@ def peak_share() -> int:
 
 
 def available() -> int:
-    """Bytes that new processes may take without others being swapped out."""
+    """Return the system's available memory in bytes."""
     return _sizes("/proc/meminfo", ("MemAvailable",))["MemAvailable"]
 
 
 def _sizes(file: str, names: tuple[str, ...]) -> dict[str, int]:
-    """Lines such as "VmRSS:  1234 kB"."""
+    """Parse the named entries of a /proc file, such as "VmRSS:  1234 kB", into bytes."""
     lines = (line.split() for line in (Path("/proc/self") / file).read_text().splitlines())
     known = {words[0].rstrip(":"): words[1:] for words in lines if len(words) == 3}
     return {name: 1024 * int(known[name][0]) for name in names}

@@ -1,7 +1,7 @@
-"""``hpc-fl bench prox``: what FedProx gains where parties differ much, on the data of its paper.
+"""``hpc-fl bench prox``: FedProx compared with FedAvg, on the non-IID synthetic data of its paper.
 
 Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith: Federated Optimization in Heterogeneous Networks, MLSys 2020:
-Synthetic(1, 1), 30 devices, logistic regression. Losses are those of the agreed model on all training data.
+Synthetic(1, 1), 30 devices, logistic regression. Losses are those of the global model on all training data.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,24 +24,30 @@ SETTINGS: Final = (
     "training={epochs: 20, batch_size: 10, optimizer: {lr: 0.01}}",
 )  # fmt: skip
 END: Final = 0.65
-"""Bar: of FedAvg's mean loss over the last rounds."""
+"""The target: FedProx's mean loss over the last rounds, as a fraction of FedAvg's."""
 SPREAD: Final = 0.2
-"""Bar: of the deviation of FedAvg's loss where late parties are dropped."""
+"""The target: the standard deviation of FedProx's loss, as a fraction of FedAvg's when it drops stragglers.
+"""
 LAST: Final = 50
-"""Rounds whose losses are looked at: from one to the next they change by a tenth and more."""
+"""The number of final rounds that are evaluated. The loss varies by 10% or more between rounds."""
 
 
 def data(alpha: float = 1.0, beta: float = 1.0, devices: int = 30, seed: int = 0) -> Dataset:
-    """Synthetic(alpha, beta): each device has a linear model of its own, around a mean whose deviation over
-    devices is ``alpha``, and features around one whose deviation is ``beta``; sizes are log-normal.
+    """Generate the paper's Synthetic(alpha, beta) data set, with log-normal sizes.
+
+    Args:
+        alpha: The standard deviation, over devices, of the mean of each device's linear model.
+        beta: The standard deviation, over devices, of the mean of each device's features.
+        devices: The number of parties.
+        seed: The random seed.
     """
     rng = np.random.default_rng(seed)
     sizes = rng.lognormal(4, 2, devices).astype(np.int64) + 50
     deviations = np.arange(1, FEATURES + 1) ** -0.6
     x, y = [], []
-    models, places = rng.normal(0, alpha, devices), rng.normal(0, beta, devices)
-    for size, model, place in zip(sizes, models, places, strict=True):
-        features = rng.normal(place, 1, FEATURES) + rng.normal(0, 1, (size, FEATURES)) * deviations
+    models, centres = rng.normal(0, alpha, devices), rng.normal(0, beta, devices)
+    for size, model, centre in zip(sizes, models, centres, strict=True):
+        features = rng.normal(centre, 1, FEATURES) + rng.normal(0, 1, (size, FEATURES)) * deviations
         weights, bias = rng.normal(model, 1, (FEATURES, CLASSES)), rng.normal(model, 1, CLASSES)
         x.append(features.astype(np.float32))
         y.append((features @ weights + bias).argmax(1))
@@ -51,25 +57,26 @@ def data(alpha: float = 1.0, beta: float = 1.0, devices: int = 30, seed: int = 0
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("prox", options)
-    runs = Runs(DIGITS, got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
-    prox, ten = f"strategy={{name: fedprox, mu: {got['mu']}}}", "cohort={name: uniform, size: 10}"
-    # Of 10 parties 9 are late: they are dropped, or what they have done counts.
+    """Yield, for each seed, FedProx's final loss, and the loss's spread with 90% stragglers."""
+    opts = BenchmarkOptions("prox", options)
+    runs = Runs(DIGITS, opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
+    prox, ten = f"strategy={{name: fedprox, mu: {opts['mu']}}}", "cohort={name: uniform, size: 10}"
+    # With 9 stragglers of 10, FedAvg drops them and FedProx uses their partial work.
     cases = {
         "all in time": ((ten,), (ten, prox)),
         "90% late": (("cohort={name: uniform, size: 1}",), (ten, prox, "training.stragglers=0.9")),
     }
     for seed, case in track({f"{case}, seed {seed}": (seed, case) for seed in runs.seeds for case in cases}):
-        plain, held = (runs.run(seed, *SETTINGS, *settings) for settings in cases[case])
-        facts = runs.facts([held])
+        fedavg, fedprox = (runs.run(seed, *SETTINGS, *settings) for settings in cases[case])
+        fields = runs.facts([fedprox])
         if case == "all in time":
-            pair = fmean(held["losses"][-LAST:]), "fedavg", fmean(plain["losses"][-LAST:])
-            yield [Record.of(f"loss of the last rounds, seed {seed}", *pair, END, unit="", **facts)]
+            pair = fmean(fedprox["losses"][-LAST:]), "fedavg", fmean(fedavg["losses"][-LAST:])
+            yield [Record.of(f"loss of the last rounds, seed {seed}", *pair, END, unit="", **fields)]
         else:
-            pair = _spread(held), "fedavg, late ones dropped", _spread(plain)
-            yield [Record.of(f"spread of the loss, 90% late, seed {seed}", *pair, SPREAD, unit="", **facts)]
+            pair = _spread(fedprox), "fedavg, stragglers dropped", _spread(fedavg)
+            yield [Record.of(f"spread of the loss, 90% late, seed {seed}", *pair, SPREAD, unit="", **fields)]
 
 
-def _spread(found: Mapping[str, Any]) -> float:
-    losses: Sequence[float] = found["losses"][-LAST:]
+def _spread(results: Mapping[str, Any]) -> float:
+    losses: Sequence[float] = results["losses"][-LAST:]
     return pstdev(losses)

@@ -1,4 +1,4 @@
-"""The records of a benchmark, the header that names the machine, and a table of both for people."""
+"""Benchmark records, timing helpers, and output as a table or as JSON."""
 
 import json
 import os
@@ -17,15 +17,26 @@ from hpc_fl.versions import versions
 
 @dataclass(frozen=True)
 class Record:
-    """One measurement beside its yardstick: medians, seconds; ``ratio`` = seconds / yardstick_seconds.
+    """One measurement and its baseline. The field names are the keys of the JSON output.
 
-    ``bar``: the ratio that is good enough, None where none is set; ``better``: whether it may be no higher or
-    no lower than that. ``bytes``: sent by the rank that sent most, in one round. Measurements that are not
-    times (accuracy, memory) say so in ``unit``, and keep the same fields. Kernels also say how many bytes a
-    second they moved (``bytes`` are theirs), and which share that is of the yardstick's. Collectives say
-    which ``share`` of a link's rate the bytes are, how many the interface counted (``wire``), and below which
-    speed of network, in Gbit/s, they pay (``break_even``). A yardstick that is not installed has neither
-    seconds nor a ratio.
+    Attributes:
+        case: The name of what was measured.
+        n: The number of parameters or elements.
+        ranks: The number of MPI ranks.
+        threads: The torch threads of each rank.
+        seconds: The measured value, in ``unit``. Times are usually medians.
+        yardstick: The baseline's name.
+        yardstick_seconds: The baseline's value, or None if the baseline is not installed.
+        ratio: The measured value divided by the baseline's.
+        bytes: The bytes that the busiest rank sent in one round, or that a kernel moved.
+        bar: The target ratio, or None if there is no target.
+        holds: Whether the target is met, or None if it was not checked.
+        unit: The unit of both values.
+        better: Whether the target is an upper bound ("lower") or a lower bound ("higher").
+        bandwidth: A kernel's throughput in bytes per second.
+        share: The throughput as a fraction of the baseline's (kernels) or of the link rate (collectives).
+        wire: The bytes that the network interface counted.
+        break_even: The network bandwidth in Gbit/s below which compression is faster than a dense allreduce.
     """
 
     case: str
@@ -48,53 +59,74 @@ class Record:
 
     @classmethod
     def of(
-        cls, case: str, seconds: float, yardstick: str, base: float, bar: float | None, **more: Any
+        cls,
+        case: str,
+        seconds: float,
+        baseline: str,
+        baseline_value: float,
+        target: float | None,
+        **more: Any,
     ) -> Self:
-        """A record with its ratio and, unless ``more`` has it, its verdict worked out; ``n``, ``ranks``,
-        ``threads``, ``bytes`` as given or 0 (ranks, threads: 1). ``base``: the yardstick's seconds.
+        """Build a record, computing the ratio and whether it is at most ``target``.
+
+        Args:
+            case: The name of what was measured.
+            seconds: The measured value.
+            baseline: The baseline's name.
+            baseline_value: The baseline's value.
+            target: The largest acceptable ratio, or None.
+            **more: Further fields, which override the computed ones.
         """
-        ratio = seconds / base
-        measured = {"seconds": seconds, "yardstick": yardstick, "yardstick_seconds": base, "ratio": ratio}
-        verdict = {"bar": bar, "holds": None if bar is None else ratio <= bar}
+        ratio = seconds / baseline_value
+        measured = {
+            "seconds": seconds,
+            "yardstick": baseline,
+            "yardstick_seconds": baseline_value,
+            "ratio": ratio,
+        }
+        verdict = {"bar": target, "holds": None if target is None else ratio <= target}
         return cls(case, **{"n": 0, "ranks": 1, "threads": 1, "bytes": 0, **measured, **verdict, **more})
 
     @classmethod
     def at_least(cls, case: str, value: float, wanted: float, unit: str, **more: Any) -> Self:
-        """A value that is to reach ``wanted``; both in ``unit``."""
+        """Build a record whose target is ``value >= wanted``."""
         more |= {"unit": unit, "better": "higher", "holds": value >= wanted}
         return cls.of(case, value, "wanted", wanted, 1.0, **more)
 
     @classmethod
     def at_most(cls, case: str, value: float, allowed: float, unit: str, **more: Any) -> Self:
-        """A value that is to stay within ``allowed``; both in ``unit``."""
+        """Build a record whose target is ``value <= allowed``."""
         return cls.of(case, value, "allowed", allowed, 1.0, unit=unit, **more)
 
 
 def interleave(*subjects: Callable[[], float], times: int, warmup: int = 1, block: int = 1) -> list[float]:
-    """Median seconds of each subject, ``times`` of each, measured in turn so that a change of the machine's
-    speed meets all: A B A B ..., or ``block`` of each in a row.
+    """Return the median time of each subject, alternating them so that drift in machine speed affects all.
 
-    Each callable does the work once and returns its own seconds.
+    Args:
+        *subjects: Functions that do their work once and return its duration in seconds.
+        times: The number of timed calls of each subject.
+        warmup: The number of untimed calls of each subject.
+        block: The number of consecutive calls of one subject before switching to the next.
     """
     for _ in range(warmup):
         for subject in subjects:
             subject()
     seconds: list[list[float]] = [[] for _ in subjects]
     for done in range(0, times, block):
-        for subject, found in zip(subjects, seconds, strict=True):
-            found += [subject() for _ in range(min(block, times - done))]
-    return [median(found) for found in seconds]
+        for subject, results in zip(subjects, seconds, strict=True):
+            results += [subject() for _ in range(min(block, times - done))]
+    return [median(results) for results in seconds]
 
 
 def timed(work: Callable[[], object]) -> float:
-    """Seconds of one call."""
+    """Call ``work`` once and return its duration in seconds."""
     start = time.perf_counter()
     work()
     return time.perf_counter() - start
 
 
 def header(name: str) -> dict[str, Any]:
-    """Machine, versions, commit and load: what the numbers depend on."""
+    """Return the header of benchmark ``name``: hardware, load, time, package versions and commit."""
     return {
         "benchmark": name,
         "processor": _processor(),
@@ -108,7 +140,7 @@ def header(name: str) -> dict[str, Any]:
 
 
 def _gpu() -> str | None:
-    """The GPU that torch uses and torch's CUDA; None without one, or where torch is not loaded."""
+    """Return the GPU's name and CUDA version, or None without a GPU or if torch is not imported."""
     torch = sys.modules.get("torch")
     if torch is None or not torch.cuda.is_available():
         return None
@@ -125,20 +157,20 @@ def _processor() -> str:
 
 
 def write_records(path: Path, first: dict[str, Any], records: Sequence[Record]) -> None:
-    """Writes the header and the records as one JSON list. Raises :class:`HpcFlError` where it cannot."""
+    """Write the header ``first`` and the records as one JSON list, or raise :class:`HpcFlError`."""
     try:
         path.write_text(json.dumps([first, *map(asdict, records)], indent=2) + "\n")
     except OSError as error:
         raise HpcFlError(f"{path}: cannot be written ({error.strerror})") from error
 
 
-TITLES: Final = " ranks thr.      measured     yardstick  ratio       bar         case | yardstick"
+TITLES: Final = " ranks thr.      measured      baseline  ratio    target         case | baseline"
 _SIGN: Final = {"lower": "<=", "higher": ">="}
 _VERDICT: Final = {None: "", True: "holds", False: "FAILS"}
 
 
 def caption(first: dict[str, Any]) -> str:
-    """The header in a line."""
+    """Format a benchmark's header as one line."""
     return (
         f"bench {first['benchmark']}: {first['processor']}, {first['cores']} cores, "
         f"load {first['load_average']:.1f}, torch {first['packages']['torch']}, "
@@ -147,21 +179,21 @@ def caption(first: dict[str, Any]) -> str:
 
 
 def print_records(records: Sequence[Record]) -> None:
-    """A line for each, under :data:`TITLES`. Names stand last: how long others will be is not known yet."""
+    """Print one line per record, in the columns of :data:`TITLES`. Names come last, as their width varies."""
     for r in records:
-        bar = "" if r.bar is None else f"{_SIGN[r.better]} {r.bar:.3g}"
+        target = "" if r.bar is None else f"{_SIGN[r.better]} {r.bar:.3g}"
         base = "" if r.yardstick_seconds is None else format_value(r.yardstick_seconds, r.unit)
         ratio = "" if r.ratio is None else f"{r.ratio:.3f}"
         moved = "" if r.bandwidth is None else f"; {r.bandwidth * 1e-9:.1f} GB/s ({r.share:.0%})"
         print(
-            f"{r.ranks:6}{r.threads:5}{format_value(r.seconds, r.unit):>14}{base:>14}{ratio:>7}{bar:>10} "
+            f"{r.ranks:6}{r.threads:5}{format_value(r.seconds, r.unit):>14}{base:>14}{ratio:>7}{target:>10} "
             f"{_VERDICT[r.holds]:6}  {r.case} | {r.yardstick}{moved}",
             flush=True,
         )
 
 
 def format_value(value: float, unit: str) -> str:
-    """A value for people; seconds as s, ms or us."""
+    """Format a value with its unit, scaling seconds to s, ms or us."""
     if unit != "s":
         return f"{value:.4g} {unit}"
     if value >= 1:

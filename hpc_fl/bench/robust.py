@@ -1,4 +1,4 @@
-"""``hpc-fl bench robust``: how well the digits are learned where 3 of 10 parties lie, by rule and by lie."""
+"""``hpc-fl bench robust``: accuracy on the digits with 3 Byzantine parties of 10, by rule and by attack."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
@@ -12,8 +12,8 @@ from hpc_fl.telemetry.track import track
 
 PARTIES: Final = 10
 LIARS: Final = 3
-_NEAR: Final = 3.0
-"""Points of accuracy that the best rule may lose."""
+_MARGIN: Final = 3.0
+"""The percentage points of accuracy that the best rule may lose."""
 LIES: Final = ("sign_flip", "gaussian", "label_flip", "a_little", "inner_product", "nan")
 RULES: Final[Mapping[str, str]] = {
     "mean": "mean",
@@ -28,20 +28,23 @@ RULES: Final[Mapping[str, str]] = {
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("robust", options)
-    runs = Runs(DIGITS, got.number("rounds"), 1, got.numbers("seeds", 0))
-    rules, lies = got.names("rule", RULES) or tuple(RULES), got.names("lie", dict.fromkeys(LIES))
-    alphas = [float(alpha) for alpha in got["alpha"].split(",")]
+    """Yield the accuracy of every aggregation rule, for each attack and each Dirichlet alpha."""
+    opts = BenchmarkOptions("robust", options)
+    runs = Runs(DIGITS, opts.number("rounds"), 1, opts.numbers("seeds", 0))
+    rules, attacks = opts.names("rule", RULES) or tuple(RULES), opts.names("lie", dict.fromkeys(LIES))
+    alphas = [float(alpha) for alpha in opts["alpha"].split(",")]
     clean = {alpha: _trained(runs, alpha, "mean") for alpha in alphas}
-    cases = {f"{lie}, Dirichlet({alpha:g})": (alpha, lie) for alpha in alphas for lie in lies or LIES}
-    for alpha, lie in track(cases):
-        yield _records(runs, alpha, lie, rules, clean[alpha])
+    cases = {
+        f"{attack}, Dirichlet({alpha:g})": (alpha, attack) for alpha in alphas for attack in attacks or LIES
+    }
+    for alpha, attack in track(cases):
+        yield _records(runs, alpha, attack, rules, clean[alpha])
 
 
-def _trained(runs: Runs, alpha: float, rule: str, lie: str | None = None) -> list[dict[str, Any]]:
-    attack = f"{{attack: {{name: {lie}, parties: {LIARS}}}}}" if lie else "null"
+def _trained(runs: Runs, alpha: float, rule: str, attack: str | None = None) -> list[dict[str, Any]]:
+    simulate = f"{{attack: {{name: {attack}, parties: {LIARS}}}}}" if attack else "null"
     return runs.each(
-        f"simulate={attack}", f"exchange.aggregator={RULES[rule]}",
+        f"simulate={simulate}", f"exchange.aggregator={RULES[rule]}",
         f"partition={{name: dirichlet, alpha: {alpha}}}", f"parties={PARTIES}",
         "exchange.collective=allgather",
         "strategy.weighting=equal", "model.dropout=0",
@@ -50,16 +53,16 @@ def _trained(runs: Runs, alpha: float, rule: str, lie: str | None = None) -> lis
     )  # fmt: skip
 
 
-def _records(runs: Runs, alpha: float, lie: str, rules: Sequence[str], clean: Found) -> list[Record]:
-    """All rules against one lie; the best is to come near to what is learned where nobody lies."""
-    found = {rule: _trained(runs, alpha, rule, lie) for rule in rules}
-    best = max(found, key=lambda rule: fmean(one["accuracy"] for one in found[rule]))
+def _records(runs: Runs, alpha: float, attack: str, rules: Sequence[str], clean: Found) -> list[Record]:
+    """Compare every rule under one attack with the attack-free runs. Only the best rule has a target."""
+    results = {rule: _trained(runs, alpha, rule, attack) for rule in rules}
+    best = max(results, key=lambda rule: fmean(one["accuracy"] for one in results[rule]))
     return [
         runs.compared(
-            f"{lie}, Dirichlet({alpha:g}): {rule}",
+            f"{attack}, Dirichlet({alpha:g}): {rule}",
             some,
-            ("nobody lies", clean),
-            _NEAR if rule == best else None,
+            ("no attack", clean),
+            _MARGIN if rule == best else None,
         )
-        for rule, some in found.items()
+        for rule, some in results.items()
     ]

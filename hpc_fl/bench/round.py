@@ -1,5 +1,6 @@
-"""``hpc-fl bench round``: a round of ours beside the same round by a plain torch loop, in one process, in
-turn. Ours includes everything that a run does in a round; docs/benchmarks says how it is measured.
+"""``hpc-fl bench round``: the time of a round, alternating with a plain torch loop in the same process.
+
+The round includes the exchange and its record. docs/benchmarks/README.md describes the method.
 """
 
 import copy
@@ -29,19 +30,24 @@ from hpc_fl.telemetry.track import track
 
 @dataclass(frozen=True)
 class Shape:
-    """A shape of run and the largest ratio of ours to the plain loop's that is good enough.
+    """A workload of the benchmark.
 
-    ``block``: so many rounds of each side in a row. The rounds of a run follow each other; the first few
-    after the other side's find cold caches. ``jobs`` above 1: so many runs at once on the same cores, like
-    the members of a sweep; the bar is then on their seconds over those of one alone.
+    Attributes:
+        config: The run's settings.
+        target: The largest acceptable ratio of the round's time to the baseline's.
+        ranks: The default numbers of ranks.
+        rounds: The default number of timed rounds.
+        block: The consecutive rounds of each side. The first rounds after a switch find cold caches.
+        baseline: The baseline's name.
+        jobs: The number of concurrent runs on the same cores. Above 1, the baseline is a single run.
     """
 
     config: dict[str, Any]
-    bar: float
+    target: float
     ranks: tuple[int, ...]
     rounds: int
     block: int
-    yardstick: str = "plain torch loop"
+    baseline: str = "plain torch loop"
     jobs: int = 1
 
 
@@ -70,30 +76,33 @@ parameters.
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("round", options)
+    """Yield the records of each selected shape at each number of ranks."""
+    opts = BenchmarkOptions("round", options)
     cases = {
         f"{name} (ranks: {count})": (name, count)
-        for name in got.names("shape", SHAPES)
-        for count in got.numbers("ranks") or SHAPES[name].ranks
+        for name in opts.names("shape", SHAPES)
+        for count in opts.numbers("ranks") or SHAPES[name].ranks
     }
     for name, count in track(cases):
-        rounds = got.number("rounds") if got["rounds"] else SHAPES[name].rounds
-        arguments = name, rounds, got["executor"]
-        records = _at_once(1, arguments, count)
+        rounds = opts.number("rounds") if opts["rounds"] else SHAPES[name].rounds
+        arguments = name, rounds, opts["executor"]
+        records = _run_concurrently(1, arguments, count)
         if SHAPES[name].jobs > 1:
-            records += _against_one(records.pop(), _at_once(SHAPES[name].jobs, arguments, count))
+            records += _compare_with_single_run(
+                records.pop(), _run_concurrently(SHAPES[name].jobs, arguments, count)
+            )
         yield records
 
 
-def _at_once(jobs: int, arguments: tuple[str, int, str], count: int) -> list[Record]:
-    """The records of so many workers that run at the same time."""
+def _run_concurrently(jobs: int, arguments: tuple[str, int, str], count: int) -> list[Record]:
+    """Run ``jobs`` workers of ``count`` ranks at the same time, and return their records."""
     with ThreadPoolExecutor(jobs) as pool:
-        found = pool.map(lambda _: run_worker(measure, *arguments, where=count), range(jobs))
-        return [Record(**record) for record in found]
+        results = pool.map(lambda _: run_worker(measure, *arguments, where=count), range(jobs))
+        return [Record(**record) for record in results]
 
 
-def _against_one(alone: Record, together: list[Record]) -> list[Record]:
-    """The slowest of those that ran together beside the one that ran alone: ours, and the plain loops."""
+def _compare_with_single_run(alone: Record, together: list[Record]) -> list[Record]:
+    """Compare the slowest concurrent run with the single run, for hpc_fl and for the plain loop."""
     more = {"n": alone.n, "ranks": alone.ranks, "threads": alone.threads}
     ours = max(record.seconds for record in together)
     plain = max(record.yardstick_seconds or 0.0 for record in together)
@@ -106,10 +115,10 @@ def _against_one(alone: Record, together: list[Record]) -> list[Record]:
 
 @dataclass
 class PlainLoop:
-    """The yardstick: the loop that a competent user would write with torch and mpi4py alone. FedAvg over the
-    parties of this rank: local SGD one party after another, then one Allreduce of the weighted updates.
+    """The baseline: FedAvg written with torch and mpi4py alone.
 
-    ``parties``: (x, y) by party id. ``comm``: an mpi4py communicator, or None on one rank.
+    Runs local SGD for this rank's parties one after another, then one Allreduce of the weighted updates.
+    ``parties`` maps party ids to (x, y), and ``comm`` is an mpi4py communicator, or None on one rank.
     """
 
     module: nn.Module
@@ -120,7 +129,7 @@ class PlainLoop:
     comm: Any
 
     def round(self, cohort: Sequence[int]) -> None:
-        """Trains the members of ``cohort`` that are here, and applies the mean."""
+        """Train this rank's members of ``cohort``, and apply the weighted mean of all ranks' updates."""
         parameters = list(self.module.parameters())
         start = parameters_to_vector(parameters).detach()
         total = torch.zeros(len(start) + 1)  # the weighted sum of the updates, and of the weights
@@ -147,7 +156,7 @@ class PlainLoop:
                 optimizer.step()
 
 
-class _Contest:
+class _RoundComparison:
     """A federation and the plain loop over the same parties of this rank."""
 
     def __init__(self, shape: Shape, transport: Transport, executor: str, folder: Path) -> None:
@@ -168,8 +177,8 @@ class _Contest:
         self._threads = self._plain_threads = torch.get_num_threads()
         self._federation.begin()
 
-    def suit_yardstick(self, share: int, times: int) -> None:
-        """Gives the plain loop its fastest number of threads, 1 to ``share``. Every rank must call it."""
+    def tune_baseline_threads(self, share: int, times: int) -> None:
+        """Find the plain loop's fastest thread count, up to ``share``. Every rank must call this."""
         seconds = np.full(share, np.inf)
         for self._plain_threads in sorted({share, *(1 << i for i in range(share.bit_length()))}):
             self.theirs()
@@ -178,7 +187,7 @@ class _Contest:
         self._plain_threads = int(seconds.argmin()) + 1
 
     def ours(self) -> float:
-        """Seconds of one round of the federation, its record included."""
+        """Time one round of the federation, including its record."""
         torch.set_num_threads(self._threads)
         self._transport.barrier()
         start = time.perf_counter()
@@ -187,7 +196,7 @@ class _Contest:
         return time.perf_counter() - start
 
     def theirs(self) -> float:
-        """Seconds of one round of the plain loop."""
+        """Time one round of the plain loop."""
         cohort = self._session.site.cohort(self._plain_rounds)
         self._plain_rounds += 1
         torch.set_num_threads(self._plain_threads)
@@ -197,22 +206,22 @@ class _Contest:
         return time.perf_counter() - start
 
     def record(self, name: str, seconds: Sequence[float]) -> Record:
-        """The record of the slowest rank; every rank must call it."""
+        """Build the record from the slowest rank's times. Every rank must call this."""
         slowest = np.array([*seconds, self._session.site.ledger.total / self._federation.round])
         self._transport.allreduce(slowest, "max")
         ours, theirs, sent = map(float, slowest)
         title, n = f"{name} ({self._session.site.executor_choice.name})", self._federation.model.n
-        yardstick = f"{self._shape.yardstick}, {self._plain_threads} thr."
-        facts = {"n": n, "ranks": self._transport.size, "threads": self._threads, "bytes": int(sent)}
-        return Record.of(title, ours, yardstick, theirs, self._shape.bar, **facts)
+        baseline = f"{self._shape.baseline}, {self._plain_threads} thr."
+        fields = {"n": n, "ranks": self._transport.size, "threads": self._threads, "bytes": int(sent)}
+        return Record.of(title, ours, baseline, theirs, self._shape.target, **fields)
 
 
 def measure(name: str, rounds: int, executor: str) -> dict[str, Any]:
-    """The record of both in turn, as a dictionary; every rank must call it."""
+    """Time a shape against the plain loop, and return the record as a dict. Every rank must call this."""
     shape, few = SHAPES[name], max(1, rounds // 10)
     with worker() as (transport, folder):
-        contest = _Contest(shape, transport, executor, folder / "run")
-        contest.suit_yardstick(torch.get_num_threads(), few)
-        subjects = contest.ours, contest.theirs
+        comparison = _RoundComparison(shape, transport, executor, folder / "run")
+        comparison.tune_baseline_threads(torch.get_num_threads(), few)
+        subjects = comparison.ours, comparison.theirs
         seconds = interleave(*subjects, times=rounds, warmup=max(3, few), block=shape.block)
-        return asdict(contest.record(name, seconds))
+        return asdict(comparison.record(name, seconds))

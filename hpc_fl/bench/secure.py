@@ -1,4 +1,4 @@
-"""``hpc-fl bench secure``: what it costs that no host sees another's update, between hosts on slow links."""
+"""``hpc-fl bench secure``: the cost of secure aggregation and of private set intersection."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -22,11 +22,11 @@ from hpc_fl.privacy.psi import intersect
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.telemetry.ledger import Ledger
 
-_BAR: Final = 1.3
-"""Times the plain dense allreduce that a secure one may take."""
+_TARGET: Final = 1.3
+"""The largest acceptable ratio of secure aggregation's time to a plain dense allreduce's."""
 _DIGITS_N: Final = 22_602
 _IDS, _IDS_SECONDS = "intersection of ids", 180.0
-"""What a million on each of two ranks may take."""
+"""The case's name, and its target for a million ids on each of two ranks."""
 _DENSE, _SECURE, _TOPK, _SPARSE = "dense", "secure", "topk 1%", "secure, 5%, 4 bits"
 
 
@@ -42,7 +42,7 @@ def _sparse(ratio: float, bits: int) -> Open:
     return reducing(make)
 
 
-def _elements(which: str, ratio: float, bits: int) -> tuple[str, ...]:
+def _sparse_settings(which: str, ratio: float, bits: int) -> tuple[str, ...]:
     return (
         f"exchange.codec={{name: randomk, ratio: {ratio}}}",
         f"exchange.secure={{elements: {which}, bits: {bits}}}",
@@ -61,7 +61,7 @@ def _encrypted(scheme: str) -> Open:
 
 @contextmanager
 def _intersection(transport: Transport, _: Ledger, n: int) -> Iterator[Call]:
-    """Of ``n`` ids on each rank, nine tenths of which the next rank has, too."""
+    """Open a private set intersection of ``n`` ids per rank, 90% of which the next rank shares."""
     first = transport.rank * n // 10
     ids = [f"{number:09d}" for number in range(first, first + n)]
 
@@ -78,79 +78,83 @@ CASES: Final[Mapping[str, Case]] = {
     "secure, 8 bits": Case(_secure(bits=8)),
     "secure, 4 bits": Case(_secure(bits=4)),
     _TOPK: PLAIN[_TOPK],
-    "secure, 1%, 32 bits": Case(_sparse(0.01, 32), keeps=True),
-    _SPARSE: Case(_sparse(0.05, 4), keeps=True),
+    "secure, 1%, 32 bits": Case(_sparse(0.01, 32), has_residual=True),
+    _SPARSE: Case(_sparse(0.05, 4), has_residual=True),
     "paillier": Case(_encrypted("paillier")),
     "ckks": Case(_encrypted("ckks")),
     _IDS: Case(_intersection),
 }
 ENCRYPTED: Final = (_SECURE, "paillier", "ckks")
-"""Measured with the parameters of the digits example, as they take long."""
+"""The cases that are timed at the size of the digits model, because encryption is slow."""
 
 
 LEARNING: Final[Mapping[str, tuple[str, ...]]] = {
     _TOPK: ("exchange.codec={name: topk, ratio: 0.01}",),
-    "secure, 4% by norms, 8 bits": _elements("norms", 0.04, 8),
-    "secure, 4% at random, 8 bits": _elements("random", 0.04, 8),
-    "secure, 5% by norms, 4 bits": _elements("norms", 0.05, 4),
+    "secure, 4% by norms, 8 bits": _sparse_settings("norms", 0.04, 8),
+    "secure, 4% at random, 8 bits": _sparse_settings("random", 0.04, 8),
+    "secure, 5% by norms, 4 bits": _sparse_settings("norms", 0.05, 4),
 }
-"""Settings for the digits."""
+"""The settings whose accuracy on the digits is compared."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("secure", options)
-    parts = {"time": _times, "encryption": _encryption, "learning": _learned, "ids": _ids}
-    for name in got.names("case", parts):
-        yield from parts[name](got)
+    """Yield the records of the selected cases."""
+    opts = BenchmarkOptions("secure", options)
+    parts = {"time": _times, "encryption": _encryption, "learning": _accuracy, "ids": _ids}
+    for name in opts.names("case", parts):
+        yield from parts[name](opts)
 
 
-def _learned(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """How well the digits are learned where all send the same elements."""
-    runs = Runs(DIGITS, got.number("rounds"), 4, got.numbers("seeds", 0))
+def _accuracy(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Compare the accuracy of sparse secure aggregation on the digits with that of plain top-k."""
+    runs = Runs(DIGITS, opts.number("rounds"), 4, opts.numbers("seeds", 0))
     training = "{executor: vmap, epochs: 2, batch_size: 16, optimizer: {lr: 0.1}}"
-    usual = ("model.dropout=0", f"training={training}", "checkpoint.every=null", "max_failed_rounds=null")
-    found = {name: runs.each(*usual, *settings) for name, settings in LEARNING.items()}
-    for name, some in found.items():
+    common = ("model.dropout=0", f"training={training}", "checkpoint.every=null", "max_failed_rounds=null")
+    results = {name: runs.each(*common, *settings) for name, settings in LEARNING.items()}
+    for name, some in results.items():
         yield [
-            runs.compared(f"digits, {name}", some, (_TOPK, found[_TOPK]), 0.5 if "norms" in name else None)
+            runs.compared(f"digits, {name}", some, (_TOPK, results[_TOPK]), 0.5 if "norms" in name else None)
         ]
 
 
-def _encryption(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Sums at a rank that has no key, beside masks; 4 ranks in shared memory."""
-    series = Series(_DIGITS_N, ENCRYPTED, times=got.number("times"), warmup=1, cases=__name__)
-    found = {timing.name: timing for timing in timings_of(series, 4)}
-    facts, masks = {"n": _DIGITS_N, "ranks": 4}, found[_SECURE]
+def _encryption(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Compare homomorphic aggregation with masking, on 4 ranks in shared memory."""
+    series = Series(_DIGITS_N, ENCRYPTED, times=opts.number("times"), warmup=1, cases=__name__)
+    results = {timing.name: timing for timing in timings_of(series, 4)}
+    fields, masks = {"n": _DIGITS_N, "ranks": 4}, results[_SECURE]
     for name in ENCRYPTED:
-        one = found[name]
+        one = results[name]
         yield [
-            Record.of(name, one.seconds, _SECURE, masks.seconds, None, bytes=one.bytes, **facts),
-            Record.of(f"{name}: bytes", one.bytes, _SECURE, masks.bytes, None, unit="B", **facts),
+            Record.of(name, one.seconds, _SECURE, masks.seconds, None, bytes=one.bytes, **fields),
+            Record.of(f"{name}: bytes", one.bytes, _SECURE, masks.bytes, None, unit="B", **fields),
         ]
 
 
-def _ids(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """How long two ranks need to find the ids that both have."""
-    n = got.numbers("ids", 10)[0]
-    (found,) = timings_of(Series(n, (_IDS,), times=1, warmup=0, cases=__name__), 2)
-    yield [Record.at_most(_IDS, found.seconds, _IDS_SECONDS, "s", n=n, ranks=2)]
+def _ids(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Time a private set intersection between two ranks."""
+    n = opts.numbers("ids", 10)[0]
+    (results,) = timings_of(Series(n, (_IDS,), times=1, warmup=0, cases=__name__), 2)
+    yield [Record.at_most(_IDS, results.seconds, _IDS_SECONDS, "s", n=n, ranks=2)]
 
 
-def _times(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    n, hosts = got.numbers("n", 8)[0], got.number("hosts", 2)
+def _times(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Time dense and sparse secure aggregation on the virtual cluster."""
+    n, hosts = opts.numbers("n", 8)[0], opts.number("hosts", 2)
     series = Series(
         n,
         tuple(name for name in CASES if name not in (*ENCRYPTED[1:], _IDS)),
-        times=got.number("times"),
+        times=opts.number("times"),
         warmup=2,
         cases=__name__,
     )
-    with NetLab(hosts, got["rate"]) as lab:
-        found = {timing.name: timing for timing in timings_of(series, lab)}
-    bars, facts = {_SECURE: _BAR}, {"n": n, "ranks": hosts}
+    with NetLab(hosts, opts["rate"]) as lab:
+        results = {timing.name: timing for timing in timings_of(series, lab)}
+    targets, fields = {_SECURE: _TARGET}, {"n": n, "ranks": hosts}
     yield [
-        Record.of(name, one.seconds, _DENSE, found[_DENSE].seconds, bars.get(name), bytes=one.bytes, **facts)
-        for name, one in found.items()
+        Record.of(
+            name, one.seconds, _DENSE, results[_DENSE].seconds, targets.get(name), bytes=one.bytes, **fields
+        )
+        for name, one in results.items()
     ]
-    sent = found[_SPARSE].bytes, found[_TOPK].bytes
-    yield [Record.of(f"{_SPARSE}: bytes", sent[0], _TOPK, sent[1], 1.0, unit="B", **facts)]
+    sent = results[_SPARSE].bytes, results[_TOPK].bytes
+    yield [Record.of(f"{_SPARSE}: bytes", sent[0], _TOPK, sent[1], 1.0, unit="B", **fields)]

@@ -58,12 +58,12 @@ def _compare(
         planned = run_worker(predict, settings)
         error = max(abs(plan / peak - 1) for plan, peak in zip(planned, measured, strict=True))
         case = f"error of hpc-fl plan, {title}: {max(planned) / 1e6:.0f} MB planned"
-        facts = {"unit": "%", "n": n, "ranks": ranks}
-        errors.append(Record.of(case, 100 * error, "allowed", PLAN_TARGET, target and 1.0, **facts))
+        fields = {"unit": "%", "n": n, "ranks": ranks}
+        errors.append(Record.of(case, 100 * error, "allowed", PLAN_TARGET, target and 1.0, **fields))
         peaks.append(max(measured) / 1e6)
-    facts = {"unit": "MB", "n": n, "ranks": errors[0].ranks}
+    fields = {"unit": "MB", "n": n, "ranks": errors[0].ranks}
     return [
-        Record.of(f"largest peak of {titles[0]}", peaks[0], titles[1], peaks[1], target, **facts),
+        Record.of(f"largest peak of {titles[0]}", peaks[0], titles[1], peaks[1], target, **fields),
         *errors,
     ]
 

@@ -1,6 +1,4 @@
-"""``hpc-fl bench startup``: how long a user waits before the first round begins, beside as many ranks that
-import torch and mpi4py and end.
-"""
+"""``hpc-fl bench startup``: the time to the first round, compared with importing torch and mpi4py."""
 
 import sys
 import tempfile
@@ -24,8 +22,9 @@ _OURS: Final = (sys.executable, "-m", "hpc_fl")
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("startup", options)
-    ranks, times = got.number("ranks"), got.number("times")
+    """Yield the time to the first round, then the time of ``hpc-fl --help``."""
+    opts = BenchmarkOptions("startup", options)
+    ranks, times = opts.number("ranks"), opts.number("times")
     cases: dict[str, Callable[[], Record]] = {
         "until first round": partial(_first_round, ranks, times),
         "hpc-fl --help": partial(_help, 3 * times),
@@ -47,12 +46,12 @@ def _first_round(ranks: int, times: int) -> Record:
 
 
 def _until_first_round(ranks: int) -> float:
-    """Seconds from the start of ``hpc-fl train`` to its first round, with the default telemetry."""
+    """Return the seconds from launching ``hpc-fl train`` to its first round, with the default telemetry."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary) / "run"
         command = [*_OURS, "train", "rounds=1", "-n", str(ranks), "--run-dir", str(folder)]
         start = time.time()
-        # The choice of executor that an earlier run has kept would shorten this one.
+        # Use an empty cache: a cached choice of executor would shorten the start.
         run_command(command, XDG_CACHE_HOME=temporary)
         events = read_jsonl(folder / "events.jsonl")
         return next(float(event["time"]) for event in events if event["event"] == "RunStarted") - start

@@ -1,9 +1,7 @@
-"""``hpc-fl bench strategies``: the rounds in which each strategy reaches an accuracy on the digits, beside
-FedAvg's.
+"""``hpc-fl bench strategies``: the rounds that each strategy needs to reach an accuracy on the digits.
 
-Parties take many local steps on data that are skewed more or less (Dirichlet), without local momentum, which
-does not go with corrections of the gradient. A run ends at the accuracy; one that does not reach it counts as
-all of its rounds.
+FedAvg is the baseline. Parties take many local steps on Dirichlet partitions, without local momentum, which
+conflicts with gradient corrections. A run that never reaches the accuracy counts with all its rounds.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,38 +28,39 @@ STRATEGIES: Final[Mapping[str, str]] = {
     "distil": "{name: distil, steps: 50, temperature: 2.0}",
     "ensemble": "ensemble",
 }
-"""By name: the key ``strategy``."""
+"""The value of the key ``strategy`` for each case."""
 CORRECTED: Final = ("scaffold", "feddyn")
 BAR: Final = 0.6
-"""Of FedAvg's rounds, for those two at the strongest skew."""
+"""The target of the ``CORRECTED`` strategies at the strongest skew, as a fraction of FedAvg's rounds."""
 TRAINING: Final = ("training.epochs=10", "training.optimizer.momentum=0", "training.optimizer.lr=0.1")
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("strategies", options)
-    names = dict.fromkeys(("fedavg", *got.names("strategy", STRATEGIES)))
-    runs = Runs(DIGITS, got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
-    goal, skews = f"stop.accuracy={float(got['accuracy']) / 100}", got["skew"].split(",")
-    found: dict[str, dict[str, list[dict[str, Any]]]] = {skew: {} for skew in skews}
+    """Yield each strategy's mean number of rounds to the accuracy, at each skew."""
+    opts = BenchmarkOptions("strategies", options)
+    names = dict.fromkeys(("fedavg", *opts.names("strategy", STRATEGIES)))
+    runs = Runs(DIGITS, opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
+    goal, skews = f"stop.accuracy={float(opts['accuracy']) / 100}", opts["skew"].split(",")
+    results: dict[str, dict[str, list[dict[str, Any]]]] = {skew: {} for skew in skews}
     for skew, name in track({f"{name}, Dirichlet({skew})": (skew, name) for skew in skews for name in names}):
         settings = (*TRAINING, goal, f"partition.alpha={skew}", f"strategy={STRATEGIES[name]}")
-        found[skew][name] = runs.each(*settings)
-        needed, plain = (mean(len(one["accuracies"]) for one in found[skew][n]) for n in (name, "fedavg"))
-        bar = BAR if name in CORRECTED and float(skew) <= min(map(float, skews)) else None
-        facts = runs.facts(found[skew][name])
-        title = f"{name}, Dirichlet({skew}), {got['accuracy']}%"
-        yield [Record.of(title, needed, "fedavg", plain, bar, unit="rounds", **facts)]
-        if got["figure"]:
-            draw(found, Path(got["figure"]))
+        results[skew][name] = runs.each(*settings)
+        needed, plain = (mean(len(one["accuracies"]) for one in results[skew][n]) for n in (name, "fedavg"))
+        target = BAR if name in CORRECTED and float(skew) <= min(map(float, skews)) else None
+        fields = runs.facts(results[skew][name])
+        title = f"{name}, Dirichlet({skew}), {opts['accuracy']}%"
+        yield [Record.of(title, needed, "fedavg", plain, target, unit="rounds", **fields)]
+        if opts["figure"]:
+            draw(results, Path(opts["figure"]))
 
 
-def draw(found: Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]], path: Path) -> None:
-    """A panel for each skew: the rounds that each strategy needed, as a mean over the seeds."""
+def draw(results: Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]], path: Path) -> None:
+    """Plot each strategy's mean number of rounds, with one panel per skew."""
     from hpc_fl.report.canvas import STACK, grid, plotting, write_picture
 
     with plotting():
-        figure, places = grid(1, len(found), height=4.0)
-        for axis, (skew, by_name) in zip(places[0], found.items(), strict=True):
+        figure, places = grid(1, len(results), height=4.0)
+        for axis, (skew, by_name) in zip(places[0], results.items(), strict=True):
             needed = [mean(len(run["accuracies"]) for run in runs) for runs in by_name.values()]
             axis.barh(list(by_name), needed, color=STACK[0])
             for place, rounds in enumerate(needed):

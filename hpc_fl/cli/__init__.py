@@ -1,4 +1,4 @@
-"""The command line. Only what a command needs is imported: torch takes seconds."""
+"""The ``hpc-fl`` command line. Commands import their dependencies lazily, because torch takes seconds."""
 
 import sys
 import time
@@ -12,12 +12,12 @@ from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, ConfigError, HpcFlError
 
 __all__ = ["app", "main"]
 
-_SPEAKS_WITHIN: Final = 5.0
-"""Seconds that ranks wait for rank 0 to say what is wrong: mpirun ends it when the first of them fails."""
+_ERROR_GRACE_SECONDS: Final = 5.0
+"""How long other ranks wait for rank 0 to print the error. mpirun kills it as soon as any rank exits."""
 
 
 def _fail(error: HpcFlError) -> NoReturn:
-    """Prints the error once, however many ranks have it, and ends with its exit code."""
+    """Print the error once, however many ranks raised it, and exit with its code."""
     from hpc_fl.comm.runtime import launched
     from hpc_fl.launch.liveness import leave_report, let_mpirun_read, report_left
 
@@ -30,12 +30,12 @@ def _fail(error: HpcFlError) -> NoReturn:
             typer.echo(text, err=True, nl=False)
             let_mpirun_read()
         else:
-            time.sleep(_SPEAKS_WITHIN)
+            time.sleep(_ERROR_GRACE_SECONDS)
     sys.exit(code)
 
 
 def main() -> None:
-    """Entry point of ``hpc-fl``."""
+    """Run ``hpc-fl``, turning an :class:`HpcFlError` into a message and an exit code."""
     try:
         app()
     except HpcFlError as error:

@@ -1,4 +1,4 @@
-"""The application, and how its commands read a configuration."""
+"""The Typer application, and helpers that load a configuration from command-line arguments."""
 
 from __future__ import annotations
 
@@ -71,15 +71,17 @@ def lasting_imports() -> Iterator[None]:
 
 
 def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
-    """The configuration that the command line describes; without a file, that of the run to resume."""
+    """Load the configuration from an optional YAML path and ``key=value`` overrides.
+
+    Without a path, the overrides apply to the stored configuration of the run in ``resumed``, if there is
+    one.
+    """
     from hpc_fl.config import load_config
     from hpc_fl.config.load import change
 
     files = [word for word in settings or [] if "=" not in word]
     if len(files) > 1:
-        raise ConfigError(
-            f"{files[1]!r}: one configuration file is enough; settings are written key.sub=value"
-        )
+        raise ConfigError(f"{files[1]!r}: give only one configuration file; write overrides as key.sub=value")
     path, overrides = Path(files[0]) if files else None, [word for word in settings or [] if "=" in word]
     if path is None and resumed is not None:
         from hpc_fl.rundir import RunDir
@@ -90,9 +92,9 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
 
 
 def newest_run(settings: list[str]) -> Path:
-    """The newest run in the runs folder that the settings name, of their name if they have one."""
+    """Return the newest run's folder. If the settings have a file or a name, only runs of that name count."""
     from hpc_fl import rundir
 
-    asked = load(settings)
+    config = load(settings)
     named = any("=" not in word or word.startswith("name=") for word in settings)
-    return rundir.newest_run(asked.runs, asked.name if named else None).path
+    return rundir.newest_run(config.runs, config.name if named else None).path

@@ -1,4 +1,4 @@
-"""Commands for batch jobs: submit, and what became of them."""
+"""Commands for Slurm jobs: ``submit``, ``status``, ``logs`` and ``cancel``."""
 
 from __future__ import annotations
 
@@ -82,27 +82,27 @@ def submit(
         typer.echo(script, nl=False)
         batch.try_out(script)
     else:
-        what = f"{request}" if sweep is ALONE else f"{len(runs)} runs, each with {request}"
+        description = f"{request}" if sweep is ALONE else f"{len(runs)} runs, each with {request}"
         number = batch.send(submission, script, runs)
         remember(submission, RUNS)
-        _announce(number, what, submission.folder)
+        _announce(number, description, submission.folder)
 
 
 NEXT = {
-    "status": "where it is",
-    "logs": "what it prints (-f: as it comes)",
-    "cancel": "end it after the round under way, with a checkpoint",
+    "status": "show its state and progress",
+    "logs": "show its output (-f to follow)",
+    "cancel": "stop it after the current round, with a checkpoint",
 }
 
 
-def _announce(number: str, what: str, folder: Path) -> None:
-    typer.echo(f"job {number}: {what}, in {_short(folder)}")
+def _announce(number: str, description: str, folder: Path) -> None:
+    typer.echo(f"job {number}: {description}, in {_short(folder)}")
     for command, meaning in NEXT.items():
         typer.echo(f"  hpc-fl {f'{command} {number}':<16} {meaning}")
 
 
 def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> dict[str, Config]:
-    """That of each run, by the name of its folder; ``resumed``: where there are runs to go on with."""
+    """Return each run's configuration by folder name. ``resumed`` is the folder of the runs to resume."""
     if resumed is not None:
         _check_resumed(resumed, sweep, settings)
     return {
@@ -111,7 +111,7 @@ def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> 
 
 
 def _check_resumed(folder: Path, sweep: Sweep, settings: list[str]) -> None:
-    """Without a configuration file, a run that has not begun would be that of the digits example."""
+    """Reject --resume if there is no run, or if an unstarted task would get the default configuration."""
     from hpc_fl.rundir import RunDir
 
     missing = [task.name for task in sweep.tasks if not RunDir(folder / task.name).holds_run()]
@@ -181,4 +181,4 @@ def cancel(
     submission = _find(target)
     end(submission.number, now=now)
     task = f"--array={submission.task} " if submission.task else ""
-    typer.echo(f"to go on later: sbatch {task}{shlex.quote(str(_short(submission.script)))}")
+    typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(submission.script)))}")

@@ -1,4 +1,4 @@
-"""The command that hands out a model."""
+"""Commands that use a trained model: ``export`` and ``apply``."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def export(
         found, name = read_model(checkpoint, lazy=True), checkpoint.name
         if found == {}:
             raise ConfigError(
-                f"{run_dir}: no site has the whole model; --party NAME gives the layers of this one"
+                f"{run_dir}: no site has the whole model; use --party NAME for this site's layers"
             )
-        state = _made_anew(run, checkpoint) if found is None else found
+        state = _rebuild_state_dict(run, checkpoint) if found is None else found
     else:
         state = read_party(checkpoint, party, lazy=True)
         name = f"{checkpoint.name}-{party.replace('/', '-')}"
@@ -60,12 +60,12 @@ def export(
     written = write_model(state, output or run.output(f"{name}.{kind}"), kind)
     typer.echo(written)
     if run.recipe.exists():
-        beside = written.with_name(f"{written.stem}-preparation.json")
-        beside.write_text(run.recipe.read_text())
-        typer.echo(beside)
+        recipe = written.with_name(f"{written.stem}-preparation.json")
+        recipe.write_text(run.recipe.read_text())
+        typer.echo(recipe)
         if _fitted_despite_noise(run):
             typer.echo(
-                f"warning: {beside} holds exact statistics of the training data, and no epsilon covers it or "
+                f"warning: {recipe} holds exact statistics of the training data, and no epsilon covers it or "
                 "the model. For a guarantee, train with data.ranges and data.categories.",
                 err=True,
             )
@@ -102,9 +102,10 @@ def _fitted_despite_noise(run: RunDir) -> bool:
     return is_private(config) and not Preprocessor.loads(run.recipe.read_text()).declared
 
 
-def _made_anew(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
-    """The module's state where the checkpoint has but the parties': that of the configuration's model. Raises
-    :class:`ConfigError` where the run had another one.
+def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
+    """Rebuild the state dict of an old checkpoint that stores only flat parameters and party buffers.
+
+    Raises :class:`ConfigError` if the run's model or data came from Python and not from its configuration.
     """
     from hpc_fl import assemble
     from hpc_fl.comm.threads.transport import solo
@@ -116,18 +117,18 @@ def _made_anew(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
 
     if given := run.facts()[GIVEN]:
         raise ConfigError(
-            f"{run.path}: its release did not keep the module's state, and the run was given its own "
-            f"{' and '.join(given)} from Python: go on with it there, by hpc_fl.train(..., resume=True)"
+            f"{run.path}: this older checkpoint has no state dict, and the run was given its own "
+            f"{' and '.join(given)} from Python: resume it there with hpc_fl.train(..., resume=True)"
         )
-    config, alone = run.kept_config(), solo()
+    config, transport = run.kept_config(), solo()
     dataset, device = assemble.make_dataset(config), assemble.pick_device("cpu", 0)
-    model, _ = assemble.make_model(config, dataset, alone, device, None)
+    model, _ = assemble.make_model(config, dataset, transport, device, None)
     round_ = int(checkpoint.name.removeprefix("round-"))
-    snapshot = CheckpointStore(run.checkpoints).read(alone, range(config.parties), round=round_)
+    snapshot = CheckpointStore(run.checkpoints).read(transport, range(config.parties), round=round_)
     assert snapshot is not None
     checkpoint_of_today(snapshot, model)
     buffers = LocalBuffers(model)
     buffers.restore(party_substates(snapshot.parties, "buffer"))
     model.load(snapshot.tensors["params"])
-    buffers.enter_mean(alone)
+    buffers.enter_mean(transport)
     return model.state_dict()

@@ -1,4 +1,4 @@
-"""Commands for sites that open no port: one leads, and the others connect to it."""
+"""Commands for cross-site training without open ports at the sites: ``lead`` and ``site``."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from hpc_fl.comm.tls.site import SiteHub
     from hpc_fl.config import Config
 
-_FEWEST: Final = 3
-"""Sites whose sums hide what each has brought."""
+_MIN_SECURE_SITES: Final = 3
+"""The fewest sites for which secure aggregation hides each site's update from the others."""
 SITES = "The sites' names, separated by commas."
 LISTEN = "The address to listen on: [ADDRESS]:PORT."
 KEYS = "The folder with the key files of the lead and each site. Missing keys are generated."
@@ -54,32 +54,34 @@ def lead(
     from hpc_fl.rundir import RunDir, new_folder
 
     if resume and run_dir is None:
-        raise ConfigError("--resume: name the run's folder by --run-dir")
+        raise ConfigError("--resume: give the run's folder with --run-dir")
     config = load(settings, run_dir if resume else None)
     names = [name.strip() for name in sites.split(",") if name.strip()]
     if not names or not config.data.local:
         raise ConfigError("hpc-fl lead: expected --sites, and data.local=true: each site brings its own data")
-    if config.exchange.secure is not None and len(names) < _FEWEST:
-        raise ConfigError(f"exchange.secure: of {len(names)} sites each would know the other's part of a sum")
+    if config.exchange.secure is not None and len(names) < _MIN_SECURE_SITES:
+        raise ConfigError(
+            f"exchange.secure: got {len(names)} sites, but hiding each site's update needs at least 3"
+        )
     if run_dir is not None and not resume and RunDir(run_dir).holds_run():
         raise ConfigError(
-            f"--run-dir: {run_dir} holds a run; add --resume to go on with it, or choose another"
+            f"--run-dir: {run_dir} holds a run; add --resume to continue it, or choose another folder"
         )
     require_packages()
-    if made := make_keys(keys, names):
-        typer.echo(f"written: {', '.join(map(str, made))}. Give each site its own, unseen by others")
+    if new_keys := make_keys(keys, names):
+        typer.echo(f"written: {', '.join(map(str, new_keys))}. Send each site its own key, privately")
     address = _address(listen, "--listen")
     folder = run_dir or new_folder(config).path
-    told, signals = json.dumps({"config": dump_config(config), "resume": resume}), StopSignals()
+    greeting, signals = json.dumps({"config": dump_config(config), "resume": resume}), StopSignals()
     hub = LeadHub(
         address,
         keys / "lead.key",
         names,
-        told,
+        greeting,
         typer.echo,
         config.comm.timeout,
         within=config.cohort.within,
-        fewest=min(len(names), 2 if config.exchange.secure is None else _FEWEST),
+        fewest=min(len(names), 2 if config.exchange.secure is None else _MIN_SECURE_SITES),
         returned=lambda name: signals.ask(f"the return of {name}"),
     )
     typer.echo(
@@ -87,8 +89,8 @@ def lead(
         f"{names[0]}.key --data '/data/*.csv'"
     )
     hub.wait_for_sites()
-    again = [*(["--resume"] if not resume else []), *([] if run_dir else ["--run-dir", str(folder)])]
-    _train(hub, config, folder, resume, [*again, "--listen", f"{address[0]}:{hub.port}"], signals)
+    restart_args = [*(["--resume"] if not resume else []), *([] if run_dir else ["--run-dir", str(folder)])]
+    _train(hub, config, folder, resume, [*restart_args, "--listen", f"{address[0]}:{hub.port}"], signals)
 
 
 @app.command(epilog=examples("site --lead fl.example.org:7443 --key north.key --data '*.csv'"))
@@ -110,20 +112,20 @@ def site(
     from hpc_fl.privacy.packages import require_packages
 
     require_packages()
-    matching(data, None)  # before all others wait for it
-    given = [f"data.train={json.dumps(data)}", f"data.site={json.dumps(name or key.stem)}", *(own or [])]
-    _check_own(given)
+    matching(data, None)  # Fail before the other sites wait for this one.
+    overrides = [f"data.train={json.dumps(data)}", f"data.site={json.dumps(name or key.stem)}", *(own or [])]
+    _check_site_settings(overrides)
     hub = SiteHub(_address(lead, "--lead"), key, typer.echo)
-    told = json.loads(hub.told)
-    config = change(yaml.safe_load(told["config"]), given)
+    greeting = json.loads(hub.told)
+    config = change(yaml.safe_load(greeting["config"]), overrides)
     hub.timeout = config.comm.timeout
-    typer.echo(f"all are there: run {config.name}, {config.rounds} rounds")
+    typer.echo(f"all sites connected: run {config.name}, {config.rounds} rounds")
     signals = StopSignals(lambda name: hub.tell(f"{hub.who} asks all to stop ({name})"))
-    _train(hub, config, run_dir, told["resume"], [], signals)
+    _train(hub, config, run_dir, greeting["resume"], [], signals)
 
 
-def _check_own(given: list[str]) -> None:
-    """Raises :class:`ConfigError` for settings that no kind of data at sites has."""
+def _check_site_settings(given: list[str]) -> None:
+    """Raise :class:`ConfigError` if the settings are valid for neither local tables nor local text."""
     from hpc_fl.config.load import change
 
     problems = []
@@ -148,11 +150,12 @@ def _train(
     config: Config,
     run_dir: Path | None,
     resume: bool,
-    again: list[str],
+    restart_args: list[str],
     signals: StopSignals,
 ) -> None:
-    """Where a connection is lost, or a site has come back, all begin anew as processes, and go on when they
-    have met. ``again``: what this one's command has besides then.
+    """Train over the hub, and re-execute this process if a connection is lost or a site rejoins.
+
+    The new process gets ``restart_args`` in addition to this one's arguments, and resumes once all reconnect.
     """
     with lasting_imports():
         from hpc_fl.comm.tls.transport import transport_of
@@ -165,10 +168,10 @@ def _train(
         if not hub.lost:
             raise
     if result is None or (hub.again and result.outcome.stopped):
-        typer.echo("the run goes on once all have met again")
+        typer.echo("the run resumes once all sites have reconnected")
         sys.stdout.flush()
-        os.execv(sys.executable, [sys.executable, "-m", "hpc_fl", *sys.argv[1:], *again])
-    if hub.rank:  # the lead has said so at length
+        os.execv(sys.executable, [sys.executable, "-m", "hpc_fl", *sys.argv[1:], *restart_args])
+    if hub.rank:  # The lead has printed its own summary.
         typer.echo(f"ended after {result.outcome.rounds_done} rounds; the run's folder: {result.run_dir}")
     if result.outcome.stopped:
         raise typer.Exit(EXIT_RESUME)

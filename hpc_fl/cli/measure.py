@@ -1,4 +1,4 @@
-"""The command that measures this installation."""
+"""The ``bench`` command."""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -99,8 +99,8 @@ def bench(
 
         raise typer.Exit(choose_codec(settings or [], ranks))
     if ranks is not None:
-        raise ConfigError("-n: this goes with --tune; benchmarks take their number of ranks as an option")
-    where = [] if device is None else [f"device={device}"]
-    held = run_benchmark(name, [*(settings or []), *where], json_file, quick=quick)
-    if strict and not held:
+        raise ConfigError("-n: needs --tune; for a benchmark's own options, see hpc-fl bench NAME --help")
+    device_option = [] if device is None else [f"device={device}"]
+    targets_met = run_benchmark(name, [*(settings or []), *device_option], json_file, quick=quick)
+    if strict and not targets_met:
         raise typer.Exit(EXIT_FAILURE)

@@ -1,4 +1,4 @@
-"""Commands that measure a machine, and tell how long a round takes on many like it."""
+"""Commands that measure a machine and predict round times from it: ``probe`` and ``predict``."""
 
 import sys
 from pathlib import Path
@@ -62,7 +62,7 @@ def probe(
 
 
 def _require_writable(output: Path) -> None:
-    """Raises :class:`ConfigError` now, and not when all is measured. Leaves a file that there is as it is."""
+    """Raise :class:`ConfigError` if ``output`` cannot be written. An existing file is left unchanged."""
     try:
         output.open("a").close()
     except OSError as error:
@@ -99,7 +99,7 @@ def predict(
         raise ConfigError(f"--latency-us: got {latency_us:g}, expected 0 or more")
     size = None if parameters is None else int(parameters)
     read = ASSUMED if machine is None else Machine.load(machine)
-    read = read.model_copy(update={"kernels": ASSUMED.kernels | read.kernels})  # of codecs that it lacks
+    read = read.model_copy(update={"kernels": ASSUMED.kernels | read.kernels})  # Fill in missing codecs.
     known, console = read.with_link(gbit, latency_us, step_seconds), wide_terminal()
     for part in answer(load(settings), known, ranks, nodes, parameters=size, simulated=simulate, plot=plot):
         console.print(part, soft_wrap=isinstance(part, str))

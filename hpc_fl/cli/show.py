@@ -1,4 +1,4 @@
-"""Commands that show something, or write it for other programs."""
+"""Commands that inspect the installation, a configuration or finished runs."""
 
 from pathlib import Path
 from typing import Annotated
@@ -60,10 +60,10 @@ def compare(
     from hpc_fl.report import comparison
     from hpc_fl.report.groups import read_groups, unfinished, without_rounds
 
-    wanted = [comparison.Requirement.parse(text) for text in require or []]
+    requirements = [comparison.Requirement.parse(text) for text in require or []]
     groups = read_groups(runs, by or [])
     if baseline is not None:
-        wanted.append(comparison.near(read_groups([baseline], by or []), tolerance))
+        requirements.append(comparison.near(read_groups([baseline], by or []), tolerance))
     console = terminal()
     console.print(comparison.table(groups, to, console))
     if mixed := sorted({key for group in groups for key in group.mixed}):
@@ -72,12 +72,12 @@ def compare(
         comparison.write_csv(groups, to, csv)
     if output is not None:
         comparison.draw(groups, output)
-    failures = [line for one in wanted for line in one.failures(groups)]
-    without = [f"left out: {path} has not finished a round" for path in without_rounds(runs)]
-    without += unfinished(groups)
-    if lines := [*failures, *without]:
+    failures = [line for one in requirements for line in one.failures(groups)]
+    incomplete = [f"left out: {path} has not finished a round" for path in without_rounds(runs)]
+    incomplete += unfinished(groups)
+    if lines := [*failures, *incomplete]:
         typer.echo("\n".join(lines), err=True)
-    if failures or (wanted and without):  # a run without a result meets nothing
+    if failures or (requirements and incomplete):  # An unfinished run meets no requirement.
         raise typer.Exit(EXIT_FAILURE)
 
 
@@ -98,23 +98,21 @@ def data(
     from hpc_fl.data import as_dataset, as_local, notes_of, partition, picture
 
     config = load(settings)
-    made = assemble.read_data(config)
-    own = as_local(made)
-    for note in notes_of(made):
+    loaded = assemble.read_data(config)
+    local = as_local(loaded)
+    for note in notes_of(loaded):
         typer.echo(note)
-    if columns := next((party.columns for party in own.parties.values()), ()):
+    if columns := next((party.columns for party in local.parties.values()), ()):
         typer.echo(f"features: {listed(columns, 40)}")
     if config.data.local:
-        dataset = as_dataset(own)
-        typer.echo(f"parties here: {listed(f'{number} {name}' for number, name in enumerate(own.parties))}")
-        division = partition.natural(dataset.train, len(own.parties), rng=default_rng())
+        dataset = as_dataset(local)
+        typer.echo(f"parties here: {listed(f'{number} {name}' for number, name in enumerate(local.parties))}")
+        division = partition.natural(dataset.train, len(local.parties), rng=default_rng())
     else:
-        dataset = as_dataset(made)
+        dataset = as_dataset(loaded)
         division = assemble.make_partition(config, dataset)
     if dataset.train.labels is None:
-        typer.echo(
-            f"samples: {listed(division.sizes.tolist(), 40)}; without a class each there is nothing to draw"
-        )
+        typer.echo(f"samples: {listed(division.sizes.tolist(), 40)}; the data have no class labels to show")
         return
     matrix = picture.label_matrix(dataset.train, division)
     terminal().print(picture.table(matrix))
@@ -147,13 +145,13 @@ def plan(
             raise
         typer.echo(f"warning: on this machine, {error}", err=True)
     if memory.is_split:
-        found, options = memory.stages, memory.stages.options
-        if warning := unsharded_warning(found):
+        stages, options = memory.stages, memory.stages.options
+        if warning := unsharded_warning(stages):
             typer.echo(warning, err=True)
         typer.echo(f"\n{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
-        console.print(picture.table(found))
-        step, advice = picture.planned(found), picture.advice(found, memory.unsplit_seconds())
-        for line in ("", *picture.layers(found), "", *picture.lines(step), "", advice):
+        console.print(picture.table(stages))
+        step, advice = picture.planned(stages), picture.advice(stages, memory.unsplit_seconds())
+        for line in ("", *picture.layers(stages), "", *picture.lines(step), "", advice):
             typer.echo(line)
 
 

@@ -1,4 +1,4 @@
-"""Commands that start ranks: train, and run for programs of the user's own."""
+"""Commands that launch ranks: ``train``, and ``run`` for the user's own programs."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ def train(
     from hpc_fl.comm import runtime
 
     if no_ulfm and (ranks is None or elastic):
-        raise ConfigError("--no-ulfm: this goes with -n, and not with --elastic; leave it out")
+        raise ConfigError("--no-ulfm: needs -n and cannot be combined with --elastic; remove it")
     if resume and run_dir is None and all("=" in word for word in settings or []):
         run_dir = newest_run(settings or [])
     config = load(settings, run_dir if resume else None)
-    # Ranks count who came first in a window of Open MPI's, which warns that it may hang after a death.
-    can = config.comm.transport in runtime.HEARS_OF_DEATHS and config.cohort.first is None
-    ulfm = elastic or (None if can and not no_ulfm else False)
+    # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
+    supports_ulfm = config.comm.transport in runtime.HEARS_OF_DEATHS and config.cohort.first is None
+    ulfm = elastic or (None if supports_ulfm and not no_ulfm else False)
     options = [] if run_dir is None else ["--run-dir", str(run_dir)]
     options += ["--resume"] if resume else []
     options += ["--elastic"] if elastic else []
@@ -84,7 +84,7 @@ ELASTIC = "Continue when a rank dies, for hvd.elastic.run (ULFM, one machine)."
 
 
 class AsHorovodrun(TyperCommand):
-    """Takes horovodrun's options, too: its scripts and habits come along."""
+    """A command that also accepts horovodrun's options, and leaves them in ``ctx.obj``."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         from hpc_fl.launch.horovodrun import take
@@ -123,12 +123,12 @@ def run(
 
     if hosts is not None and hostfile is not None:
         raise ConfigError("-H and --hostfile: give one of them")
-    where = ["--host", hosts] if hosts is not None else []
-    where += ["--hostfile", str(hostfile)] if hostfile is not None else []
+    host_options = ["--host", hosts] if hosts is not None else []
+    host_options += ["--hostfile", str(hostfile)] if hostfile is not None else []
     given: Given = context.obj
     if given.unused:
         typer.echo(f"hpc-fl run: without effect here, and left out: {', '.join(given.unused)}", err=True)
-    code = launch.run_program(ranks, program, where, given, as_horovod=as_horovod, elastic=elastic)
+    code = launch.run_program(ranks, program, host_options, given, as_horovod=as_horovod, elastic=elastic)
     raise typer.Exit(code)
 
 

@@ -1,4 +1,4 @@
-"""``hpc-fl predict``: from a configuration and a machine file to tables, sentences and a picture."""
+"""The output of ``hpc-fl predict``: tables, advice and a plot for a configuration and a machine file."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -31,8 +31,19 @@ def answer(
     simulated: str | None = None,
     plot: Path | None = None,
 ) -> Iterator[Table | str]:
-    """What the command prints, in its order; also draws the picture. ``parameters``: of a model that is not
-    built; ``simulated``: a scenario in words. Raises :class:`ConfigError`.
+    """Yield the lines and tables that ``hpc-fl predict`` prints, and write the plot.
+
+    Args:
+        config: The run to predict.
+        machine: The speeds of the links and kernels.
+        ranks: The number of ranks.
+        nodes: The number of nodes. By default, enough to give every rank a core.
+        parameters: A model size that replaces the configured model.
+        simulated: A scenario to simulate, as ``key=value,...``.
+        plot: The file for the plot, if any.
+
+    Raises:
+        ConfigError: If an argument is invalid, or the cost model does not cover the configuration.
     """
     nodes = nodes_for(machine, ranks, nodes)
     scenario = None if simulated is None else scenario_of(simulated)
@@ -40,54 +51,54 @@ def answer(
     per_node = -(-ranks // nodes)
     doubled = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
     growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in doubled}
-    found = growth[ranks]
+    forecasts = growth[ranks]
     yield (
         f"{job.n:,} parameters; {ranks} ranks on {nodes} nodes; {job.cohort} parties a round, "
         f"{job.steps:g} local steps each"
     )
-    yield table_of(found)
-    yield from _advice(machine, job, ranks, nodes, found)
-    yield f"\n{found[0].codec}, {found[0].how}, on more and more ranks:"
+    yield table_of(forecasts)
+    yield from _advice(machine, job, ranks, nodes, forecasts)
+    yield f"\n{forecasts[0].codec}, {forecasts[0].how}, by number of ranks:"
     yield growth_of({count: some[0] for count, some in growth.items()})
-    yield "\nThese numbers were used:"
-    yield machine_table(_used(machine, found))
+    yield "\nInputs of the prediction:"
+    yield machine_table(_without_unused_kernels(machine, forecasts))
     if machine.step is None and job.steps:
-        yield f"local step: assumed, by 6 operations a parameter and sample at {FLOPS * 1e-9:g} GFLOP/s"
+        yield f"local step: assumed, as 6 FLOP per parameter and sample at {FLOPS * 1e-9:g} GFLOP/s"
     if scenario is not None:
-        yield from _simulated(scenario, found[0], ranks, job.steps)
+        yield from _simulated(scenario, forecasts[0], ranks, job.steps)
     if plot is not None:
         draw(growth, plot)
         yield str(plot)
 
 
 def _advice(
-    machine: Machine, job: Workload, ranks: int, nodes: int, found: Sequence[RoundForecast]
+    machine: Machine, job: Workload, ranks: int, nodes: int, forecasts: Sequence[RoundForecast]
 ) -> Iterator[str]:
-    """Which codec for an allreduce, and what the fastest topology would take beside it."""
+    """Yield the recommended codec, and how the fastest gossip topology compares with its allreduce."""
     choice = choose_codec(machine.world(ranks, nodes), job.n, job.shapes)
     yield f"use {choice.why}"
     allreduce = next(
-        one for one in found if (one.codec.split()[0], one.how) == (choice.codec, choice.collective)
+        one for one in forecasts if (one.codec.split()[0], one.how) == (choice.codec, choice.collective)
     )
-    mixing = [one for one in found if one.agreed_after is not None and one.how not in WORK]
+    mixing = [one for one in forecasts if one.agreed_after is not None and one.how not in WORK]
     if mixing and allreduce.seconds:
         best = min(mixing, key=lambda one: one.seconds)
         yield (
             f"gossip over {best.how} with {best.codec}: a round takes {best.seconds / allreduce.seconds:.2f} "
-            f"times as long, and all agree after {best.agreed_after} rounds"
+            f"times as long, and consensus takes {best.agreed_after} rounds"
         )
 
 
-def _used(machine: Machine, found: list[RoundForecast]) -> Machine:
-    """Without the kernels of codecs that are not in the table."""
-    names = {one.codec.split()[0] for one in found}
+def _without_unused_kernels(machine: Machine, forecasts: list[RoundForecast]) -> Machine:
+    """Return ``machine`` with only the kernels of the codecs in ``forecasts``."""
+    names = {one.codec.split()[0] for one in forecasts}
     return machine.model_copy(
         update={"kernels": {name: speed for name, speed in machine.kernels.items() if name in names}}
     )
 
 
 def scenario_of(text: str) -> Scenario:
-    """A scenario from ``key=value,...``; "none": nothing goes wrong. Raises :class:`ConfigError`."""
+    """Parse ``key=value,...`` or "none" into a :class:`Scenario`, or raise :class:`ConfigError`."""
     words = [] if text.strip() in ("", "none") else [word.strip().partition("=") for word in text.split(",")]
     try:
         return make_section(Scenario, {key: read_value(value or "''") for key, _, value in words})

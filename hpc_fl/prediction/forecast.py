@@ -1,4 +1,4 @@
-"""A round by phases, on so many ranks: of the configured codec, and of what could be used in its place."""
+"""Predicts a round's time by phase, for the configured codec and for the alternatives."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,15 +15,21 @@ from hpc_fl.prediction.machine import Machine
 
 MOST_RANKS: Final = 100_000
 FLOPS: Final = 50e9
-"""Operations a second of a core, assumed where no local step was measured or given."""
+"""The FLOP/s of a core, assumed when the local step is neither measured nor given."""
 
 
 @dataclass(frozen=True)
 class RoundForecast:
-    """Seconds of a round on the slowest rank, by phase, and the bytes that it sends.
+    """The predicted cost of one round on the slowest rank.
 
-    ``codec`` and ``how`` (collective or topology) say of what; ``agreed_after``: rounds until all parties
-    have the same model but for a thousandth of their distance; None: not told.
+    Attributes:
+        codec: The codec's name and options.
+        how: The name of the collective or the gossip topology.
+        compute: The seconds of local training.
+        encode: The seconds of encoding and decoding.
+        exchange: The seconds of communication.
+        nbytes: The bytes that the rank sends.
+        agreed_after: The rounds until the parties' disagreement has shrunk 1,000-fold, or None if unknown.
     """
 
     codec: str
@@ -40,23 +46,24 @@ class RoundForecast:
 
 
 def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[RoundForecast]:
-    """The configured round first (where the codec is left open: the one that ``auto`` would take), then the
-    others by allreduce, and by gossip over sparse topologies.
+    """Yield the forecast of the configured round, then those of other codecs and of sparse gossip topologies.
+
+    With ``codec: auto``, the first forecast uses the codec that a run would choose.
     """
     world = machine.world(ranks, nodes)
     step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
     compute = world.crowding * -(-job.cohort // ranks) * job.steps * step  # of all parties on a rank
 
-    def made(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
-        # Parties whose payloads travel singly send one each.
-        singly = -(-job.cohort // ranks) if how == "allgather" else 1
+    def forecast(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
+        # With allgather, each party on a rank sends its own payload.
+        payloads = -(-job.cohort // ranks) if how == "allgather" else 1
         encode, exchange = world.crowding * work.computing, agreement(world) + world.network(work)
         return RoundForecast(
-            _named(codec), how, compute, singly * encode, singly * exchange, singly * work.nbytes, after
+            _named(codec), how, compute, payloads * encode, payloads * exchange, payloads * work.nbytes, after
         )
 
-    def mixed(codec: Codec, gossip: Gossip) -> RoundForecast:
-        return made(codec, gossip.schedule.name, gossip.work(world, codec, n), gossip.agreed_after)
+    def gossip_forecast(codec: Codec, gossip: Gossip) -> RoundForecast:
+        return forecast(codec, gossip.schedule.name, gossip.work(world, codec, n), gossip.agreed_after)
 
     first = job.codec
     if first is None:
@@ -64,24 +71,30 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
         first = next(one.made(n, job.shapes) for one in CANDIDATES if one.codec == chosen.codec)
     assert first is not None
     how = job.gossip.schedule.name if job.gossip else job.collective or first.carried_by[0]
-    yield mixed(first, job.gossip) if job.gossip else made(first, how, work_of(world, first, n, how))
+    yield (
+        gossip_forecast(first, job.gossip)
+        if job.gossip
+        else forecast(first, how, work_of(world, first, n, how))
+    )
     for candidate in CANDIDATES:
         codec = candidate.made(n, job.shapes)
         if codec is not None and (codec, candidate.collective) != (first, how):
-            yield made(codec, candidate.collective, work_of(world, codec, n))
+            yield forecast(codec, candidate.collective, work_of(world, codec, n))
     for gossip in job.compared if ranks > 2 else ():
         if (gossip.schedule.name, Identity()) != (how, first):
-            yield mixed(Identity(), gossip)
+            yield gossip_forecast(Identity(), gossip)
 
 
 def _named(codec: Codec) -> str:
-    """With the options that say how small it is."""
-    told = {key: getattr(codec, key, None) for key in ("ratio", "k", "width", "rank")}
-    return " ".join([codec.name, *(f"{key}={value:g}" for key, value in told.items() if value is not None)])
+    """Return the codec's name with the options that determine its payload size."""
+    options = {key: getattr(codec, key, None) for key in ("ratio", "k", "width", "rank")}
+    return " ".join(
+        [codec.name, *(f"{key}={value:g}" for key, value in options.items() if value is not None)]
+    )
 
 
 def nodes_for(machine: Machine, ranks: int, nodes: int | None) -> int:
-    """The nodes asked for, or as many as give every rank a core. Raises :class:`ConfigError`."""
+    """Validate ``ranks`` and ``nodes``, and return ``nodes`` or else enough to give every rank a core."""
     if not 1 <= ranks <= MOST_RANKS:
         raise ConfigError(f"--ranks: got {ranks}, expected 1 to {MOST_RANKS}")
     if nodes is not None and not 1 <= nodes <= ranks:

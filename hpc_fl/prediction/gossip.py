@@ -1,4 +1,4 @@
-"""What a round of gossip costs: counted from the matrices, and the placement of parties, of training."""
+"""The cost of a gossip round, counted from the mixing matrices and party placement that training uses."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,15 +16,20 @@ from hpc_fl.topology import Schedule, one_peer_exponential, ring
 from hpc_fl.training.cohort import Cohort, Listed
 
 MOST_PARTIES: Final = 1000
-"""Eigenvalues of the matrices of more parties take longer than a few seconds."""
+"""The largest graph whose eigenvalues can be computed within a few seconds."""
 _ROUNDS: Final = 16
-"""So many are counted where rounds do not repeat."""
+"""The number of rounds to average over when the schedule is not periodic."""
 
 
 @dataclass(frozen=True)
 class Gossip:
-    """``schedule``: who mixes with whom; ``sizes`` (parties,): samples, by which parties are placed on ranks;
-    ``cohort``: the parties of a round; ``buffers``: how many as long as the model a party mixes.
+    """The cost model of gossip over one topology.
+
+    Attributes:
+        schedule: The mixing matrix of each round.
+        sizes: Each party's number of samples, which determines its rank.
+        cohort: The parties of each round.
+        buffers: The number of model-sized buffers that a party mixes.
     """
 
     schedule: Schedule
@@ -34,16 +39,16 @@ class Gossip:
 
     @cached_property
     def agreed_after(self) -> int | None:
-        """Rounds until a thousandth of the distance is left; None where not known, as with absent parties."""
+        """The rounds until disagreement shrinks 1,000-fold, or None with absent or too many parties."""
         known = self._present == len(self.sizes) <= MOST_PARTIES
         return self.schedule.rounds_to_consensus() if known else None
 
     def work(self, world: ClusterModel, codec: Codec, n: int) -> Work:
-        """What the busiest rank does, in the mean of the rounds."""
+        """Return the busiest rank's mean messages, bytes and kernel time per round, for ``n`` parameters."""
         host = np.empty(len(self.sizes), np.int64)
         for rank, parties in enumerate(place(self.sizes, min(world.ranks, len(host)))):
             host[list(parties)] = rank
-        sent = self.buffers * fmean(_leaving(host, *edges) for edges in self._edges)
+        sent = self.buffers * fmean(_most_models_sent(host, *edges) for edges in self._edges)
         kernel, hosted = world.kernels[codec.name], -(-self._present // world.ranks)
         degree = fmean(edges.shape[1] for edges in self._edges) / self._present
         computing = self.buffers * hosted * (kernel.encode + degree * kernel.decode) * n
@@ -55,7 +60,7 @@ class Gossip:
 
     @cached_property
     def _edges(self) -> list[Int64Array]:
-        """By round, the sources and the targets, (2, edges)."""
+        """The (source, target) pairs of each round, as arrays of shape (2, edges)."""
         repeats = self.schedule.period if self._present == len(self.sizes) else None
         graphs = (
             self.schedule.matrix(round_, frozenset(self.cohort(round_))).graph()
@@ -64,14 +69,14 @@ class Gossip:
         return [np.array(list(graph.edges), np.int64).reshape(-1, 2).T for graph in graphs]
 
 
-def _leaving(host: Int64Array, sources: Int64Array, targets: Int64Array) -> int:
-    """Models that the busiest rank sends: each goes once to every other rank that hosts a taker of it."""
-    model, taker = np.divmod(np.unique(sources * len(host) + host[targets]), len(host))
-    return int(np.bincount(host[model[host[model] != taker]], minlength=1).max())
+def _most_models_sent(host: Int64Array, sources: Int64Array, targets: Int64Array) -> int:
+    """Return how many models the busiest rank sends. Each goes once to every other rank with a receiver."""
+    model, receiver = np.divmod(np.unique(sources * len(host) + host[targets]), len(host))
+    return int(np.bincount(host[model[host[model] != receiver]], minlength=1).max())
 
 
 def compared(sizes: Int64Array) -> Iterator[Gossip]:
-    """Sparse topologies to put beside what is configured; none where they would be complete, or too large."""
+    """Yield ring and one-peer exponential gossip as alternatives, if there are 3 to 1,000 parties."""
     if 2 < len(sizes) <= MOST_PARTIES:
         everybody = Listed([range(len(sizes))])
         for make in (ring, one_peer_exponential):

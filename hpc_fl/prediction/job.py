@@ -1,4 +1,4 @@
-"""What a prediction knows of a run: the model's size and codec, and the local work of a round."""
+"""The description of a run that the cost model needs: model size, codec and local work."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -22,18 +22,26 @@ from hpc_fl.prediction.gossip import Gossip, compared
 from hpc_fl.training.batches import LocalSteps
 
 _FLOP: Final = 6
-"""Operations of a step for each parameter and sample: 2 forward, 4 backward (Kaplan et al.: Scaling Laws for
-Neural Language Models, 2020). Too few where weights are used several times, as in convolutions.
+"""FLOP per parameter and sample: 2 forward and 4 backward. Too low for reused weights, as in convolutions.
+
+Kaplan et al.: Scaling Laws for Neural Language Models, 2020.
 """
 
 
 @dataclass(frozen=True)
 class Workload:
-    """``n`` parameters in tensors of these ``shapes`` (empty: not known); ``cohort`` parties in a round, each
-    with ``steps`` local steps of ``flop`` operations.
+    """The work of one round.
 
-    ``codec`` and ``collective``: those of the configuration; None and empty where it leaves them open.
-    ``gossip``: over the configured topology, in place of a collective; ``compared``: over others.
+    Attributes:
+        n: The number of parameters.
+        cohort: The number of parties in a round.
+        steps: The local steps of each party.
+        flop: The floating-point operations of one step.
+        shapes: The shapes of the model's tensors, or empty if unknown.
+        codec: The configured codec, or None for ``auto``.
+        collective: The configured collective, or empty for ``codec: auto``.
+        gossip: The configured gossip, which replaces the collective.
+        compared: Other gossip topologies to compare with.
     """
 
     n: int
@@ -48,25 +56,30 @@ class Workload:
 
 
 def job_of(config: Config, parameters: int | None = None) -> Workload:
-    """What ``config`` describes; ``parameters``: the size of a model that is not built, in place of the
-    configuration's. Parties count as equally large, but where they are placed on ranks.
+    """Derive the :class:`Workload` of a configuration. Parties count as equal in size, except for placement.
 
-    Raises :class:`ConfigError` for a codec of the user's, of which no cost is known, for one that cannot
-    encode such a model, and for what training refuses.
+    Args:
+        config: The run's configuration.
+        parameters: A model size to use instead of building the configured model.
+
+    Raises:
+        ConfigError: If training would reject the configuration, or the cost model does not cover it.
     """
     if (several := config.parallel.party_ranks) > 1:
         raise ConfigError(
-            f"parallel.party_ranks: got {several}, but predict knows only parties that are on one rank; "
+            f"parallel.party_ranks: got {several}, but predict supports only single-rank parties; "
             f"leave it out, and divide --ranks and --parameters by {several}"
         )
     if config.keeps_pace != "synchronous" or config.timing is not None:
-        raise ConfigError("pace, simulate: predict knows rounds in which all wait; leave them out")
+        raise ConfigError("pace, simulate: predict supports only synchronous rounds; remove these keys")
     if config.mode is Mode.VERTICAL:
-        raise ConfigError("partition: vertical: predict knows updates, and there activations travel")
+        raise ConfigError(
+            "partition: vertical: predict models only the exchange of updates, not of activations"
+        )
     if config.training.personal or config.strategy.spec.whole_models:
         raise ConfigError(
-            "training.personal, strategy: predict does not know what personal parameters save, nor what "
-            "algorithms with whole models of parties (ensemble, distil, ditto) cost besides; leave them out"
+            "training.personal, strategy: predict has no cost model for personal parameters, or for "
+            "strategies that use the parties' whole models (ensemble, distil, ditto); remove these keys"
         )
     training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
     shapes: tuple[tuple[int, ...], ...] = ()
@@ -92,7 +105,7 @@ def job_of(config: Config, parameters: int | None = None) -> Workload:
 
 
 def _cohort(config: Config) -> int:
-    """How many parties take part in a round, at most."""
+    """Return the largest number of parties in a round."""
     rounds = getattr(config.cohort, "rounds", ())
     return max(map(len, rounds)) if rounds else getattr(config.cohort, "size", config.parties)
 
@@ -101,7 +114,7 @@ def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
     section = config.exchange.codec
     if isinstance(section, CustomCodec):
         raise ConfigError(
-            f"exchange.codec: got {section.name!r}, of which no cost is known; expected one of ours"
+            f"exchange.codec: got {section.name!r}, of which no cost is known; expected a built-in codec"
         )
     if section.name == "auto":
         return None
@@ -114,7 +127,7 @@ def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
 
 
 def _gossip(config: Config, sizes: Int64Array) -> Gossip | None:
-    """Over the configured topology; None without one."""
+    """Return the cost model of the configured topology, or None without one."""
     topology, strategy = config.exchange.topology, make_decentralised(config)
     if topology is None:
         return None

@@ -1,4 +1,4 @@
-"""What a prediction knows of a machine: links and kernels, each measured, given or assumed; kept as YAML."""
+"""The machine file: measured, given or assumed speeds of links and kernels, stored as YAML."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Source = Literal["measured", "given", "assumed"]
 
 
 class Estimate(Section):
-    """A number with the interval in which 90% of repeated measurements would lie, and where it comes from."""
+    """A value with its 90% interval, and its source."""
 
     value: Annotated[float, Field(ge=0)]
     low: Annotated[float, Field(ge=0)]
@@ -31,19 +31,19 @@ class Estimate(Section):
 
     @classmethod
     def of(cls, value: float, source: Source) -> Self:
-        """A number without an interval: one that was given or assumed."""
+        """Build an estimate with a zero-width interval, for a given or assumed value."""
         return cls(value=value, low=value, high=value, source=source)
 
     @classmethod
     def joined(cls, several: Sequence[Estimate]) -> Self:
-        """The mean of measurements at several places, and an interval that holds all of theirs."""
+        """Return the mean of several estimates, with an interval that covers all of theirs."""
         value = fmean(one.value for one in several)
         low, high = min(one.low for one in several), max(one.high for one in several)
         return cls(value=value, low=low, high=high, source=several[0].source)
 
 
 class LinkSpeed(Section):
-    """``latency``: seconds of a message of no bytes; ``bandwidth``: bytes a second, each way."""
+    """A link's ``latency`` in seconds, and its ``bandwidth`` in bytes per second in each direction."""
 
     latency: Estimate
     bandwidth: Estimate
@@ -54,7 +54,7 @@ class LinkSpeed(Section):
 
 
 class KernelSpeed(Section):
-    """Seconds an element of the buffer on a core: to encode it, and to add a decoded payload."""
+    """A codec's seconds per element on one core, to ``encode`` and to ``decode`` and accumulate."""
 
     encode: Estimate
     decode: Estimate
@@ -65,11 +65,16 @@ class KernelSpeed(Section):
 
 
 class Machine(Section):
-    """A kind of node, its way to others like it (``between``), and that between two ranks on it (``within``).
+    """The performance of one type of cluster node.
 
-    ``places``: ranks that a node has cores for, each with as many as were measured; None: for all.
-    ``kernels``: by codec. ``step``: seconds that a party's local step takes; None where none was measured.
-    ``about``: where and when, for people.
+    Attributes:
+        version: The version of the file format.
+        about: Free-form notes on where and when the node was measured.
+        places: The number of ranks that a node has cores for, or None for no limit.
+        between: The link between two nodes.
+        within: The link between two ranks on one node.
+        kernels: The kernel speeds, by codec.
+        step: The seconds of a party's local step, if known.
     """
 
     version: Literal[1] = 1
@@ -81,7 +86,7 @@ class Machine(Section):
     step: Estimate | None = None
 
     def world(self, ranks: int, nodes: int) -> ClusterModel:
-        """So many ranks, spread evenly over so many of these nodes."""
+        """Return the cost model of ``ranks`` ranks spread evenly over ``nodes`` of these nodes."""
         per_node = -(-ranks // nodes)
         return ClusterModel(
             ranks,
@@ -95,9 +100,7 @@ class Machine(Section):
     def with_link(
         self, gbit: float | None, latency_us: float | None, step_seconds: float | None = None
     ) -> Self:
-        """With another network between the nodes: Gbit/s of payload each way, microseconds a message; and
-        another local step. None: as it is.
-        """
+        """Return a copy with the inter-node bandwidth, latency or step time replaced, where not None."""
         given = {
             "bandwidth": None if gbit is None else Estimate.of(gbit * 1e9 / 8, "given"),
             "latency": None if latency_us is None else Estimate.of(latency_us * 1e-6, "given"),
@@ -107,18 +110,18 @@ class Machine(Section):
         return self.model_copy(update={"between": link, "step": step})
 
     def estimates(self) -> Iterator[tuple[str, Estimate, float, str]]:
-        """Each number for people: its name, the estimate, by what it is multiplied for its unit, the unit."""
+        """Yield each estimate for display, as (name, estimate, scale factor, unit)."""
         for name, speed in (("between nodes", self.between), ("within a node", self.within)):
             yield f"{name}: latency", speed.latency, 1e6, "us"
             yield f"{name}: bandwidth", speed.bandwidth, 8e-9, "Gbit/s"
         for name, kernel in self.kernels.items():
-            yield f"{name}: encode", kernel.encode, 1e9, "ns an element"
-            yield f"{name}: decode", kernel.decode, 1e9, "ns an element"
+            yield f"{name}: encode", kernel.encode, 1e9, "ns/element"
+            yield f"{name}: decode", kernel.decode, 1e9, "ns/element"
         if self.step is not None:
             yield "local step", self.step, 1e3, "ms"
 
     def save(self, path: Path) -> None:
-        """Writes the file. Raises :class:`HpcFlError` where it cannot."""
+        """Write the machine file as YAML, or raise :class:`HpcFlError`."""
         try:
             path.write_text(yaml.safe_dump(self.model_dump(mode="json", exclude_none=True), sort_keys=False))
         except OSError as error:
@@ -126,7 +129,7 @@ class Machine(Section):
 
     @classmethod
     def load(cls, path: Path) -> Self:
-        """Reads what :meth:`save` wrote. Raises :class:`ConfigError` for anything else."""
+        """Read a machine file that :meth:`save` wrote, or raise :class:`ConfigError`."""
         try:
             return make_section(cls, read_yaml(path))
         except ConfigError as error:
@@ -135,7 +138,7 @@ class Machine(Section):
 
 
 def joined(machines: Sequence[Machine]) -> Machine:
-    """One machine of measurements with different numbers of ranks; what only some measured is left out."""
+    """Average several probes of one machine, keeping only the kernels that all of them measured."""
     first = machines[0]
 
     def mean(speeds: Sequence[LinkSpeed | KernelSpeed]) -> LinkSpeed | KernelSpeed:
@@ -152,12 +155,10 @@ def _assumed_link(latency: float, bandwidth: float) -> LinkSpeed:
     return LinkSpeed(latency=Estimate.of(latency, "assumed"), bandwidth=Estimate.of(bandwidth, "assumed"))
 
 
-_USUAL: Final = KernelSpeed(encode=Estimate.of(2e-9, "assumed"), decode=Estimate.of(1e-9, "assumed"))
+_ASSUMED_KERNEL: Final = KernelSpeed(encode=Estimate.of(2e-9, "assumed"), decode=Estimate.of(1e-9, "assumed"))
 ASSUMED: Final = Machine(
     between=_assumed_link(50e-6, 125e6),
     within=_assumed_link(2e-6, 5e9),
-    kernels=dict.fromkeys(SPECS, _USUAL),
+    kernels=dict.fromkeys(SPECS, _ASSUMED_KERNEL),
 )
-"""What is counted with where nothing was measured: Ethernet and TCP at 1 Gbit/s; a core that moves about
-10 GB a second encodes an element in 2 ns, whatever the codec.
-"""
+"""The defaults without a probe: TCP at 1 Gbit/s, and 2 ns to encode an element with any codec."""

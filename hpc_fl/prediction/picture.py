@@ -1,4 +1,4 @@
-"""Predictions for people: tables for the terminal, and a plot of a round's time against the ranks."""
+"""Tables and a plot of predicted round times."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -17,8 +17,8 @@ _SHADES: Final = "█▓░"
 
 
 def table_of(rounds: Sequence[RoundForecast]) -> Table:
-    """A line for each codec and way to exchange, the configured one first."""
-    table = plain_table("codec", "by", *PHASES, "round", "sent", "agreed after", words=2)
+    """Return a table with one row per forecast: its phases, total time, bytes and rounds to consensus."""
+    table = plain_table("codec", "by", *PHASES, "round", "sent", "consensus", words=2)
     for one in rounds:
         phases = [format_seconds(getattr(one, phase)) for phase in PHASES]
         after = {None: "", 1: "1 round"}.get(one.agreed_after, f"{one.agreed_after} rounds")
@@ -28,7 +28,7 @@ def table_of(rounds: Sequence[RoundForecast]) -> Table:
 
 
 def growth_of(by_ranks: Mapping[int, RoundForecast]) -> Table:
-    """The configured round on more and more ranks, with a bar of its phases."""
+    """Return a table of the round time at each rank count, with a stacked bar of its phases."""
     longest = max(one.seconds for one in by_ranks.values()) or 1.0
     table = plain_table(
         "ranks", "round", f"{_SHADES[0]} compute {_SHADES[1]} encode {_SHADES[2]} exchange", words=0
@@ -45,7 +45,7 @@ def growth_of(by_ranks: Mapping[int, RoundForecast]) -> Table:
 
 
 def machine_table(machine: Machine) -> Table:
-    """Each number that a prediction rests on, with its interval and where it comes from."""
+    """Return a table of the machine's speeds, each with its interval and its source."""
     table = plain_table("", "value", "90% within", "", "")
     for name, one, scale, unit in machine.estimates():
         within = "" if one.low == one.high else f"{_plain(one.low * scale)} to {_plain(one.high * scale)}"
@@ -58,9 +58,9 @@ def _plain(value: float) -> str:
 
 
 def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
-    """Writes a picture (PNG or SVG): phases of the configured round, and what encoding and exchanging take by
-    each codec and way, against the ranks. Raises :class:`HpcFlError` without matplotlib, and where the file
-    cannot be written.
+    """Plot the configured round's phases, and every alternative's communication time, against the rank count.
+
+    Raises :class:`HpcFlError` if matplotlib is missing or the file cannot be written.
     """
     from hpc_fl.report.canvas import INK, STACK, grid, legend_beside, plotting, write_picture
 
@@ -78,7 +78,7 @@ def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
         for index, (name, points) in enumerate(others.items()):
             colour = (INK, *STACK)[index % (1 + len(STACK))]
             whole.plot(*zip(*points, strict=True), "o-", color=colour, markersize=3, label=name)
-        whole.set(title="Encoding and exchange, by codec and way", yscale="log")
+        whole.set(title="Encoding and exchange, by codec and collective", yscale="log")
         for axis in (phases, whole):
             axis.set(xlabel="ranks", ylabel="seconds")
             axis.set_xscale("log", base=2)

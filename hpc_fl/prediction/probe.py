@@ -1,4 +1,4 @@
-"""Measures a :class:`Machine` with the ranks that there are, in less than two minutes."""
+"""Measures a :class:`Machine` on the running ranks, in under two minutes."""
 
 import os
 import time
@@ -30,24 +30,32 @@ from hpc_fl.versions import versions
 _REPEATS: Final = 7
 _TIMES: Final = 4
 _RATIO: Final = 0.01
-_FURTHER: Final = (FP16(), QSGD(), RandomK(_RATIO), Ternary(_RATIO), Chain(TopK(_RATIO), QSGD()), Chunks())
-"""Codecs that are measured beside those among which ``auto`` chooses."""
-_CALLED: Final = (BF16(), OneBit(), TopK(_RATIO), *_FURTHER)
+_EXTRA_CODECS: Final = (
+    FP16(),
+    QSGD(),
+    RandomK(_RATIO),
+    Ternary(_RATIO),
+    Chain(TopK(_RATIO), QSGD()),
+    Chunks(),
+)
+"""The codecs to measure in addition to the candidates of ``codec: auto``."""
+_REDUCED_CODECS: Final = (BF16(), OneBit(), TopK(_RATIO), *_EXTRA_CODECS)
 _ELEMENTS: Final = 1 << 21
-"""Of a whole call: 8 MB, which no core keeps in its own cache."""
-_SHARE: Final = 0.1
-"""Where computing takes less than this share of a call, the call says nothing of it."""
-_PATIENCE: Final = 1.0
-"""Seconds of messages from which on a call is not made: on links so slow, kernels hardly matter."""
+"""The size of a timed reduction: 8 MB, which exceeds a core's private cache."""
+_MIN_COMPUTE_SHARE: Final = 0.1
+"""A reduction that computes for less than this share of its time says nothing about the kernels."""
+_MAX_NETWORK_SECONDS: Final = 1.0
+"""Reductions predicted to take longer are skipped, because kernels hardly matter on such slow links."""
 _PARTIES: Final = 3
 _STEPS: Final = 10
-"""Parties, and steps of each, in a trial of local work."""
+"""The number of parties (``_PARTIES``), and of steps of each, that are trained to time a local step."""
 _DRAWS: Final = 200
 
 
 def estimate(samples: Sequence[float], *, best: Callable[[Sequence[float]], float] = min) -> Estimate:
-    """The best of repeated measurements: what else ran on the machine is not the machine's. The interval
-    holds 90% of what as many measurements, drawn from these with replacement, would have given (Efron, 1979).
+    """Return the ``best`` of repeated measurements, with a 90% bootstrap interval (Efron, 1979).
+
+    Taking the best sample filters out other load on the machine.
     """
     draws = np.random.default_rng(0).choice(np.asarray(samples), (_DRAWS, len(samples)))
     low, high = np.quantile([best(draw.tolist()) for draw in draws], (0.05, 0.95))
@@ -57,11 +65,14 @@ def estimate(samples: Sequence[float], *, best: Callable[[Sequence[float]], floa
 def measure_machine(
     transport: Transport, config: Config | None = None, *, crowding: float | None = None
 ) -> Machine:
-    """The machine on which the ranks are: the same numbers on all of them. Every rank must call it.
+    """Measure the links and kernels of the ranks' nodes. Every rank must call this, and gets the same result.
 
-    ``config``: whose local step is measured, too. ``crowding``: ranks for each place (see :class:`Machine`),
-    where several hosts share cores, as on a virtual cluster. Where all
-    ranks are on one node, or none shares one, the link that is not there is assumed.
+    A link that the job lacks, within or between nodes, gets assumed values.
+
+    Args:
+        transport: The ranks to measure with.
+        config: A configuration whose local step is measured too.
+        crowding: The oversubscription of the cores, for virtual hosts that share them. Detected by default.
     """
     hosts = host_names(transport)
     per_node, places = max(map(hosts.count, hosts)), _places(transport, hosts)
@@ -90,7 +101,7 @@ def measure_machine(
 
 
 def _places(transport: Transport, hosts: Sequence[str]) -> int:
-    """How many ranks the smallest node has cores for, with as many threads each as this one."""
+    """Return how many ranks with this rank's thread count fit on the cores of the smallest node."""
     bound = list(map(set, allgather_json(transport, sorted(os.sched_getaffinity(0)))))
     if all(one == bound[0] for one in bound):
         cores = available_cores()
@@ -102,24 +113,22 @@ def _places(transport: Transport, hosts: Sequence[str]) -> int:
     return max(1, cores // torch.get_num_threads())
 
 
-def _link(transport: Transport, group: Transport | None, otherwise: LinkSpeed) -> LinkSpeed:
-    """The slowest link of those inside of the ranks' groups; every rank must call it, with its group or
-    without one.
-    """
+def _link(transport: Transport, group: Transport | None, default: LinkSpeed) -> LinkSpeed:
+    """Measure the slowest link within any ``group``, or return ``default``. Every rank must call this."""
     found = np.zeros((2, _REPEATS))
     if group is not None and group.size > 1:
         found[0] = latencies(group, _REPEATS)
         found[1] = 1 / np.array(bandwidths(group, _REPEATS))
     transport.allreduce(found, "max")
     if not found.any():
-        return otherwise
+        return default
     speeds = (1 / found[1]).tolist()
     return LinkSpeed(latency=estimate(found[0].tolist()), bandwidth=estimate(speeds, best=max))
 
 
 def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]:
-    """Every codec's kernels on a core, as fast as they are in whole calls."""
-    repeated = [kernels(transport, _FURTHER) for _ in range(_TIMES)]
+    """Measure each codec's kernel speed on one core, scaled to its speed inside a whole reduction."""
+    repeated = [kernels(transport, _EXTRA_CODECS) for _ in range(_TIMES)]
     speeds = {
         name: KernelSpeed(
             encode=estimate([one[name].encode / world.crowding for one in repeated]),
@@ -128,20 +137,21 @@ def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]
         for name in repeated[0]
     }
     here = replace(world, kernels={name: speed.kernel for name, speed in speeds.items()})
-    for codec in _CALLED:
-        if slower := _in_calls(transport, here, codec):
+    for codec in _REDUCED_CODECS:
+        if slower := _slowdown_in_reduction(transport, here, codec):
             alone = speeds[codec.name]
-            encode, decode = _times(alone.encode, slower), _times(alone.decode, slower)
+            encode, decode = _product(alone.encode, slower), _product(alone.decode, slower)
             speeds[codec.name] = KernelSpeed(encode=encode, decode=decode)
     return speeds
 
 
-def _in_calls(transport: Transport, world: ClusterModel, codec: Codec) -> Estimate | None:
-    """How many times as long as alone the kernels take in a reduction, which also looks for NaN, keeps
-    residuals and touches memory that no cache holds; None where that cannot be told.
+def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Codec) -> Estimate | None:
+    """Return how much slower the kernels run in a reduction than alone, or None if that is not measurable.
+
+    A reduction also checks for NaN, updates residuals and touches uncached memory.
     """
     work = work_of(world, codec, _ELEMENTS)
-    if transport.size == 1 or world.network(work) > _PATIENCE:
+    if transport.size == 1 or world.network(work) > _MAX_NETWORK_SECONDS:
         return None
     source = torch.randn(_ELEMENTS, generator=torch.Generator().manual_seed(transport.rank))
     reducer, taken = reduction(transport, codec), list[float]()
@@ -153,19 +163,19 @@ def _in_calls(transport: Transport, world: ClusterModel, codec: Codec) -> Estima
         taken.append(slowest(transport, time.perf_counter() - start))
     reducer.close()
     computing = [seconds - world.network(work) for seconds in taken[1:]]
-    if min(computing) < _SHARE * min(taken[1:]):
+    if min(computing) < _MIN_COMPUTE_SHARE * min(taken[1:]):
         return None
     return estimate([max(1.0, seconds / (world.crowding * work.computing)) for seconds in computing])
 
 
-def _times(alone: Estimate, slower: Estimate) -> Estimate:
+def _product(alone: Estimate, slower: Estimate) -> Estimate:
     return Estimate(
         value=alone.value * slower.value, low=alone.low * slower.low, high=alone.high * slower.high
     )
 
 
 def _step(transport: Transport, config: Config, crowding: float) -> Estimate:
-    """Seconds of a party's local step as ``config`` describes it, where every rank has a place."""
+    """Measure the seconds of a party's local step under ``config``, corrected for oversubscribed cores."""
     training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
     site = make_context(config.model_copy(update={"training": training}), transport, Spans())
     parties, received = site.parties.store.party_ids[:_PARTIES], site.model.values.clone()

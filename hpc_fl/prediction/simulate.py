@@ -1,7 +1,7 @@
-"""A run round by round, for what no formula holds: stragglers, unlike links, ranks that die, no barriers.
+"""A round-by-round simulation of what the formula omits: stragglers, slow links, failures and gossip.
 
-Without any of these it takes as long as the formula says. All random numbers are drawn before the first round
-and belong to a rank and a round: more stragglers are the same ones and some more, and none of them is faster.
+Without these, the result equals the formula's. All random numbers are drawn up front for each rank and round,
+so raising the share of stragglers only adds stragglers, and never makes a run faster.
 """
 
 import math
@@ -16,21 +16,27 @@ from hpc_fl.config.section import Section
 from hpc_fl.limits import Count, NotNegative, Positive
 from hpc_fl.prediction.forecast import RoundForecast
 
-_MEAN, _DEVIATION = math.sqrt(2 / math.pi), math.sqrt(1 - 2 / math.pi)
-"""Of the magnitude of a normal variable."""
+_MEAN, _STD = math.sqrt(2 / math.pi), math.sqrt(1 - 2 / math.pi)
+"""The mean and the standard deviation of a half-normal variable."""
 _Floats = NDArray[np.float64]
 _Share = Annotated[float, Field(ge=0, le=1)]
 _Factor = Annotated[float, Field(ge=1)]
 
 
 class Scenario(Section):
-    """What goes wrong in ``rounds`` rounds.
+    """The disturbances to simulate.
 
-    ``stragglers``: the share of ranks that compute ``slowdown`` times as long in all rounds; ``jitter``: by
-    how much, relatively, a local step is longer now and then, on any rank (a long round has many steps, and
-    its mean varies less). ``slow_links``: the share of ranks whose link is ``slower`` times slower.
-    ``lifetime``: mean seconds until a rank dies; null: none does. Others notice it after ``notice`` seconds.
-    ``gossip``: no barrier, a rank waits for the one neighbour that sends to it in this round.
+    Attributes:
+        rounds: The number of rounds.
+        stragglers: The share of ranks that compute slowly in every round.
+        slowdown: The factor by which stragglers compute longer.
+        jitter: The relative random delay of each local step. It averages out over the steps of a round.
+        slow_links: The share of ranks with a slow link.
+        slower: The factor by which those links are slower.
+        lifetime: The mean seconds until a rank fails, or None for no failures.
+        notice: The seconds until the other ranks detect a failure.
+        gossip: Whether a rank waits only for the neighbour that sends to it, instead of for all ranks.
+        seed: The random seed.
     """
 
     rounds: Count = 10
@@ -47,8 +53,12 @@ class Scenario(Section):
 
 @dataclass(frozen=True)
 class SimulationResult:
-    """``ends``: by round, the second at which the last rank has finished it; ``waited``: the mean share of
-    the time in which a rank that lives waits for others; ``dead``: ranks that died.
+    """The outcome of a simulation.
+
+    Attributes:
+        ends: The time in seconds at which the last rank finishes each round.
+        waited: The mean share of time that a surviving rank waits for others.
+        dead: The number of ranks that failed.
     """
 
     ends: tuple[float, ...]
@@ -57,13 +67,13 @@ class SimulationResult:
 
 
 def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float = 1.0) -> SimulationResult:
-    """The rounds of a run of which ``round_`` is one on equal ranks, with ``steps`` local steps each."""
+    """Simulate a run under ``scenario``, from the forecast of a round that has ``steps`` local steps."""
     rng = np.random.default_rng(scenario.seed)
     slow = np.where(rng.random(ranks) < scenario.stragglers, scenario.slowdown, 1.0)
     links = np.where(rng.random(ranks) < scenario.slow_links, scenario.slower, 1.0)
     deaths = rng.exponential(size=ranks) * (scenario.lifetime or math.inf)
     # The mean of the steps' delays, by the central limit theorem.
-    spread = rng.standard_normal((scenario.rounds, ranks)) * _DEVIATION / math.sqrt(max(1.0, steps))
+    spread = rng.standard_normal((scenario.rounds, ranks)) * _STD / math.sqrt(max(1.0, steps))
     late = 1 + scenario.jitter * np.maximum(0.0, _MEAN + spread)
     busy = slow * (round_.compute * late + round_.encode)
 
@@ -72,11 +82,11 @@ def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float
     for number, seconds in enumerate(busy):
         # Nobody waits for a dead rank once its death is known.
         ready = np.where(begin + seconds < deaths, begin + seconds, deaths + scenario.notice)
-        members = everybody[None]  # all meet at once, or each rank the one that sends to it
+        members = everybody[None]  # One global exchange, or with gossip one per rank and its sender.
         if scenario.gossip:
             members = np.stack([everybody, everybody - (1 << number % doublings)], axis=1) % ranks
         seconds_of = round_.exchange * links[members]
-        begin = _exchanged(ready[members].max(1), deaths[members], seconds_of, scenario.notice)
+        begin = _exchange_end_times(ready[members].max(1), deaths[members], seconds_of, scenario.notice)
         ends.append(float(begin[np.isfinite(begin)].max(initial=0.0)))
     ends = [end for end in ends if end]
     total = ends[-1] if ends else 0.0
@@ -86,11 +96,11 @@ def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float
     return SimulationResult(tuple(ends), max(0.0, waited), ranks - int(living.sum()))
 
 
-def _exchanged(start: _Floats, deaths: _Floats, seconds: _Floats, notice: float) -> _Floats:
-    """When exchanges that begin at ``start`` (E,) end, infinite where all members are dead. ``deaths`` and
-    ``seconds`` (E, members): of each member its death, and how long its link takes.
+def _exchange_end_times(start: _Floats, deaths: _Floats, seconds: _Floats, notice: float) -> _Floats:
+    """Return when the exchanges that begin at ``start`` (E,) end, or infinity if all their members are dead.
 
-    Where a member dies meanwhile, an exchange begins again as soon as the others know.
+    ``deaths`` and ``seconds`` (E, members) are each member's failure time and link time. If a member fails
+    during an exchange, the exchange restarts ``notice`` seconds later.
     """
     while True:
         alive = start[:, None] < deaths

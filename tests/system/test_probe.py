@@ -19,7 +19,7 @@ def hpc_fl(*words: str) -> "subprocess.CompletedProcess[str]":
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
-def test_what_was_measured_is_what_a_prediction_rests_on(tmp_path: Path) -> None:
+def test_predictions_use_the_probes_measurements(tmp_path: Path) -> None:
     file = tmp_path / "machine.yaml"
     done = hpc_fl("probe", "training.executor=loop", "-n", "2", "--output", str(file))
     assert done.returncode == 0, done.stderr
@@ -29,10 +29,10 @@ def test_what_was_measured_is_what_a_prediction_rests_on(tmp_path: Path) -> None
     told = hpc_fl("predict", "--machine", str(file), "--ranks", "64", "--nodes", "8")
     assert told.returncode == 0, told.stderr
     assert "64 ranks on 8 nodes" in told.stdout
-    assert all(line.endswith("measured") for line in told.stdout.splitlines() if "ns an element" in line)
+    assert all(line.endswith("measured") for line in told.stdout.splitlines() if "ns/element" in line)
 
 
-def test_a_file_that_cannot_be_written_is_one_sentence_before_anything_is_measured(tmp_path: Path) -> None:
+def test_an_unwritable_output_is_reported_before_measuring(tmp_path: Path) -> None:
     done = hpc_fl("probe", "-n", "2", "--output", str(tmp_path / "nowhere" / "machine.yaml"))
     assert done.returncode == EXIT_CONFIG
     assert "cannot be written" in done.stderr

@@ -169,7 +169,7 @@ def test_a_node_that_dies_costs_the_rounds_since_the_checkpoint(
     assert "rounds      3 to" in runs["crashed"].output
 
 
-def test_a_run_goes_on_with_the_nodes_that_are_left(cluster: SlurmCluster, desk: Desk) -> None:
+def test_a_run_continues_on_the_surviving_nodes(cluster: SlurmCluster, desk: Desk) -> None:
     nodes = ["--sbatch=no-kill", "--sbatch=nodelist=n3,n4", "--nodes=2", "--ntasks-per-node=2"]
     job = desk.submit(*SLOW, "checkpoint.every=1", f"rounds={ROUNDS}", *nodes)
     job.reach(3)
@@ -198,7 +198,7 @@ def test_submitted_on_four_nodes_and_ended_after_a_round(desk: Desk) -> None:
     assert "RUNNING" in status
     assert "of 1000" in status
     assert "in use by job" in desk.hpc_fl("submit", *SLOW, f"--run-dir={job.run}").stderr
-    assert "to go on later: sbatch 'runs/it" in desk.hpc_fl("cancel", job.number).stdout
+    assert "to resume later: sbatch 'runs/it" in desk.hpc_fl("cancel", job.number).stdout
     assert job.ended() == ("FAILED", f"{EXIT_RESUME}:0"), job.output
     assert (job.run / "checkpoints" / f"round-{job.rounds()[-1]:08d}").is_dir()
     assert "5 parties on 4 ranks" in job.output
@@ -281,7 +281,7 @@ def test_a_job_waits_for_nodes_that_are_drained(desk: Desk) -> None:
     assert desk.hpc_fl("cancel", "--now", job.number).returncode == 0
 
 
-def test_srun_that_mpi_does_not_understand_is_refused(desk: Desk) -> None:
+def test_srun_without_pmix_is_refused(desk: Desk) -> None:
     """Each process would be rank 0 of 1: without PMIx."""
     command = shlex.join([sys.executable, "-m", "hpc_fl", "train", *QUICK, "rounds=2"])
     # An open stdin makes srun wait for what nobody types.
@@ -291,7 +291,7 @@ def test_srun_that_mpi_does_not_understand_is_refused(desk: Desk) -> None:
     assert not (desk.folder / "runs").exists()
 
 
-def test_unlike_nodes_are_one_world_under_srun(desk: Desk, need: Callable[[object, str], None]) -> None:
+def test_a_heterogeneous_job_forms_one_mpi_world(desk: Desk, need: Callable[[object, str], None]) -> None:
     need(has_pmix(), "Slurm's PMIx: apt-get install libpmix-dev")
     job = desk.template("hetjob.sbatch", *QUICK, "rounds=2")
     assert job.ended() == ("COMPLETED", "0:0"), job.output
@@ -319,7 +319,7 @@ def test_what_cannot_run_is_refused_before_it_is_submitted(desk: Desk, words: li
     assert not list(desk.folder.glob("runs/*"))
 
 
-def test_the_time_limit_is_no_end(runs: dict[str, Job]) -> None:
+def test_a_run_resumes_after_the_time_limit(runs: dict[str, Job]) -> None:
     """Last, as Slurm takes its time: it is that which sends the signal."""
     runs["limited"].goes_on(runs["whole"])
     assert "SIGUSR1: asking the ranks to stop" in runs["limited"].output

@@ -1,4 +1,4 @@
-"""What ``hpc-fl bench collectives`` measures: our schemes with their bars, and other people's allreduces."""
+"""The schemes of ``hpc-fl bench collectives`` with their targets, and other libraries' allreduces."""
 
 import os
 import socket
@@ -21,30 +21,35 @@ HOROVOD: Final = "Horovod"
 GLOO: Final = "gloo"
 MPI: Final = "MPI.Allreduce"
 PEERS: Final = (HOROVOD, GLOO, MPI)
-"""Allreduces of others, which ours are measured beside."""
+"""The other libraries' allreduces, which serve as baselines."""
 SENDRECV: Final = "MPI.Sendrecv"
 DENSE: Final = ("dense", "ring", "dense mean")
-"""Schemes that send float32 as it is."""
+"""The schemes that send uncompressed float32."""
 LIMIT: Final = "link limit"
-"""The seconds in which a link moves what the scheme sends: a yardstick that nobody can beat."""
+"""The baseline that no scheme can beat: the time that the link needs for the scheme's bytes."""
 
 Call: TypeAlias = Callable[[Tensor], object]
-"""What is timed: something done to a buffer, in place."""
+"""A timed in-place operation on a buffer."""
 Open: TypeAlias = Callable[[Transport, Ledger, int], AbstractContextManager[Call]]
-"""``open(transport, ledger, n)``: a call for buffers of n elements. Every rank must enter and leave it, and
-make the same calls in between.
+"""A function ``open(transport, ledger, n)`` whose context yields a call for buffers of n elements.
+
+Every rank must enter and leave the context, and make the same calls inside it.
 """
 
 
 @dataclass(frozen=True)
 class Case:
-    """A scheme: how it is opened, for buffers of n elements.
+    """A scheme to benchmark, with its targets.
 
-    ``lab``, ``local``: by yardstick, the largest ratio of its time to the yardstick's that is good enough on
-    the virtual cluster, and in shared memory; ``short``: the same of messages of 4 KB, anywhere.
-    ``break_even``: the speed of network in Gbit/s up to which it is to pay. ``formula(n, P)``: payload bytes
-    that a rank sends, where the scheme promises a number. ``keeps``: it has a residual,
-    which makes the first calls unlike later ones. ``alone``: it has a thread that would disturb the others.
+    Attributes:
+        open: Creates the timed call.
+        lab: The target time ratios on the virtual cluster, by baseline.
+        local: The target time ratios in shared memory, by baseline.
+        short: The target time ratios for 4 KB messages, by baseline.
+        break_even: The target break-even bandwidth in Gbit/s.
+        formula: Returns the payload bytes that a rank should send, given n and the number of ranks.
+        has_residual: Whether the scheme has an error-feedback residual, and so needs warm-up calls.
+        isolated: Whether the scheme has a background thread, and so must be closed while others are timed.
     """
 
     open: Open
@@ -53,15 +58,14 @@ class Case:
     short: Mapping[str, float] = field(default_factory=dict)
     break_even: float | None = None
     formula: Callable[[int, int], float] | None = None
-    keeps: bool = False
-    alone: bool = False
+    has_residual: bool = False
+    isolated: bool = False
 
 
 def transformer_shapes(n: int) -> tuple[tuple[int, ...], ...]:
-    """The tensors of a decoder-only transformer with exactly ``n`` parameters, as in models/transformer.py.
+    """Return the tensor shapes of a decoder-only transformer with exactly ``n`` parameters.
 
-    As many blocks as fit in nine tenths of n; the tied embedding takes what they leave, and what is no whole
-    row of it is a vector at the end.
+    The blocks fill up to 90% of ``n``. The tied embedding takes the rest, and a final vector any remainder.
     """
     width = 512 if n >= 10_000_000 else 64
     attention = (3 * width, width), (3 * width,), (width, width), (width,)
@@ -73,7 +77,7 @@ def transformer_shapes(n: int) -> tuple[tuple[int, ...], ...]:
 
 
 def reducing(make: Callable[[Transport, Ledger, int], Any]) -> Open:
-    """The ``allreduce`` of what ``make`` returns, which is closed at the end where it can be."""
+    """Turn a reducer factory into an :data:`Open` that yields the reducer's ``allreduce`` and closes it."""
 
     @contextmanager
     def opened(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
@@ -86,10 +90,7 @@ def reducing(make: Callable[[Transport, Ledger, int], Any]) -> Open:
 
 
 def _reduction(name: str, *, scheme: str = "", **options: Any) -> Open:
-    """The usual reduction of the codec of that class, with error feedback where the codec needs it.
-
-    ``scheme``: of the sparse ones.
-    """
+    """Open the default reduction of codec class ``name``. ``scheme`` selects a sparse allreduce algorithm."""
 
     def make(transport: Transport, ledger: Ledger, n: int) -> Compressed:
         shapes = {"shapes": transformer_shapes(n)} if name == "LowRank" else {}
@@ -121,28 +122,29 @@ CASES: Final[Mapping[str, Case]] = {
         {HOROVOD: 1.3},
         break_even=15.0,
         formula=lambda n, ranks: 2 * (ranks - 1) * (-(-n // (8 * ranks)) + 4),
-        keeps=True,
+        has_residual=True,
     ),
     "vote": Case(_reduction("SignSGD")),
-    "topk 1%": Case(_reduction("TopK", ratio=0.01), {HOROVOD: 1 / 5}, break_even=15.0, keeps=True),
-    "topk 0.1%": Case(_reduction("TopK", ratio=0.001), {HOROVOD: 1 / 9}, keeps=True),
+    "topk 1%": Case(_reduction("TopK", ratio=0.01), {HOROVOD: 1 / 5}, break_even=15.0, has_residual=True),
+    "topk 0.1%": Case(_reduction("TopK", ratio=0.001), {HOROVOD: 1 / 9}, has_residual=True),
     "regions 1%": Case(
         _reduction("TopK", scheme="regions", ratio=0.01),
         formula=lambda n, ranks: 24 * (ranks - 1) / ranks * n * 0.01,
-        keeps=True,
+        has_residual=True,
     ),
-    "ternary 1%": Case(_reduction("Ternary", ratio=0.01), keeps=True),
-    "randomk 1%": Case(_reduction("RandomK", ratio=0.01), keeps=True),
-    "lowrank 4": Case(_reduction("LowRank", rank=4), {HOROVOD: 1 / 5}, keeps=True),
+    "ternary 1%": Case(_reduction("Ternary", ratio=0.01), has_residual=True),
+    "randomk 1%": Case(_reduction("RandomK", ratio=0.01), has_residual=True),
+    "lowrank 4": Case(_reduction("LowRank", rank=4), {HOROVOD: 1 / 5}, has_residual=True),
 }
-"""By name. ``dense`` and ``ring`` add up and nothing else, as the peers do. ``dense mean``, and all others,
-are weighted means with a look for NaN, and agree about the call before anything moves.
+"""The schemes by name. ``dense`` and ``ring`` are plain sums, like the other libraries' allreduces.
+
+All others are weighted means that check for NaN, and agree on the call's arguments before sending.
 """
 
 
 @contextmanager
 def _mpi(*_: object) -> Iterator[Call]:
-    """``MPI.Allreduce`` by mpi4py, in place."""
+    """Open mpi4py's in-place ``MPI.Allreduce``."""
     from mpi4py import MPI as mpi  # noqa: N811
 
     comm = mpi.COMM_WORLD.Dup()
@@ -152,16 +154,14 @@ def _mpi(*_: object) -> Iterator[Call]:
 
 @contextmanager
 def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
-    """``MPI.Sendrecv`` by mpi4py, of the buffer with the other rank of a pair, into memory of its own: what
-    an exchange of two ranks takes at least. Of an even number of ranks.
-    """
+    """Open ``MPI.Sendrecv`` between pairs of ranks, as a lower bound. Needs an even number of ranks."""
     from mpi4py import MPI as mpi  # noqa: N811
 
     comm, peer = mpi.COMM_WORLD.Dup(), transport.rank ^ 1
     known: dict[int, tuple[object, object]] = {}
 
     def swap(buffer: Tensor) -> None:
-        # What torch and NumPy need to describe a buffer is not MPI's to pay.
+        # Cache the NumPy views, so that creating them is not counted against MPI.
         pair = known.get(buffer.data_ptr())
         if pair is None:
             pair = known[buffer.data_ptr()] = buffer.numpy(), buffer.clone().numpy()
@@ -173,7 +173,7 @@ def _sendrecv(transport: Transport, *_: object) -> Iterator[Call]:
 
 @contextmanager
 def gloo_group(transport: Transport, *_: object) -> Iterator[Call]:
-    """``torch.distributed`` over TCP, on the lab's network or the loopback; it does not touch MPI."""
+    """Open a gloo process group over TCP, and yield ``torch.distributed.all_reduce``."""
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     address = os.environ.get("MASTER_ADDR", "127.0.0.1")
     port = np.zeros(1, np.int64)
@@ -190,9 +190,7 @@ def gloo_group(transport: Transport, *_: object) -> Iterator[Call]:
 
 @contextmanager
 def _horovod(*_: object) -> Iterator[Call]:
-    """Horovod with its own settings. Its thread, which looks for work every millisecond and talks about it to
-    all ranks, runs in this block only: beside other subjects it would take their cores and count as theirs.
-    """
+    """Open Horovod's allreduce. Its thread polls every millisecond, so it runs only in this block."""
     import horovod.torch as hvd
     from mpi4py import MPI as mpi  # noqa: N811
 
@@ -202,7 +200,7 @@ def _horovod(*_: object) -> Iterator[Call]:
 
 
 OTHERS: Final[Mapping[str, Case]] = {
-    HOROVOD: Case(_horovod, alone=True),
+    HOROVOD: Case(_horovod, isolated=True),
     GLOO: Case(gloo_group),
     MPI: Case(_mpi),
     SENDRECV: Case(_sendrecv),
@@ -211,5 +209,5 @@ OTHERS: Final[Mapping[str, Case]] = {
 
 
 def installed(peer: str) -> bool:
-    """Whether the library of ``peer`` is installed; imports nothing."""
+    """Return whether the library of ``peer`` is installed, without importing it."""
     return peer != HOROVOD or find_spec("horovod") is not None

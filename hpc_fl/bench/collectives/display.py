@@ -1,4 +1,4 @@
-"""The tables and the picture of ``hpc-fl bench collectives``."""
+"""The tables and the plot of ``hpc-fl bench collectives``."""
 
 from collections.abc import Sequence
 from itertools import cycle
@@ -10,17 +10,15 @@ from hpc_fl.bench.collectives.records import ANY
 from hpc_fl.bench.record import TITLES, Record, format_value, print_records
 from hpc_fl.telemetry.units import plain_table, terminal
 
-_TITLES: Final = ("scheme", "time", "MB sent", "on the wire", "of limit", "pays below")
+_TITLES: Final = ("scheme", "time", "MB sent", "on the wire", "of limit", "break-even")
 _HEADERS: Final = 1000
-"""Bytes that ranks send only to agree on a call: fewer are not drawn."""
+"""Byte counts up to this are only control messages, and are not plotted."""
 _MARKS: Final = "os^vD"
-"""Marks of the lines in a plot, which are more than there are colours."""
+"""Markers, which tell lines apart when the colours repeat."""
 
 
 def print_table(records: Sequence[Record]) -> None:
-    """What was measured, a line for each scheme; then the bars. Factors are those by which a scheme is faster
-    than a peer. ``pays below``: break-even, in Gbit/s.
-    """
+    """Print a row per scheme with its speed-up over each library, then the records that have targets."""
     console = terminal(highlight=False)
     if not console.is_terminal:
         console = terminal(highlight=False, width=140)
@@ -30,14 +28,16 @@ def print_table(records: Sequence[Record]) -> None:
     if table.row_count:
         console.print(table)
     if any(record.yardstick.endswith("(not installed)") for record in records):
-        console.print("Horovod is not installed (bash scripts/install_horovod.sh): its bars are not judged.")
+        console.print(
+            "Horovod is not installed (bash scripts/install_horovod.sh): targets against it are skipped."
+        )
     print(f"\n{TITLES}")
     print_records([record for record in records if record.bar is not None])
     print()
 
 
 def _cells(records: Sequence[Record]) -> list[str]:
-    """Of one scheme at one n and P, from its records beside each yardstick."""
+    """Return the table row of one scheme, size and rank count, from its records against each baseline."""
     one, ratios = records[0], {record.yardstick: record.ratio for record in records}
     pays = "" if one.break_even is None else "any speed" if one.break_even >= ANY else f"{one.break_even:.3g}"
     return [
@@ -52,9 +52,9 @@ def _cells(records: Sequence[Record]) -> list[str]:
 
 
 def draw(records: Sequence[Record], path: Path) -> None:
-    """Writes a PNG: for each n, P and place a panel of seconds; last, bytes by P where several were measured.
+    """Plot the times with one panel per size, rank count and place, and the bytes against the rank count.
 
-    Raises :class:`HpcFlError` without matplotlib, and where the file cannot be written.
+    Raises :class:`HpcFlError` if matplotlib is missing or the file cannot be written.
     """
     from hpc_fl.report.canvas import grid, plotting, write_picture
 
@@ -84,37 +84,37 @@ def _draw_seconds(axis: Any, title: str, records: Sequence[Record]) -> None:
 
     from hpc_fl.report.canvas import BLUE, STACK
 
-    took = {_name(record): record.seconds for record in records}
-    axis.barh(list(took), list(took.values()), color=BLUE)
+    times = {_name(record): record.seconds for record in records}
+    axis.barh(list(times), list(times.values()), color=BLUE)
     axis.set(xscale="log", title=title)
     # A range of less than a decade has no power of ten to be labelled.
     axis.xaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
     axis.xaxis.set_major_formatter(EngFormatter("s"))
     axis.xaxis.set_minor_formatter(NullFormatter())
     axis.invert_yaxis()
-    beside = {record.yardstick: record.yardstick_seconds for record in records if record.yardstick_seconds}
-    for (peer, seconds), colour in zip(beside.items(), STACK[1:], strict=False):
+    baselines = {record.yardstick: record.yardstick_seconds for record in records if record.yardstick_seconds}
+    for (peer, seconds), colour in zip(baselines.items(), STACK[1:], strict=False):
         axis.axvline(seconds, color=colour, label=peer)
-    if beside:
+    if baselines:
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
 
 
 def _draw_bytes(axis: Any, records: Sequence[Record]) -> None:
-    """Bytes an element, of the n that was measured on most numbers of ranks."""
+    """Plot bytes per element, for the size that was measured at the most rank counts."""
     from hpc_fl.report.canvas import STACK
 
     ranks: dict[int, set[int]] = {}
     for record in records:
         ranks.setdefault(record.n, set()).add(record.ranks)
     n = max(ranks, key=lambda one: len(ranks[one]), default=0)
-    # What goes through memory that the ranks share is not sent: what is left are headers.
+    # A reduction through shared memory sends only headers.
     sent = {(_name(r), r.ranks): r.bytes / n for r in records if r.n == n and r.bytes > _HEADERS}
     names = [name for name in CASES if any(name == one for one, _ in sent)]
     for name, colour, mark in zip(names, cycle(STACK), cycle(_MARKS), strict=False):
         points = sorted((count, value) for (one, count), value in sent.items() if one == name)
         look: dict[str, Any] = {"color": colour, "label": name}
         axis.plot(*zip(*points, strict=True), f"{mark}-", **look)
-    labels = {"xlabel": "ranks", "ylabel": "bytes an element"}
+    labels = {"xlabel": "ranks", "ylabel": "bytes per element"}
     axis.set(
         yscale="log", xticks=sorted(ranks.get(n, ())), title=f"Bytes sent per rank, {n} elements", **labels
     )

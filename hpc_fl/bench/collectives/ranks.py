@@ -1,4 +1,4 @@
-"""What the ranks of ``hpc-fl bench collectives`` do: schemes and peers in turn, in one job."""
+"""The per-rank side of ``hpc-fl bench collectives``, which times schemes and baselines alternately."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -26,7 +26,7 @@ _TRIALS: Final = 3
 
 
 def _tuned(algorithm: int) -> Mapping[str, str]:
-    """One of the allreduces of Open MPI's component ``tuned`` (``ompi_info --param coll tuned -l 9``)."""
+    """Return the environment that forces an allreduce algorithm of Open MPI's ``tuned`` component."""
     return {
         "OMPI_MCA_coll": "^han,adapt",
         "OMPI_MCA_coll_tuned_use_dynamic_rules": "1",
@@ -35,11 +35,11 @@ def _tuned(algorithm: int) -> Mapping[str, str]:
 
 
 SETTINGS: Final[Mapping[str, Mapping[str, str]]] = {
-    "its own choice": {},
+    "default": {},
     "ring": _tuned(4),
     "Rabenseifner": _tuned(6),
 }
-"""Open MPI's own choice is far from the best between hosts: a yardstick is to run at its best."""
+"""The Open MPI settings to try, so that baselines run at their best. The default is slow between hosts."""
 _STATISTICS: Final[Mapping[str, Callable[[Sequence[float]], float]]] = {
     "median": np.median,
     "mean": np.mean,
@@ -49,12 +49,19 @@ _STATISTICS: Final[Mapping[str, Callable[[Sequence[float]], float]]] = {
 
 @dataclass(frozen=True)
 class Series:
-    """What to measure: ``times`` timed calls of each, after ``warmup`` others (residuals grow in them).
+    """The measurements of one job.
 
-    A time is that of ``repeats`` calls in a row over their number. ``wire``: whether to read the interface's
-    counters, which exist in the lab. ``endure``: by scheme, a number of whole runs, one after
-    the other with new objects, that all have to end. ``cases``: the module whose ``CASES`` has the schemes.
-    ``statistic``: what is taken of the times; the least leaves out what else the machine did.
+    Attributes:
+        n: The buffer's size in elements.
+        schemes: The names of the schemes to time.
+        peers: The names of other libraries' operations to time.
+        times: The number of timed samples of each.
+        warmup: The number of untimed calls of schemes with a residual. Others get one.
+        repeats: The number of consecutive calls that one sample averages over.
+        wire: Whether to read the interface's byte counters, which exist on the virtual cluster.
+        endure: The number of short runs with fresh objects, by scheme, to test for hangs.
+        cases: The module whose ``CASES`` defines the schemes.
+        statistic: How to summarise the samples. The minimum ("least") filters out other load.
     """
 
     n: int
@@ -69,17 +76,25 @@ class Series:
     statistic: Literal["median", "mean", "least"] = "median"
 
     def case(self, name: str) -> Case:
-        """The scheme or peer of that name."""
+        """Return the scheme or the other library's operation called ``name``."""
         case: Case = OTHERS.get(name) or import_module(self.cases).CASES[name]
         return case
 
 
 @dataclass(frozen=True)
 class Timing:
-    """What was found: ``seconds`` of a call, the median (or mean) of what the slowest rank took; ``bytes`` in
-    a call by the ledger, of the rank that sent most; ``wire``: by that rank's interface (None: not read);
-    ``off``: the largest difference of the two on any rank, over the ledger's. ``ended``: how many of the runs
-    that :class:`Series` asks for with ``endure`` came to their end.
+    """The measured cost of one scheme.
+
+    Attributes:
+        name: The scheme's name.
+        n: The buffer's size in elements.
+        ranks: The number of ranks.
+        threads: The torch threads of each rank.
+        seconds: The slowest rank's time per call, summarised by the series' statistic.
+        bytes: The bytes per call of the busiest rank, according to the ledger.
+        wire: That rank's bytes per call according to its interface, or None if not read.
+        off: The largest relative difference between interface and ledger on any rank.
+        ended: The number of runs of ``Series.endure`` that finished.
     """
 
     name: str
@@ -94,11 +109,13 @@ class Timing:
 
 
 def timings_of(series: Series, where: int | NetLab, timeout: float = TIME_LIMIT) -> list[Timing]:
-    """Measures a series on so many ranks in shared memory, or with a rank on each host of a lab.
+    """Measure a series on ``where`` ranks in shared memory, or on a virtual cluster.
 
-    Where others' allreduces over MPI are in it, Open MPI runs with the settings that are best for them.
+    If the series has baselines that use MPI, Open MPI runs with the settings that are fastest for them.
 
-    Raises :class:`HpcFlError` where a rank fails, :class:`TransportTimeout` where a lab takes too long.
+    Raises:
+        HpcFlError: If a rank fails.
+        TransportTimeout: If a job on a virtual cluster exceeds ``timeout``.
     """
     over_mpi = {HOROVOD, MPI} & {*series.peers}
     settings = best_settings(series.n, where, series.repeats) if over_mpi else {}
@@ -106,10 +123,9 @@ def timings_of(series: Series, where: int | NetLab, timeout: float = TIME_LIMIT)
 
 
 def best_settings(n: int, where: int | NetLab, repeats: int = 1) -> Mapping[str, str]:
-    """Those of ``SETTINGS`` with which ``MPI.Allreduce``, which Horovod calls, adds up n elements the fastest
-    there; prints which.
+    """Print and return the entry of ``SETTINGS`` that makes ``MPI.Allreduce`` of ``n`` elements fastest.
 
-    Each is tried in a short job, since Open MPI reads them when it starts.
+    Horovod calls that allreduce. Each entry is tried in its own job, as Open MPI reads settings at start-up.
     """
     trial = Series(n, (), (MPI,), times=_TRIALS, warmup=1, repeats=repeats, statistic="least")
     seconds = {name: _run(trial, where, TIME_LIMIT, some)[0].seconds for name, some in SETTINGS.items()}
@@ -120,8 +136,8 @@ def best_settings(n: int, where: int | NetLab, repeats: int = 1) -> Mapping[str,
 
 
 def _run(series: Series, where: int | NetLab, timeout: float, settings: Mapping[str, str]) -> list[Timing]:
-    found = run_worker(measure_all, asdict(series), where=where, timeout=timeout, variables=dict(settings))
-    return [Timing(**timing) for timing in found]
+    results = run_worker(measure_all, asdict(series), where=where, timeout=timeout, variables=dict(settings))
+    return [Timing(**timing) for timing in results]
 
 
 @dataclass
@@ -131,15 +147,15 @@ class _Subject:
     name: str
     case: Case
     call: Call = field(init=False)
-    """There is one while the case is open."""
+    """The timed call, which is set while the case is open."""
     ledger: Ledger = field(default_factory=Ledger)
     seconds: list[float] = field(default_factory=list)
     sent: int = 0
     wire: int = 0
 
 
-class _Stage:
-    """The buffer that everything works on, and fresh data for it before each call."""
+class _CallTimer:
+    """Times calls on one buffer, which it refills before each call."""
 
     def __init__(self, transport: Transport, series: Series) -> None:
         self._transport, self._series = transport, series
@@ -147,8 +163,8 @@ class _Stage:
         self._buffer = torch.empty(series.n)
         self._turn = 0
 
-    def call(self, subject: _Subject, *, counts: bool = True) -> None:
-        """One timed call, or several in a row; every rank must."""
+    def call(self, subject: _Subject, *, record: bool = True) -> None:
+        """Time one sample of ``subject``, and store it if ``record`` is set. Every rank must call this."""
         self._refill()
         wire, sent = self._wire(), subject.ledger.total
         self._transport.barrier()
@@ -156,16 +172,16 @@ class _Stage:
         for _ in range(self._series.repeats):
             subject.call(self._buffer)
         seconds = slowest(self._transport, (time.perf_counter() - start) / self._series.repeats)
-        if counts:
+        if record:
             subject.seconds.append(seconds)
-            # All ranks have what they were sent: nothing of this call is still to be counted.
+            # All ranks have received their data, so the counters include the whole call.
             subject.wire += self._wire() - wire
             subject.sent += subject.ledger.total - sent
 
     def _refill(self) -> None:
-        """Copies the source, turned by another number of elements, so that the large ones lie elsewhere."""
+        """Copy the source with a new rotation, so that the largest elements move between calls."""
         if self._series.repeats > 1:
-            self._buffer.zero_()  # sums of sums would leave the range of float32
+            self._buffer.zero_()  # Repeated sums would overflow float32.
             return
         self._turn += 1
         cut = self._turn * 7_368_787 % self._series.n
@@ -177,43 +193,43 @@ class _Stage:
 
 
 def wire_bytes(interface: str = INTERFACE) -> int:
-    """Bytes that this host's interface has sent, Ethernet headers included."""
+    """Return the bytes that this host's interface has sent, including Ethernet headers."""
     lines = Path("/proc/self/net/dev").read_text().splitlines()
     names = (line.partition(":") for line in lines)
-    return next(int(counts.split()[8]) for name, _, counts in names if name.strip() == interface)
+    return next(int(counters.split()[8]) for name, _, counters in names if name.strip() == interface)
 
 
 def measure(transport: Transport, series: Series) -> list[Timing]:
-    """All of a series, the same timings on all ranks; every rank must call it."""
+    """Time every scheme and baseline of a series. Every rank must call this, and all get the same timings."""
     subjects = [_Subject(name, series.case(name)) for name in (*series.schemes, *series.peers)]
-    # A thread of its own would disturb the others: what has one is opened for its own calls only.
-    alone = [subject for subject in subjects if subject.case.alone]
-    others = [subject for subject in subjects if not subject.case.alone]
+    # A background thread would disturb other subjects, so its owner is open only for its own calls.
+    isolated = [subject for subject in subjects if subject.case.isolated]
+    others = [subject for subject in subjects if not subject.case.isolated]
     with ExitStack() as opened:
-        stage = _Stage(transport, series)
+        timer = _CallTimer(transport, series)
         for subject in others:
             subject.call = opened.enter_context(subject.case.open(transport, subject.ledger, series.n))
         for turn in range(series.warmup):
             for subject in others:
-                # Only what keeps something back needs more than one call to be as it will be.
-                if turn == 0 or subject.case.keeps:
-                    stage.call(subject, counts=False)
+                # Only a scheme with a residual needs more than one call to reach its steady state.
+                if turn == 0 or subject.case.has_residual:
+                    timer.call(subject, record=False)
         for turn in range(series.times):
-            # What ends threads was seen to hold up the calls after it, once in some runs for 40 ms.
-            for subject in others[:1] if alone and turn else ():
-                stage.call(subject, counts=False)
+            # Shutting down a thread can delay the next call by 40 ms, so absorb that in an untimed call.
+            for subject in others[:1] if isolated and turn else ():
+                timer.call(subject, record=False)
             for subject in others:
-                stage.call(subject)
-            for subject in alone:
+                timer.call(subject)
+            for subject in isolated:
                 with subject.case.open(transport, subject.ledger, series.n) as subject.call:
-                    stage.call(subject, counts=False)
-                    stage.call(subject)
-    timings = [_timing(transport, series, subject) for subject in others + alone]
-    return timings + [_endure(transport, series, name, runs) for name, runs in series.endure.items()]
+                    timer.call(subject, record=False)
+                    timer.call(subject)
+    timings = [_timing(transport, series, subject) for subject in others + isolated]
+    return timings + [_stress_test(transport, series, name, runs) for name, runs in series.endure.items()]
 
 
-def _endure(transport: Transport, series: Series, name: str, runs: int) -> Timing:
-    """So many runs of one scheme, each with objects of its own; the seconds of one."""
+def _stress_test(transport: Transport, series: Series, name: str, runs: int) -> Timing:
+    """Open, call and close a scheme ``runs`` times, and return the mean time of a run."""
     start = time.perf_counter()
     for _ in range(runs):
         with series.case(name).open(transport, Ledger(), series.n) as call:
@@ -232,15 +248,15 @@ def _timing(transport: Transport, series: Series, subject: _Subject) -> Timing:
     most = int(sent.argmax())
     seconds = float(_STATISTICS[series.statistic](subject.seconds))
     threads = torch.get_num_threads()
-    found = Timing(subject.name, series.n, transport.size, threads, seconds, round(sent[most]))
+    results = Timing(subject.name, series.n, transport.size, threads, seconds, round(sent[most]))
     if not series.wire:
-        return found
+        return results
     off = float(np.abs(wire / sent - 1).max()) if sent.all() else None
-    return replace(found, wire=round(wire[most]), off=off)
+    return replace(results, wire=round(wire[most]), off=off)
 
 
 def measure_all(*several: dict[str, Any]) -> list[dict[str, Any]]:
-    """Of several :class:`Series` each :class:`Timing`, as dictionaries; every rank must call it."""
+    """Measure several :class:`Series` in a worker, with dicts in and out. Every rank must call this."""
     with worker() as (transport, _):
-        found = [timing for series in several for timing in measure(transport, Series(**series))]
-    return [asdict(timing) for timing in found]
+        results = [timing for series in several for timing in measure(transport, Series(**series))]
+    return [asdict(timing) for timing in results]

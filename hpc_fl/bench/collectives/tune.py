@@ -1,4 +1,4 @@
-"""``hpc-fl bench collectives --tune``: which codec and collective to use for a model in the present world."""
+"""``hpc-fl bench collectives --tune``: recommends a codec and a collective for a model on these ranks."""
 
 import sys
 from collections.abc import Sequence
@@ -27,11 +27,15 @@ _ADVICE: Final = "All but identity change the optimisation: see docs/algorithms/
 
 
 def tune(settings: Sequence[str], ranks: int | None) -> int:
-    """Measures the world that launched this process and prints the choice, or starts ``ranks`` ranks that do;
-    the exit code.
+    """Measure the network and the kernels, print the recommended codec, and return the exit code.
 
-    ``settings``: a configuration file and settings that override it, for its model; else ``n=25e6`` for a
-    transformer of n parameters. Raises :class:`ConfigError` for a process alone, as it has no network.
+    Args:
+        settings: A configuration file and overrides that define the model, or ``n=25e6`` for a transformer of
+            that many parameters.
+        ranks: The number of ranks to launch, or None under mpirun or srun.
+
+    Raises:
+        ConfigError: If ``ranks`` is missing in a single process, or is given under a launcher.
     """
     if runtime.launched() is None:
         if ranks is None:
@@ -44,36 +48,36 @@ def tune(settings: Sequence[str], ranks: int | None) -> int:
         raise ConfigError("-n: mpirun or srun started this process already; leave -n out")
 
     with worker() as (transport, _):
-        what, n, shapes = _model(settings, transport)
+        name, n, shapes = _model(settings, transport)
         if transport.rank == 0:
             say(f"measuring the network and the kernels of {transport.size} ranks: a few seconds")
         world = measure_world(transport)
         choice = choose_codec(world, n, shapes)
         if transport.rank == 0:
-            _print(f"{what}, {n} parameters", transport.name, world, choice)
+            _print(f"{name}, {n} parameters", transport.name, world, choice)
     return 0
 
 
 def _model(settings: Sequence[str], transport: Transport) -> tuple[str, int, Shapes]:
-    """The name of the model that ``settings`` describe, its size, and the shapes of its tensors."""
+    """Return the name, parameter count and tensor shapes of the model that ``settings`` describe."""
     files = [word for word in settings if "=" not in word]
     if not files:
         given = dict(word.split("=", 1) for word in settings)
         n = BenchmarkOptions("collectives --tune", given, TUNE_OPTIONS).number("n")
         return "transformer", n, transformer_shapes(n)
     if len(files) > 1:
-        raise ConfigError(f"--tune: {files[1]!r}: one configuration file is enough")
+        raise ConfigError(f"--tune: {files[1]!r}: give only one configuration file")
     config = load_config(Path(files[0]), [word for word in settings if "=" in word])
     dataset = assemble.make_dataset(config)
     model, _ = assemble.make_model(config, dataset, transport, torch.device("cpu"), None)
     return f"model of {files[0]}", model.trainable, tuple(segment.shape for segment in model.segments)
 
 
-def _print(model: str, carrier: str, world: ClusterModel, choice: CodecChoice) -> None:
+def _print(model: str, transport_name: str, world: ClusterModel, choice: CodecChoice) -> None:
     console = wide_terminal()
     link = world.link
     console.print(
-        f"{model}; {world.ranks} ranks, {carrier}: latency {link.latency * 1e6:.3g} us, "
+        f"{model}; {world.ranks} ranks, {transport_name}: latency {link.latency * 1e6:.3g} us, "
         f"{8 * link.bandwidth / 1e9:.3g} Gbit/s each way",
         soft_wrap=True,
     )
@@ -89,7 +93,7 @@ def _print(model: str, carrier: str, world: ClusterModel, choice: CodecChoice) -
             "computing": f"{one.work.computing * 1e3:.2f} ms",
             "predicted": f"{one.seconds * 1e3:.2f} ms",
             "over dense": f"x {dense.seconds / one.seconds:.2f}" if one.seconds else "",
-            "pays below": "" if one is dense else f"{one.break_even * 8e-9:.3g} Gbit/s",
+            "break-even": "" if one is dense else f"{one.break_even * 8e-9:.3g} Gbit/s",
         }
         rows.append(row)
     table = plain_table(*rows[0], words=2)

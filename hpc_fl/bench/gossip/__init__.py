@@ -1,8 +1,7 @@
-"""``hpc-fl bench gossip``: what gossip reaches beside FedAvg, and how long an exchange with neighbours takes.
+"""``hpc-fl bench gossip``: gossip's accuracy compared with FedAvg's, and the time of a neighbour exchange.
 
-``digits``: accuracies (:mod:`hpc_fl.bench.gossip.digits`). ``lab``: exchanges on the virtual cluster beside
-Horovod's allreduce and the link's limit; needs root and iproute2. ``small``: exchanges of 4 KB in shared
-memory, beside MPI's own Sendrecv in the same job.
+``digits`` measures accuracy. ``lab`` times exchanges on the virtual cluster against Horovod's allreduce and
+the link limit, and needs root and iproute2. ``small`` times 4 KB exchanges against ``MPI.Sendrecv``.
 """
 
 import os
@@ -24,39 +23,40 @@ from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.telemetry.track import track
 
-_ROW: Final = 100
-"""Small exchanges in a row; then it is the others' turn."""
+_BLOCK: Final = 100
+"""The number of consecutive small exchanges of one subject."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("gossip", options, jobs=str(len(os.sched_getaffinity(0))), config=str(DIGITS))
-    places = got.names("where", _PLACES)
-    if "lab" in places and (reason := netns.why_not(got["rate"])):
+    """Yield the records of the parts that ``where`` selects."""
+    opts = BenchmarkOptions("gossip", options, jobs=str(len(os.sched_getaffinity(0))), config=str(DIGITS))
+    places = opts.names("where", _PLACES)
+    if "lab" in places and (reason := netns.why_not(opts["rate"])):
         raise ConfigError(f"where: no virtual cluster: {reason}; expected where=digits,small")
     for place in places:
-        yield from _PLACES[place](got)
+        yield from _PLACES[place](opts)
 
 
-def _digits(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    runs = Runs(Path(got["config"]), got.number("rounds"), got.number("ranks"), got.numbers("seeds", 0))
-    return digits.records_of(got.names("case", digits.CASES), runs, got.number("jobs"))
+def _digits(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    runs = Runs(Path(opts["config"]), opts.number("rounds"), opts.number("ranks"), opts.numbers("seeds", 0))
+    return digits.records_of(opts.names("case", digits.CASES), runs, opts.number("jobs"))
 
 
-def _lab(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    peers = (HOROVOD,) if got["peers"] != "0" else ()
-    schemes, there = got.names("schemes", LAB), [peer for peer in peers if installed(peer)]
-    turns = got.number("times"), got.number("warmup")
-    series = Series(got.number("n", 8), schemes, there, *turns, wire=True, cases=cases.__name__)
+def _lab(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    peers = (HOROVOD,) if opts["peers"] != "0" else ()
+    schemes, present = opts.names("schemes", LAB), [peer for peer in peers if installed(peer)]
+    turns = opts.number("times"), opts.number("warmup")
+    series = Series(opts.number("n", 8), schemes, present, *turns, wire=True, cases=cases.__name__)
     for _ in track({"lab: exchanges with neighbours": series}):
-        with NetLab(got.number("hosts", 2), got["rate"]) as lab:
+        with NetLab(opts.number("hosts", 2), opts["rate"]) as lab:
             timings = timings_of(series, lab)
-        yield records_of(Place("lab", netns.bits_per_second(got["rate"])), timings, peers, LAB)
+        yield records_of(Place("lab", netns.bits_per_second(opts["rate"])), timings, peers, LAB)
 
 
-def _small(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    exchanges = got.number("exchanges")
-    row = min(_ROW, exchanges)
-    turns = exchanges // row, 1, row
+def _small(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    exchanges = opts.number("exchanges")
+    block = min(_BLOCK, exchanges)
+    turns = exchanges // block, 1, block
     series = Series(SMALL, tuple(SHORT), (SENDRECV,), *turns, cases=cases.__name__, statistic="mean")
     for _ in track({"small: exchanges of 4 KB": series}):
         yield records_of(Place("local", None), timings_of(series, 2), (SENDRECV,), SHORT)

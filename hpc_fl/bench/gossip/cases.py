@@ -1,4 +1,4 @@
-"""What ``hpc-fl bench gossip`` times: exchanges with neighbours, a node on each rank, and their bars."""
+"""The neighbour exchanges that ``hpc-fl bench gossip`` times, with one party per rank, and their targets."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -22,35 +22,33 @@ def _placement(ranks: int) -> tuple[tuple[int], ...]:
 
 
 def _mixing(
-    graph: Graph, bars: Mapping[str, float], mixer: Callable[..., Mixer] = DenseMixer, *codec: Codec
+    graph: Graph, targets: Mapping[str, float], mixer: Callable[..., Mixer] = DenseMixer, *codec: Codec
 ) -> Case:
-    """The steps of a topology by a mixer, a round a call. ``codec``: what encodes the rows; ``bars``: by
-    yardstick, wherever it is measured.
-    """
+    """Build a case whose call runs one gossip round over ``graph``. ``targets`` maps baselines to ratios."""
 
     @contextmanager
     def opened(transport: Transport, ledger: Ledger, _: int) -> Iterator[Call]:
         schedule, round_ = Schedule(graph(transport.size)), 0
-        found = mixer(transport, ledger, _placement(transport.size), *codec)
-        rows: dict[int, Tensor] = {}  # a run has its rows, and need not make a view of a buffer each time
+        instance = mixer(transport, ledger, _placement(transport.size), *codec)
+        rows: dict[int, Tensor] = {}  # Cache the views, as a real run reuses its rows.
 
         def mix(buffer: Tensor) -> None:
             nonlocal round_
             row = rows.get(buffer.data_ptr())
             if row is None:
                 row = rows[buffer.data_ptr()] = buffer.view(1, -1)
-            found.mix(row, schedule.matrix(round_), round_)
+            instance.mix(row, schedule.matrix(round_), round_)
             round_ += 1
 
         yield mix
-        found.close()
+        instance.close()
 
     formula = sent(graph, *codec)
-    return Case(opened, bars, short=bars, formula=formula, keeps=mixer is ChocoMixer)
+    return Case(opened, targets, short=targets, formula=formula, has_residual=mixer is ChocoMixer)
 
 
 def sent(graph: Graph, codec: Codec = Identity()) -> Callable[[int, int], float]:  # noqa: B008 - it is frozen
-    """By n and ranks, the bytes of the rank that sends most in a step."""
+    """Return a function of (n, ranks) that gives the bytes that the busiest rank sends in a gossip round."""
 
     def formula(n: int, ranks: int) -> float:
         matrix, placement, row = Schedule(graph(ranks)).matrix(0), _placement(ranks), codec.nbytes(n)
@@ -61,9 +59,7 @@ def sent(graph: Graph, codec: Codec = Identity()) -> Callable[[int, int], float]
 
 @contextmanager
 def _asynchronous(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
-    """Of each two ranks the first asks, and the other one's thread answers: one exchange a call, of buffers
-    that the ranks keep.
-    """
+    """Open a pairwise average that each even rank requests and its partner's background thread serves."""
     peer = transport.rank ^ 1
     averager = PairwiseAverager(transport, ledger, torch.zeros(n), neighbours=(peer,))
 
@@ -87,10 +83,11 @@ LAB: Final[Mapping[str, Case]] = {
 
 SHORT: Final[Mapping[str, Case]] = {
     "one-peer 4 KB": _mixing(one_peer_exponential, {SENDRECV: 2.0}),
-    "asynchronous 4 KB": Case(_asynchronous, alone=True),
+    "asynchronous 4 KB": Case(_asynchronous, isolated=True),
 }
-"""In shared memory, of so short a buffer that a call costs what its overhead does. The bar is that of an
-exchange which both ranks come to; one that the other rank's thread has to wake up for is measured beside it.
+"""Exchanges in shared memory whose time is all overhead.
+
+Only the synchronous one has a target, because the asynchronous one must wake the peer's thread.
 """
 
 CASES: Final[Mapping[str, Case]] = {**LAB, **SHORT}

@@ -1,9 +1,8 @@
-"""What gossip reaches on the digits example, beside FedAvg and beside itself, by runs of the real command.
+"""The accuracy of gossip on the digits example, compared with FedAvg and between gossip variants.
 
-Each case has the same divisions of the data, seed by seed, and a learning rate that falls to 0 along a
-cosine: at a constant one the parties' noise never rests, and CHOCO's public copies run after it. What is
-compared is the consensus model after the last round. Quasi-global momentum moves once a round, so a decay of
-0.9 would take all of 100 rounds to be felt: it is 0.5 here.
+For each seed, cases with the same skew share the partition. The learning rate follows a cosine to 0, because
+at a constant rate CHOCO's public copies never catch up with the noisy models. The consensus model is
+evaluated after the last round. Quasi-global momentum updates once per round, so its decay is 0.5, not 0.9.
 """
 
 import os
@@ -19,19 +18,24 @@ from hpc_fl.telemetry.track import track
 PARTIES: Final = 8
 CORRECTED: Final = ("tracking", "quasi-global")
 ABOVE: Final = {"skewed-plain": -1.0, "skewed": None}
-"""How far behind these the better of :data:`CORRECTED` may be: a point ahead of the first."""
+"""The margin of the better :data:`CORRECTED` method against each baseline. -1 requires a one-point lead."""
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """``settings`` of the command. ``beside``: the case that it is compared with; ``behind``: how many points
-    below that one are good enough, None where no bar is set.
+    """A training setup and its accuracy target.
+
+    Attributes:
+        title: The name in the records.
+        settings: The overrides for ``hpc-fl train``.
+        baseline: The key of the case to compare with, if any.
+        margin: The percentage points by which this case may trail the baseline, or None for no target.
     """
 
     title: str
     settings: tuple[str, ...]
-    beside: str = ""
-    behind: float | None = None
+    baseline: str = ""
+    margin: float | None = None
 
 
 def _ring(alpha: float, *settings: str) -> tuple[str, ...]:
@@ -41,7 +45,7 @@ def _ring(alpha: float, *settings: str) -> tuple[str, ...]:
 _ALPHA: Final = "partition.alpha=0.5"
 _IID: Final = "partition=shuffle"
 _EXPONENTIAL: Final = "exchange.topology=exponential"
-_STILL: Final = "training.optimizer.momentum=0.0"
+_NO_MOMENTUM: Final = "training.optimizer.momentum=0.0"
 _TRACKING: Final = "strategy=gradient_tracking"
 _QUASI_GLOBAL: Final = "strategy={name: quasi_global, decay: 0.5}"
 _TOPK: Final = "exchange.codec={{name: topk, ratio: {}}}"
@@ -56,10 +60,10 @@ CASES: Final[Mapping[str, Comparison]] = {
     "iid-fedavg": Comparison("iid, FedAvg", (_IID,)),
     "iid-exponential": Comparison("iid, exponential", (_IID, _EXPONENTIAL), "iid-fedavg", 0.5),
     "skewed": Comparison("Dirichlet 0.1, ring", _ring(0.1)),
-    "skewed-plain": Comparison("Dirichlet 0.1, ring, no momentum", _ring(0.1, _STILL), "skewed"),
-    "tracking": Comparison("Dirichlet 0.1, gradient tracking", _ring(0.1, _STILL, _TRACKING), "skewed"),
+    "skewed-plain": Comparison("Dirichlet 0.1, ring, no momentum", _ring(0.1, _NO_MOMENTUM), "skewed"),
+    "tracking": Comparison("Dirichlet 0.1, gradient tracking", _ring(0.1, _NO_MOMENTUM, _TRACKING), "skewed"),
     "quasi-global": Comparison(
-        "Dirichlet 0.1, quasi-global momentum", _ring(0.1, _STILL, _QUASI_GLOBAL), "skewed"
+        "Dirichlet 0.1, quasi-global momentum", _ring(0.1, _NO_MOMENTUM, _QUASI_GLOBAL), "skewed"
     ),
     "choco-topk5": Comparison("ring, CHOCO top-k 5%", _ring(0.5, _TOPK.format(0.05)), "ring", 1.5),
     "choco-topk1": Comparison("ring, CHOCO top-k 1%", _ring(0.5, _TOPK.format(0.01)), "ring"),
@@ -68,25 +72,25 @@ CASES: Final[Mapping[str, Comparison]] = {
 
 
 def records_of(cases: Sequence[str], runs: Runs, jobs: int) -> Iterator[list[Record]]:
-    """Runs the cases and what they are compared with, ``jobs`` at once; a record for each comparison."""
-    needed = dict.fromkeys(other for name in cases for other in (CASES[name].beside, name) if other)
-    found: dict[str, list[dict[str, Any]]] = {}
+    """Train the cases and their baselines, ``jobs`` runs at a time, and yield a record per comparison."""
+    needed = dict.fromkeys(other for name in cases for other in (CASES[name].baseline, name) if other)
+    results: dict[str, list[dict[str, Any]]] = {}
     for name, some in _run(list(needed), runs, jobs):
-        found[name], case = some, CASES[name]
-        if case.beside and name in cases:
-            beside = CASES[case.beside].title, found[case.beside]
-            yield [runs.compared(f"{case.title}, {runs.rounds} rounds", some, beside, case.behind)]
-    if {*ABOVE, *CORRECTED} <= found.keys():
-        best = max(CORRECTED, key=lambda name: sum(run["accuracy"] for run in found[name]))
-        for plain, behind in ABOVE.items():
-            beside = CASES[plain].title, found[plain]
-            against = f"the better one, beside {CASES[plain].title.rpartition(', ')[2]}"
-            title = f"{CASES[best].title}, {runs.rounds} rounds, {against}"
-            yield [runs.compared(title, found[best], beside, behind)]
+        results[name], case = some, CASES[name]
+        if case.baseline and name in cases:
+            reference = CASES[case.baseline].title, results[case.baseline]
+            yield [runs.compared(f"{case.title}, {runs.rounds} rounds", some, reference, case.margin)]
+    if {*ABOVE, *CORRECTED} <= results.keys():
+        best = max(CORRECTED, key=lambda name: sum(run["accuracy"] for run in results[name]))
+        for plain, margin in ABOVE.items():
+            reference = CASES[plain].title, results[plain]
+            suffix = f"the better one, against {CASES[plain].title.rpartition(', ')[2]}"
+            title = f"{CASES[best].title}, {runs.rounds} rounds, {suffix}"
+            yield [runs.compared(title, results[best], reference, margin)]
 
 
 def _run(names: Sequence[str], runs: Runs, jobs: int) -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """Each case with its runs, one for each seed, in the order of ``names``."""
+    """Train each case once per seed in a thread pool, and yield (name, results) in the order of ``names``."""
     fixed = (
         f"parties={PARTIES}",
         f"training.schedule={{name: CosineAnnealingLR, T_max: {runs.rounds}}}",
@@ -96,11 +100,11 @@ def _run(names: Sequence[str], runs: Runs, jobs: int) -> Iterator[tuple[str, lis
     )
     pool = ThreadPoolExecutor(jobs)
     try:
-        under_way = {}
+        pending = {}
         for name in names:
             some = [pool.submit(runs.run, seed, *fixed, *CASES[name].settings) for seed in runs.seeds]
-            under_way[f"digits: {name}"] = name, some
-        for name, some in track(under_way):
+            pending[f"digits: {name}"] = name, some
+        for name, some in track(pending):
             yield name, [run.result() for run in some]
     finally:
-        pool.shutdown(cancel_futures=True)  # an interrupted benchmark begins no further run
+        pool.shutdown(cancel_futures=True)  # Start no further run after an interrupt.

@@ -1,9 +1,9 @@
-"""``hpc-fl bench kernels``: compression kernels beside a stream of the same size and beside what others do.
+"""``hpc-fl bench kernels``: compression kernels compared with memory bandwidth and with plain torch code.
 
-On the CPU the yardstick is ``torch.add(g, r, out=y)``, which moves 12 bytes an element, or the same in place,
-which need not read ``y`` before it writes it; on a GPU the time in which its copy bandwidth moves the
-operation's floor (docs/kernels.md). Kernels work in place, on the update's memory. Every instruction set that
-the processor has is measured. All runs of one table are interleaved.
+On a CPU the baseline is ``torch.add(g, r, out=y)``, which moves 12 bytes per element, or its in-place form.
+On a GPU it is the time that a device copy needs for the operation's minimum traffic (docs/kernels.md). The
+kernels work in place. Every supported instruction set is measured, and all timings of a table are
+interleaved.
 """
 
 import os
@@ -23,20 +23,21 @@ _CPU_N: Final = 25_000_000
 _GPU_N: Final = (1 << 20, 1 << 24, 1 << 27)
 _SMALL: Final = 1 << 10
 _NO_VECTORS: Final = "portable"
-"""The instruction set that has no bars: what runs where there is nothing better."""
-_OVERHEAD_BAR: Final = 20.0
-_SCALING_BAR: Final = 1 / 1.7
+"""The fallback instruction set, which has no targets."""
+_OVERHEAD_TARGET: Final = 20.0
+_SCALING_TARGET: Final = 1 / 1.7
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("kernels", options)
-    times, peers, only = got.number("times"), got["peers"] != "0", got["only"]
-    machine = cases.machine_of(got["device"], got.number("threads"))
+    """Yield the kernels' records for each size and distribution, then their overhead and thread scaling."""
+    opts = BenchmarkOptions("kernels", options)
+    times, peers, only = opts.number("times"), opts["peers"] != "0", opts["only"]
+    machine = cases.machine_of(opts["device"], opts.number("threads"))
     gpu = machine.name == "cuda"
-    sizes = got.numbers("n") or (_GPU_N if gpu else (_CPU_N,))
+    sizes = opts.numbers("n") or (_GPU_N if gpu else (_CPU_N,))
     kinds = ("gaussian", "heavy", "equal") if gpu else ("gaussian", "heavy", *(() if only else cases.TIES))
     for n, kind in track({f"{kind} data, n = {n}": (n, kind) for n in sizes for kind in kinds}):
-        yield _beside_stream(machine, kind, n, times, peers and (gpu or kind not in cases.TIES), only)
+        yield _compare_with_stream(machine, kind, n, times, peers and (gpu or kind not in cases.TIES), only)
     if not (gpu or only):
         more = {
             "short buffers": partial(_small, machine),
@@ -46,12 +47,10 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             yield measure()
 
 
-def _beside_stream(
+def _compare_with_stream(
     machine: KernelTarget, kind: str, n: int, times: int, peers: bool, only: str
 ) -> list[Record]:
-    """All operations, or those with ``only`` in their names, beside the stream: on a GPU, beside the time in
-    which it would move their floors.
-    """
+    """Time the operations whose name contains ``only`` against the memory-bandwidth baseline."""
     update, gpu = Update(machine, kind, n), machine.name == "cuda"
     streams = machine.streams(update.g, update.e, update.out)
     operations = [
@@ -67,35 +66,37 @@ def _beside_stream(
     bases = dict(zip(streams, seconds, strict=False))
     data, records = f"{kind}, 2^{n.bit_length() - 1}" if gpu else kind, []
     for (isa, operation), took in zip(operations, seconds[len(streams) :], strict=True):
-        name = next(iter(streams)) if gpu else operation.beside
+        name = next(iter(streams)) if gpu else operation.stream_name
         reachable, floor = streams[name][1] / bases[name], operation.floor * n
-        facts = {"bytes": round(floor), "bandwidth": round(floor) / took}
-        facts["share"] = facts["bandwidth"] / reachable
-        yardstick, against = (f"floor by {name}", floor / reachable) if gpu else (name, bases[name])
-        bar = (operation.roofline_bar and 1 / operation.roofline_bar) if gpu else operation.stream_bar
+        fields = {"bytes": round(floor), "bandwidth": round(floor) / took}
+        fields["share"] = fields["bandwidth"] / reachable
+        baseline, baseline_seconds = (f"floor by {name}", floor / reachable) if gpu else (name, bases[name])
+        target = (
+            (operation.roofline_target and 1 / operation.roofline_target) if gpu else operation.stream_target
+        )
         title = ", ".join(filter(None, (operation.name, data, isa)))
-        bar = None if isa == _NO_VECTORS else bar
-        records.append(Record.of(title, took, yardstick, against, bar, **_size(n), **facts))
+        target = None if isa == _NO_VECTORS else target
+        records.append(Record.of(title, took, baseline, baseline_seconds, target, **_size(n), **fields))
     if not gpu:
         title, stream = f"{cases.IN_PLACE}, {data}", bases[cases.STREAM]
         records.append(Record.of(title, bases[cases.IN_PLACE], cases.STREAM, stream, None, **_size(n)))
-    return records + (_beside_peers(update, data, times, only) if peers else [])
+    return records + (_compare_with_torch(update, data, times, only) if peers else [])
 
 
 def _best(update: Update) -> list[Operation]:
-    """Those of the instruction set that runs use."""
+    """Return the operations of the fastest instruction set, which training uses."""
     return cases.operations(update, next(iter(update.machine.backends.values())))
 
 
-def _beside_peers(update: Update, data: str, times: int, only: str) -> list[Record]:
-    """The operations beside what others do."""
+def _compare_with_torch(update: Update, data: str, times: int, only: str) -> list[Record]:
+    """Time the operations against their plain torch implementations."""
     records = []
     for operation in _best(update):
         if only in operation.name and operation.peer is not None and operation.speedup is not None:
             pair = update.timed(operation.ours), update.timed(operation.peer)
             ours, peer = interleave(*pair, times=max(3, times // 3))
-            title, bar = f"{operation.name}, {data}", 1 / operation.speedup
-            records.append(Record.of(title, ours, operation.peer_name, peer, bar, **_size(update.n)))
+            title, target = f"{operation.name}, {data}", 1 / operation.speedup
+            records.append(Record.of(title, ours, operation.peer_name, peer, target, **_size(update.n)))
     return records
 
 
@@ -104,31 +105,31 @@ def _size(n: int) -> dict[str, int]:
 
 
 def _small(machine: KernelTarget) -> list[Record]:
-    """A whole call on so few elements that only its overhead counts."""
+    """Time each operation on a buffer so small that only the call overhead counts."""
     update, records = Update(machine, "gaussian", _SMALL), []
     for operation in _best(update):
         (seconds,) = interleave(update.timed(operation.ours), times=2000)
         title = f"{operation.name}, 2^10"
-        records.append(Record.at_most(title, seconds * 1e6, _OVERHEAD_BAR, "us", **_size(_SMALL)))
+        records.append(Record.at_most(title, seconds * 1e6, _OVERHEAD_TARGET, "us", **_size(_SMALL)))
     return records
 
 
 def _scaling(machine: KernelTarget, n: int, times: int) -> list[Record]:
-    """Two threads beside one, of all kernels in turn and of an addition alone: two cores of a virtual machine
-    share a memory, and now and then a core. Nothing on a single core.
-    """
+    """Compare two threads with one, for each kernel and for a plain addition. Empty on a single core."""
     if len(os.sched_getaffinity(0)) < 2:
         return []
     update = Update(machine, "gaussian", n)
     in_place, _ = machine.streams(update.g, update.e, update.out)[cases.IN_PLACE]
-    threads, found = torch.get_num_threads(), [*_best(update), Operation(cases.IN_PLACE, 12, in_place)]
-    subjects = [_on_threads(update.timed(one.ours), count) for one in found for count in (2, 1)]
+    threads, results = torch.get_num_threads(), [*_best(update), Operation(cases.IN_PLACE, 12, in_place)]
+    subjects = [_on_threads(update.timed(one.ours), count) for one in results for count in (2, 1)]
     seconds = interleave(*subjects, times=times)
     torch.set_num_threads(threads)
     records = []
-    for operation, two, one in zip(found, seconds[::2], seconds[1::2], strict=True):
-        bar = None if operation.stream_bar is None else _SCALING_BAR
-        records.append(Record.of(f"{operation.name}, scaling", two, "one thread", one, bar, n=n, threads=2))
+    for operation, two, one in zip(results, seconds[::2], seconds[1::2], strict=True):
+        target = None if operation.stream_target is None else _SCALING_TARGET
+        records.append(
+            Record.of(f"{operation.name}, scaling", two, "one thread", one, target, n=n, threads=2)
+        )
     return records
 
 

@@ -1,7 +1,6 @@
-"""The operations of ``hpc-fl bench kernels``: each with its floor in bytes, its bars and what others do; and
-the CPU or GPU that they are measured on.
+"""The operations of ``hpc-fl bench kernels``, and the CPU or GPU on which they are timed.
 
-All but the unpacking include error feedback: they add what was kept back, and leave what is to be.
+All operations except unpacking include error feedback: they add the residual and write the new one.
 """
 
 from collections.abc import Callable
@@ -27,15 +26,12 @@ Work = Callable[[], object]
 BLOCK: Final = 512
 STREAM: Final = "torch.add"
 IN_PLACE: Final = "torch.add in place"
-"""What the memory of a CPU allows: update and residual read once, the sum written once."""
+"""The baseline for a CPU's memory bandwidth, which reads update and residual once and writes their sum."""
 _KEY: Final = 0x5DEECE66D
 
 
 class KernelTarget:
-    """The CPU: the native kernels on ``threads`` threads, beside ``torch.add``.
-
-    ``backends``: by instruction set, the one that runs use first.
-    """
+    """The CPU as a benchmark device. ``backends`` has one backend per instruction set, the fastest first."""
 
     name = "cpu"
 
@@ -44,21 +40,21 @@ class KernelTarget:
         self.backends: dict[str, Backend] = {isa: Native(isa) for isa in reversed(load().sets)}
 
     def array(self, x: NDArray[Any]) -> Any:
-        """A copy of ``x`` in the machine's memory."""
-        # In torch's memory, as what runs compress: whole cache lines, where numpy's begins 16 bytes into one.
-        # First written by copying: the pages are there before the clock starts.
+        """Return a copy of ``x`` in the device's memory."""
+        # Use torch's allocator, as training does: it aligns to cache lines, and NumPy's does not.
+        # The copy also faults the pages in before any timing.
         return torch.from_numpy(x).clone().numpy()
 
     def tensor(self, array: Any) -> torch.Tensor:
-        """A tensor that shares the array's memory."""
+        """Return a tensor that shares the array's memory."""
         return torch.from_numpy(array)
 
     def seconds(self, work: Work) -> float:
-        """How long it takes, until it is done."""
+        """Call ``work`` and return the seconds until the device has finished it."""
         return timed(work)
 
     def streams(self, g: Any, e: Any, out: Any) -> dict[str, tuple[Work, int]]:
-        """The yardsticks by name: the work, and the bytes that it moves."""
+        """Return the memory-bandwidth baselines by name, each as (function, bytes moved)."""
         a, b, y = (torch.from_numpy(x) for x in (g, e, out))
         return {
             STREAM: (lambda: torch.add(a, b, out=y), 12 * g.size),
@@ -66,17 +62,17 @@ class KernelTarget:
         }
 
     def pack_signs(self, c: torch.Tensor) -> Any:
-        """Sign bits by the array library's own operations."""
+        """Pack the sign bits of ``c`` with the array library's own operations."""
         return np.packbits(np.signbit(c.numpy()), bitorder="little")
 
 
 class GpuMachine(KernelTarget):
-    """The CUDA kernels on the current device, beside a copy from and to its memory."""
+    """The current GPU as a benchmark device, with a device-to-device copy as its baseline."""
 
     name = "cuda"
 
     def __init__(self) -> None:
-        """Raises :class:`ConfigError` where there is no CuPy, or no GPU for it."""
+        """Load the CUDA backend, or raise :class:`ConfigError` without CuPy or a GPU."""
         self.backends = {"": cuda()}
         self._cupy = import_module("cupy")
 
@@ -102,7 +98,7 @@ class GpuMachine(KernelTarget):
 
 
 def machine_of(device: str, threads: int) -> KernelTarget:
-    """By the name on the command line. Raises :class:`ConfigError` for another one."""
+    """Return the benchmark device for "cpu" or "cuda". Raises :class:`ConfigError` for another name."""
     if device not in ("cpu", "cuda"):
         raise ConfigError(f"bench kernels: device: {device!r} given, allowed: cpu, cuda")
     return KernelTarget(threads) if device == "cpu" else GpuMachine()
@@ -111,7 +107,7 @@ def machine_of(device: str, threads: int) -> KernelTarget:
 TIES: Final = ("equal", "crowded")
 _DATA: Final[dict[str, Callable[[int, np.random.Generator], Floats]]] = {
     "gaussian": lambda n, random: random.standard_normal(n, dtype=np.float32),
-    # With two degrees of freedom: its variance is infinite.
+    # Student's t with two degrees of freedom has infinite variance.
     "heavy": lambda n, random: random.standard_t(2, n).astype(np.float32),
     # All of one magnitude: every element is a tie.
     "equal": lambda n, _: np.full(n, 0.75, np.float32),
@@ -121,7 +117,7 @@ _DATA: Final[dict[str, Callable[[int, np.random.Generator], Floats]]] = {
 
 
 class Update:
-    """An update and what was kept back, restored before each measurement, as kernels work in place."""
+    """The input buffers of the kernels: an update ``g``, its residual ``e``, and an output ``out``."""
 
     def __init__(self, machine: KernelTarget, kind: str, n: int) -> None:
         self.machine, self.kind, self.n = machine, kind, n
@@ -133,7 +129,7 @@ class Update:
         self.another = machine.array(third)
 
     def timed(self, work: Work) -> Callable[[], float]:
-        """A run of ``work`` on the restored update, which returns its seconds."""
+        """Return a function that restores the update, which kernels overwrite, and then times ``work``."""
 
         def once() -> float:
             self.g[:] = self._pristine
@@ -144,9 +140,18 @@ class Update:
 
 @dataclass(frozen=True)
 class Operation:
-    """``floor``: bytes an element that no implementation can avoid; ``stream_bar``: allowed ratio on a CPU to
-    the yardstick ``beside``, for instruction sets with vectors; ``roofline_bar``: wanted share of a GPU's
-    bandwidth; ``speedup``: wanted over ``peer``.
+    """A kernel to time, with its baselines and targets.
+
+    Attributes:
+        name: The name in the records.
+        floor: The minimum memory traffic of any implementation, in bytes per element.
+        ours: Calls the kernel.
+        peer: Calls an equivalent plain torch implementation.
+        peer_name: The name of that implementation.
+        stream_target: The target time ratio to the baseline ``stream_name``, for vectorised CPU code.
+        roofline_target: The target share of a GPU's memory bandwidth.
+        speedup: The target speed-up over ``peer``.
+        stream_name: The name of the CPU's memory-bandwidth baseline.
     """
 
     name: str
@@ -154,14 +159,14 @@ class Operation:
     ours: Work
     peer: Work | None = None
     peer_name: str = ""
-    stream_bar: float | None = None
-    roofline_bar: float | None = None
+    stream_target: float | None = None
+    roofline_target: float | None = None
     speedup: float | None = None
-    beside: str = STREAM
+    stream_name: str = STREAM
 
 
 def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) -> Operation:
-    """Error feedback + exact top-k, compacted; speculative: with the threshold of a call on other data."""
+    """Build exact top-k with error feedback. ``speculative`` starts from a threshold found on other data."""
     m, k = update.machine, max(1, round(update.n * share))
     indices, values = m.array(np.zeros(k, np.int32)), m.array(np.zeros(k, np.float32))
     hint = backend.add_topk(update.another, update.e, None, indices, values) if speculative else 0.0
@@ -180,14 +185,14 @@ def top_k(update: Update, backend: Backend, share: float, *, speculative: bool) 
         lambda: backend.add_topk(update.g, update.e, update.g, indices, values, hint),
         peer,
         "torch topk path",
-        stream_bar=1.1 if speculative and update.kind not in TIES else 1.6,
-        roofline_bar=None if speculative else 0.70,
+        stream_target=1.1 if speculative and update.kind not in TIES else 1.6,
+        roofline_target=None if speculative else 0.70,
         speedup=5.0 if m.name == "cuda" else 18.0 if speculative else 12.0,
     )
 
 
 def sign(update: Update, backend: Backend) -> Operation:
-    """Error feedback + sign + scale + pack, with the residual formed from the last call's scale."""
+    """Build 1-bit encoding with error feedback, whose residual uses the previous call's scale."""
     m, n = update.machine, update.n
     bounds, scales = m.array(np.array([0, n], np.int64)), m.array(np.full(1, 0.4, np.float32))
     bits, new = m.array(np.zeros(-(-n // 8), np.uint8)), m.array(np.zeros(1, np.float32))
@@ -206,15 +211,15 @@ def sign(update: Update, backend: Backend) -> Operation:
         lambda: backend.add_sign(update.g, update.e, scales, update.g, bounds, bits, new),
         peer,
         "torch + packbits path",
-        stream_bar=1.05,
-        beside=IN_PLACE,
-        roofline_bar=0.85,
+        stream_target=1.05,
+        stream_name=IN_PLACE,
+        roofline_target=0.85,
         speedup=5.0 if m.name == "cuda" else 15.0,
     )
 
 
 def unpack(update: Update, backend: Backend) -> Operation:
-    """Unpack + scale + accumulate."""
+    """Build 1-bit decoding: unpack, scale and accumulate."""
     m, n = update.machine, update.n
     bounds, scales = m.array(np.array([0, n], np.int64)), m.array(np.full(1, 0.4, np.float32))
     bits = m.array(np.random.default_rng(0).integers(0, 256, -(-n // 8), dtype=np.uint8))
@@ -222,22 +227,22 @@ def unpack(update: Update, backend: Backend) -> Operation:
     def add() -> None:
         backend.add_signs(bits, bounds, scales, 0.25, update.out)
 
-    return Operation("1-bit unpack + add", 8.125, add, stream_bar=0.8)
+    return Operation("1-bit unpack + add", 8.125, add, stream_target=0.8)
 
 
 def quantize(update: Update, backend: Backend) -> Operation:
-    """4-bit stochastic quantisation with error feedback."""
+    """Build 4-bit stochastic quantisation with error feedback."""
     m, n, g = update.machine, update.n, update.g
     codes, scales = m.array(np.zeros(-(-n // 8) * 4, np.uint8)), m.array(np.zeros(-(-n // BLOCK), np.float32))
 
     def encode() -> None:
         backend.add_quantize(g, update.e, g, 4, BLOCK, _KEY, codes, scales)
 
-    return Operation("4-bit", 12.5 + 4 / BLOCK, encode, stream_bar=1.2)
+    return Operation("4-bit", 12.5 + 4 / BLOCK, encode, stream_target=1.2)
 
 
 def chunks(update: Update, backend: Backend) -> Operation:
-    """Error feedback + the codec ``chunks``: 64 of each 4,096 elements in 2 bits, with Rice-coded indices."""
+    """Build ``chunks`` encoding with error feedback: 64 of 4,096 elements, 2 bits, Rice-coded indices."""
     m, n, form = update.machine, update.n, (4096, 64, 2)
     codes = m.array(np.zeros(code_bytes(n, *form), np.uint8))
     steps = m.array(np.zeros(sent(n, 4096, 64), np.int32))
@@ -263,13 +268,13 @@ def chunks(update: Update, backend: Backend) -> Operation:
         encode,
         peer,
         "torch topk of chunks",
-        stream_bar=1.5,
+        stream_target=1.5,
         speedup=5.0,
     )
 
 
 def operations(update: Update, backend: Backend) -> list[Operation]:
-    """All that have a bar on this machine; on a CPU, of ties and crowds those that they could mislead."""
+    """Return the operations to time. On a CPU, data with ties are used only for top-k."""
     gpu = update.machine.name == "cuda"
     shares = (0.001, 0.01, 0.1) if gpu else (0.01, 0.001)
     top = [top_k(update, backend, share, speculative=not gpu and share < 0.01) for share in shares]

@@ -1,5 +1,6 @@
-"""``hpc-fl bench parallel``: a model in stages beside the same model in one piece, and beside torch's own
-pipelines; and parties of several ranks beside parties of one.
+"""``hpc-fl bench parallel``: pipeline parallelism compared with the unsplit model and with torch's pipelines.
+
+Also compares the accuracy of multi-rank parties with that of single-rank parties.
 """
 
 from collections.abc import Callable, Iterator
@@ -29,15 +30,15 @@ from hpc_fl.parallel.schedule import SCHEDULES
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.telemetry.track import track
 
-_BARS: Final = dict.fromkeys(("1f1b", "zero_bubble"), 1 / 1.6)
-"""Two stages and eight micro-batches could be 16 / 9 times as fast, and a little more without a bubble."""
+_TARGETS: Final = dict.fromkeys(("1f1b", "zero_bubble"), 1 / 1.6)
+"""Target time ratios. The ideal speed-up of two stages with eight micro-batches is 16 / 9 under 1F1B."""
 _TURNS: Final = 3
-_KEEPING: Final[tuple[tuple[int, str, Checkpointing], ...]] = (
+_MEMORY_CASES: Final[tuple[tuple[int, str, Checkpointing], ...]] = (
     (1, "1f1b", "never"),
     (2, "fill_drain", "never"),
     (2, "fill_drain", "always"),
 )
-"""Stages, schedule and checkpointing whose memory is compared."""
+"""The (stages, schedule, activation checkpointing) combinations whose memory is measured."""
 _EXCHANGES: Final = {
     "top-k 1%": ("exchange.codec=topk", "exchange.codec.ratio=0.01"),
     "gossip": ("exchange.topology=ring",),
@@ -45,24 +46,25 @@ _EXCHANGES: Final = {
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("parallel", options)
-    cases = got.names("case", _CASES)
-    if "exchange" in cases and (reason := netns.why_not(got["rate"])):
+    """Yield the records of the selected cases."""
+    opts = BenchmarkOptions("parallel", options)
+    cases = opts.names("case", _CASES)
+    if "exchange" in cases and (reason := netns.why_not(opts["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave exchange out")
     for name in track({name: name for name in cases}):
-        yield _CASES[name](got)
+        yield _CASES[name](opts)
 
 
-def _numbers(got: BenchmarkOptions) -> list[int]:
-    return [got.number(key) for key in ("stages", "microbatches", "depth", "batch", "times")]
+def _numbers(opts: BenchmarkOptions) -> list[int]:
+    return [opts.number(key) for key in ("stages", "microbatches", "depth", "batch", "times")]
 
 
-def _piece(got: BenchmarkOptions) -> list[Record]:
-    """Beside the model in one piece, on one core."""
-    stages, microbatches, depth, batch, times = _numbers(got)
+def _against_unsplit(opts: BenchmarkOptions) -> list[Record]:
+    """Time a step of each pipeline schedule against the unsplit model on one core."""
+    stages, microbatches, depth, batch, times = _numbers(opts)
     torch.manual_seed(0)
     module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(batch)
-    found = {
+    models = {
         name: split(module, x, stages=stages, microbatches=microbatches, schedule=name) for name in SCHEDULES
     }
     waits: dict[str, list[float]] = {name: [] for name in SCHEDULES}
@@ -79,86 +81,88 @@ def _piece(got: BenchmarkOptions) -> list[Record]:
         torch.autograd.grad(loss_of(module(ins), targets), list(module.parameters()))
 
     def in_stages(name: str) -> None:
-        found[name].backward(x, y, loss_of)
-        waits[name].append(found[name].pipeline.waiting)
+        models[name].backward(x, y, loss_of)
+        waits[name].append(models[name].pipeline.waiting)
 
     subjects: list[Callable[[], None]] = [plain, lambda: both.run(half)]
     subjects += [partial(in_stages, name) for name in SCHEDULES]
-    one, apart, *others = interleave(*(partial(timed, subject) for subject in subjects), times=times)
+    unsplit, data_parallel, *others = interleave(
+        *(partial(timed, subject) for subject in subjects), times=times
+    )
     seconds = dict(zip(SCHEDULES, others, strict=True))
-    facts = {"n": sum(p.numel() for p in module.parameters()), "threads": stages}
+    fields = {"n": sum(p.numel() for p in module.parameters()), "threads": stages}
     formula = (stages - 1) / (microbatches + stages - 1)
     return [
         *(
-            Record.of(f"{stages} stages, {name}", took, "one piece", one, _BARS.get(name), **facts)
+            Record.of(f"{stages} stages, {name}", took, "unsplit", unsplit, _TARGETS.get(name), **fields)
             for name, took in seconds.items()
         ),
-        # What these two cores can do at all, with nothing between them.
-        Record.of("half of the batch on each of two cores", apart, "one piece", one, None, **facts),
-        Record.of("zero_bubble", seconds["zero_bubble"], "1f1b", seconds["1f1b"], 1.0, **facts),
-        Record.of("devices wait, 1f1b", median(waits["1f1b"]), "formula", formula, 1.15, unit="", **facts),
+        # The best that two cores can do, without any communication.
+        Record.of(
+            "half of the batch on each of two cores", data_parallel, "unsplit", unsplit, None, **fields
+        ),
+        Record.of("zero_bubble", seconds["zero_bubble"], "1f1b", seconds["1f1b"], 1.0, **fields),
+        Record.of("devices wait, 1f1b", median(waits["1f1b"]), "formula", formula, 1.15, unit="", **fields),
     ]
 
 
-def _memory(got: BenchmarkOptions) -> list[Record]:
-    """Bytes of tensors that a step has at most at one time, beside what the plan says. All stages are on one
-    device, whose allocations torch's profiler sees.
-    """
-    _, microbatches, depth, batch, _ = _numbers(got)
+def _memory(opts: BenchmarkOptions) -> list[Record]:
+    """Compare a step's peak tensor memory with the plan. All stages share one device, for the profiler."""
+    _, microbatches, depth, batch, _ = _numbers(opts)
     module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(4 * batch)
     weights = sum(tensor.nbytes for tensor in module.parameters())
-    found = []
-    for stages, schedule, checkpointing in _KEEPING:
+    results = []
+    for stages, schedule, checkpointing in _MEMORY_CASES:
         how: dict[str, Any] = {"schedule": schedule, "checkpointing": checkpointing}
         model = split(module, x, stages=stages, devices=["cpu"], microbatches=microbatches, **how)
         module.zero_grad()
         peak = (weights + pipelines.allocated(lambda: model.backward(x, y, loss_of))) / 1e6  # noqa: B023 - called now
         planned = sum(model.plan.memory(stage) for stage in range(stages)) / 1e6
         title = f"memory of {stages} stages, {schedule}, checkpointing {checkpointing}"
-        found.append(Record.of(title, peak, "plan", planned, 1.15, unit="MB"))
-    return found
+        results.append(Record.of(title, peak, "plan", planned, 1.15, unit="MB"))
+    return results
 
 
-def _chain(_: BenchmarkOptions) -> list[Record]:
-    """1,000 layers into 16 stages."""
+def _partitioning(_: BenchmarkOptions) -> list[Record]:
+    """Time the partitioning of 1,000 layers into 16 stages."""
     layers = np.random.default_rng(0).exponential(size=1000).tolist()
     (seconds,) = interleave(partial(timed, lambda: balance(layers, 16)), times=9)
     return [Record.at_most("1,000 layers into 16 stages", seconds, 0.05, "s")]
 
 
-def _torch(got: BenchmarkOptions) -> list[Record]:
-    """In turn, each in processes of its own."""
-    numbers, found = _numbers(got), dict[str, list[float]]()
+def _torch(opts: BenchmarkOptions) -> list[Record]:
+    """Time a step against ``torch.distributed.pipelining``, alternating between fresh processes."""
+    numbers, results = _numbers(opts), dict[str, list[float]]()
     for _ in range(_TURNS):
-        for schedule in _BARS:
-            found.setdefault(schedule, []).append(run_worker(pipelines.ours, schedule, *numbers))
-        found.setdefault("torch", []).append(run_worker(pipelines.torchs, *numbers, where=numbers[0]))
-    theirs, facts = median(found.pop("torch")), {"threads": numbers[0]}
-    yardstick = "torch.distributed.pipelining"
+        for schedule in _TARGETS:
+            results.setdefault(schedule, []).append(run_worker(pipelines.ours, schedule, *numbers))
+        results.setdefault("torch", []).append(run_worker(pipelines.torchs, *numbers, where=numbers[0]))
+    theirs, fields = median(results.pop("torch")), {"threads": numbers[0]}
+    baseline = "torch.distributed.pipelining"
     return [
-        Record.of(f"{numbers[0]} stages, {name}", median(took), yardstick, theirs, 0.9, **facts)
-        for name, took in found.items()
+        Record.of(f"{numbers[0]} stages, {name}", median(took), baseline, theirs, 0.9, **fields)
+        for name, took in results.items()
     ]
 
 
-def _exchange(got: BenchmarkOptions) -> list[Record]:
-    """On four hosts, each with a link of its own."""
-    with NetLab(4, got["rate"]) as lab:
-        at_once, in_turn = run_worker(pipelines.exchange, got.number("n"), 5, where=lab)
-    facts = {"n": got.number("n"), "ranks": 4}
-    return [Record.of("two stages exchange at once", at_once, "in turn", in_turn, 0.65, **facts)]
+def _exchange(opts: BenchmarkOptions) -> list[Record]:
+    """Compare concurrent and sequential allreduces of two stages, on four hosts."""
+    with NetLab(4, opts["rate"]) as lab:
+        at_once, in_turn = run_worker(pipelines.exchange, opts.number("n"), 5, where=lab)
+    fields = {"n": opts.number("n"), "ranks": 4}
+    return [Record.of("two stages exchange concurrently", at_once, "sequentially", in_turn, 0.65, **fields)]
 
 
-def _accuracy(got: BenchmarkOptions) -> list[Record]:
-    """Two parties of two ranks beside two of one, on the same data."""
-    found, seeds, examples = [], got.numbers("seeds", 0), Path(__file__).parents[3] / "configs"
+def _accuracy(opts: BenchmarkOptions) -> list[Record]:
+    """Compare the accuracy of two parties of two ranks each with that of two single-rank parties."""
+    results, seeds, examples = [], opts.numbers("seeds", 0), Path(__file__).parents[3] / "configs"
     for config in (DIGITS, examples / "transformer_2x2.yaml"):
         for name, settings in _EXCHANGES.items():
             # Small steps would measure how four ranks share two cores.
             same = ("parties=2", "partition=shuffle", "training.batch_size=64", *settings)
-            whole = Runs(config, got.number("rounds"), 2, seeds)
-            divided = Runs(config, got.number("rounds"), 4, seeds)
-            found.append(
+            whole = Runs(config, opts.number("rounds"), 2, seeds)
+            divided = Runs(config, opts.number("rounds"), 4, seeds)
+            results.append(
                 divided.compared(
                     f"{config.stem}, {name}, 2 parties of 2 ranks",
                     divided.each("parallel.party_ranks=2", *same),
@@ -166,13 +170,13 @@ def _accuracy(got: BenchmarkOptions) -> list[Record]:
                     0.5,
                 )
             )
-    return found
+    return results
 
 
 _CASES: Final[dict[str, Callable[[BenchmarkOptions], list[Record]]]] = {
-    "piece": _piece,
+    "piece": _against_unsplit,
     "memory": _memory,
-    "chain": _chain,
+    "chain": _partitioning,
     "torch": _torch,
     "exchange": _exchange,
     "accuracy": _accuracy,

@@ -1,6 +1,7 @@
-"""One step of a transformer in stages: ours as threads of one process, or ``torch.distributed.pipelining`` as
-a process for each stage over gloo, with the same layers and micro-batches. Each stage has one core. And how
-parties that are in stages exchange them.
+"""Workers that time a pipelined transformer step, and the exchange between multi-rank parties.
+
+hpc_fl's stages are threads of one process, and those of ``torch.distributed.pipelining`` are processes over
+gloo. Both get the same layers and micro-batches, and one core per stage.
 """
 
 import os
@@ -25,8 +26,8 @@ _TOKENS: Final = 128
 _PORT: Final = 29517
 
 
-class _Beginning(nn.Module):
-    """Tokens (b, T) -> (b, T, width)."""
+class _Embedding(nn.Module):
+    """Token and position embeddings: (batch, T) -> (batch, T, width)."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,25 +39,25 @@ class _Beginning(nn.Module):
 
 
 def make_layers(depth: int) -> list[nn.Module]:
-    """The layers of a decoder, in their order; the same ones for the same seed of torch."""
+    """Return the layers of a decoder with ``depth`` blocks, initialised from torch's global seed."""
     decoder = models.transformer((_TOKENS,), _WIDTH, width=_WIDTH, depth=depth)
     blocks = decoder.get_submodule("blocks")
-    return [_Beginning(), *blocks.children(), nn.LayerNorm(_WIDTH), nn.Linear(_WIDTH, _WIDTH)]
+    return [_Embedding(), *blocks.children(), nn.LayerNorm(_WIDTH), nn.Linear(_WIDTH, _WIDTH)]
 
 
 def make_batch(size: int) -> tuple[Tensor, Tensor]:
-    """Tokens and targets, (size, T) each."""
+    """Return random tokens and targets, each of shape (size, T)."""
     tokens = torch.randint(0, _WIDTH, (2, size, _TOKENS))
     return tokens[0], tokens[1]
 
 
 def loss_of(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Cross-entropy over all tokens."""
+    """Return the mean cross-entropy over all tokens."""
     return functional.cross_entropy(outputs.flatten(0, 1), targets.flatten())
 
 
 def allocated(work: Callable[[], Any]) -> int:
-    """Bytes that the CPU tensors of one call take at most at one time; other threads are not seen."""
+    """Call ``work`` and return the peak bytes of the CPU tensors that it allocates on this thread."""
     with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as profiler:
         work()
     assert profiler.profiler is not None
@@ -66,7 +67,7 @@ def allocated(work: Callable[[], Any]) -> int:
 
 
 def ours(schedule: str, stages: int, microbatches: int, depth: int, batch: int, times: int) -> float:
-    """Seconds of a step in threads of this process."""
+    """Return the median seconds of a step of hpc_fl's pipeline, whose stages are threads of this process."""
     torch.manual_seed(0)
     module, (x, y) = nn.Sequential(*make_layers(depth)), make_batch(batch)
     model = split(module, x, stages=stages, microbatches=microbatches, schedule=schedule)
@@ -74,7 +75,7 @@ def ours(schedule: str, stages: int, microbatches: int, depth: int, batch: int, 
 
 
 def torchs(stages: int, microbatches: int, depth: int, batch: int, times: int) -> float:
-    """Seconds of a step of torch's, whose blocks are divided evenly; a process of each stage calls it."""
+    """Return the median seconds of a step of torch's 1F1B pipeline. One process per stage must call this."""
     from torch import distributed
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
@@ -107,9 +108,7 @@ def torchs(stages: int, microbatches: int, depth: int, batch: int, times: int) -
 
 
 def exchange(elements: int, times: int) -> list[float]:
-    """Seconds in which two parties of two ranks exchange both stages at once, and in turn; every rank must
-    call it.
-    """
+    """Time the allreduces of two stages, concurrently and sequentially. All 4 ranks must call this."""
     from hpc_fl.collectives.dense.auto import ALGORITHMS
     from hpc_fl.telemetry.ledger import Ledger
 

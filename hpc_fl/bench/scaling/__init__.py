@@ -1,7 +1,7 @@
 """``hpc-fl bench scaling``: how time, bytes and memory grow with ranks, parties and parameters.
 
-Each case can be run alone (``case=parties``), and ends within five minutes on 2 cores. ``sweep`` has no bar,
-and is measured only when it is asked for: docs/benchmarks/scaling.md.
+Each case can run alone (``case=parties``) within five minutes on 2 cores. ``sweep`` has no target and runs
+only on request. See docs/benchmarks/scaling.md.
 """
 
 from collections.abc import Callable, Iterator

@@ -23,53 +23,55 @@ from hpc_fl.telemetry.track import say, track
 _FEDERATED: Final = "federated"
 _WHOLE: Final = "onebit"
 _GIB: Final = 2**30
-_NEEDED: Final = 30
-"""Bytes that must be free for an element that two ranks exchange, with some to spare."""
-_MEMORY: Final = 12.0
-_SECONDS: Final = 2.5
-_BUFFERS: Final = 2.2
+_BYTES_PER_ELEMENT: Final = 30
+"""The free memory that two ranks need per exchanged element, with a margin."""
+_MEMORY_TARGET: Final = 12.0
+_SECONDS_TARGET: Final = 2.5
+_BUFFERS_TARGET: Final = 2.2
 _SIZE_RANKS: Final = 6
 
 
-def memory(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Bytes a parameter and rank, the buffer itself included."""
-    n, each, schemes = got.number("n"), got.number("table"), got.names("schemes", SCHEMES) or SCHEMES
-    fits = min(n, available() // _NEEDED)
+def memory(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Yield the peak memory of a large 1-bit exchange, then each scheme's bytes per element and rank."""
+    n, each, schemes = opts.number("n"), opts.number("table"), opts.names("schemes", SCHEMES) or SCHEMES
+    fits = min(n, available() // _BYTES_PER_ELEMENT)
     if fits < n:
-        say(f"{n:,} elements need {n * _NEEDED / 1e9:.0f} GB of free memory: {fits:,} are measured")
+        say(
+            f"{n:,} elements need {n * _BYTES_PER_ELEMENT / 1e9:.0f} GB of free memory: {fits:,} are measured"
+        )
     for _ in track({f"{fits:,} elements, {_WHOLE}": fits}):
-        found = run_worker(measure, _WHOLE, fits, 3, where=2)
-        title, allowed = f"{fits:,} elements, {_WHOLE}: memory of both ranks", _MEMORY * fits / n
-        yield [Record.at_most(title, found["together"] / _GIB, allowed, "GiB", n=fits, ranks=2)]
+        results = run_worker(measure, _WHOLE, fits, 3, where=2)
+        title, allowed = f"{fits:,} elements, {_WHOLE}: memory of both ranks", _MEMORY_TARGET * fits / n
+        yield [Record.at_most(title, results["together"] / _GIB, allowed, "GiB", n=fits, ranks=2)]
     for name in track({f"{each:,} elements, {name}": name for name in schemes}):
-        found = run_worker(measure, name, each, 2, where=2)
-        per_element = (found["peak"] - found["before"]) / each
-        title, facts = f"{name}: memory of a rank for a parameter", {"n": each, "ranks": 2}
-        yield [Record.of(title, per_element, "the buffer", 4.0, None, unit="B", **facts)]
+        results = run_worker(measure, name, each, 2, where=2)
+        per_element = (results["peak"] - results["before"]) / each
+        title, fields = f"{name}: memory of a rank for a parameter", {"n": each, "ranks": 2}
+        yield [Record.of(title, per_element, "the buffer", 4.0, None, unit="B", **fields)]
 
 
-def size(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Each of 6 ranks brings an update, as float32."""
-    n = got.number("n")
+def size(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Yield the time and the memory of averaging large float32 updates from 6 ranks."""
+    n = opts.number("n")
     for _ in track({f"{n:,} elements, {_SIZE_RANKS} ranks": n}):
-        found = run_worker(measure, _FEDERATED, n, got.number("times"), where=_SIZE_RANKS)
-        title, facts = f"{n:,} elements, dense, federated", {"n": n, "ranks": _SIZE_RANKS}
-        buffers = (found["peak"] - found["before"]) / (4 * n)
+        results = run_worker(measure, _FEDERATED, n, opts.number("times"), where=_SIZE_RANKS)
+        title, fields = f"{n:,} elements, dense, federated", {"n": n, "ranks": _SIZE_RANKS}
+        buffers = (results["peak"] - results["before"]) / (4 * n)
         yield [
-            Record.at_most(f"{title}: an exchange", found["seconds"], _SECONDS, "s", **facts),
-            Record.at_most(f"{title}: memory of a rank", buffers, _BUFFERS, "buffers", **facts),
+            Record.at_most(f"{title}: an exchange", results["seconds"], _SECONDS_TARGET, "s", **fields),
+            Record.at_most(f"{title}: memory of a rank", buffers, _BUFFERS_TARGET, "buffers", **fields),
         ]
 
 
 @contextmanager
 def _federated(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
-    """The exchange of a round in which each rank has one party, which brings the buffer."""
+    """Open a round's dense exchange, in which the buffer is the update of this rank's only party."""
     dense = AutoDense(transport, ledger)
     exchange = DenseExchange(transport, dense, lengths={"model": n}, device=torch.device("cpu"))
 
     def call(buffer: torch.Tensor) -> object:
-        facts = np.ones(1, np.float32), torch.zeros(1)
-        updates = Updates([transport.rank], {"model": buffer.unsqueeze(0)}, *facts)
+        weights_and_losses = np.ones(1, np.float32), torch.zeros(1)
+        updates = Updates([transport.rank], {"model": buffer.unsqueeze(0)}, *weights_and_losses)
         return exchange(iter([updates]), total=transport.size)
 
     yield call
@@ -77,9 +79,13 @@ def _federated(transport: Transport, ledger: Ledger, n: int) -> Iterator[Call]:
 
 
 def measure(name: str, n: int, times: int) -> dict[str, Any]:
-    """Median ``seconds`` of the slowest rank; bytes that a rank occupied ``before`` it had a buffer, and at
-    its ``peak``, of the rank with the highest; ``together``: the peak of all. Every rank must call it, in a
-    process of its own, as a peak does not fall again.
+    """Time ``times`` exchanges of ``n`` elements with scheme ``name``, and measure their memory.
+
+    Every rank must call this, in a fresh process, because peak memory never falls.
+
+    Returns:
+        The median ``seconds``, the resident bytes ``before`` the buffer exists and at the ``peak``, each as
+        the maximum over the ranks; and the joint peak of all ranks, ``together``.
     """
     with worker() as (transport, _):
         taken, opened = [], _federated if name == _FEDERATED else SCHEMES[name].open

@@ -1,4 +1,4 @@
-"""How the time of an exchange grows with the number of ranks, where the network is the limit."""
+"""Growth of an exchange's time with the number of ranks, when the network is the bottleneck."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -13,33 +13,34 @@ from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.telemetry.track import track
 
-_OFF: Final = 15.0
+_TARGET_PERCENT: Final = 15.0
 _WARMUP: Final = 2
 
 
-def run(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Seconds over those of the fewest hosts, beside the same of the bytes by the scheme's formula."""
-    if reason := netns.why_not(got["rate"]):
+def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Yield how far each scheme's growth in time with the host count is from its growth in bytes."""
+    if reason := netns.why_not(opts["rate"]):
         raise ConfigError(f"case=growth: no virtual cluster: {reason}; leave the case out")
-    schemes = got.names("schemes", {name: case for name, case in SCHEMES.items() if case.formula})
-    n, times = got.number("n", 8), got.number("times")
+    schemes = opts.names("schemes", {name: case for name, case in SCHEMES.items() if case.formula})
+    n, times = opts.number("n", 8), opts.number("times")
     several = [
-        Series(_as_many_bytes(name, n), [name], times=times, warmup=_WARMUP, statistic="least")
+        Series(_elements_for_equal_bytes(name, n), [name], times=times, warmup=_WARMUP, statistic="least")
         for name in schemes
     ]
-    found: dict[str, list[Timing]] = {}
-    for hosts in track({f"{hosts} hosts": hosts for hosts in sorted(got.numbers("hosts", 2))}):
-        with NetLab(hosts, got["rate"], **NETWORK) as lab:
+    results: dict[str, list[Timing]] = {}
+    for hosts in track({f"{hosts} hosts": hosts for hosts in sorted(opts.numbers("hosts", 2))}):
+        with NetLab(hosts, opts["rate"], **NETWORK) as lab:
             for series in several:
                 for timing in timings_of(series, lab):
-                    found.setdefault(timing.name, []).append(timing)
-    for first, *others in found.values():
+                    results.setdefault(timing.name, []).append(timing)
+    for first, *others in results.values():
         yield [_record(first, timing) for timing in others]
 
 
-def _as_many_bytes(scheme: str, n: int) -> int:
-    """The elements for which the scheme sends what a dense exchange sends for n: short messages would take as
-    long as the ranks need to wake up, on cores that they share.
+def _elements_for_equal_bytes(scheme: str, n: int) -> int:
+    """Return the size at which ``scheme`` sends as many bytes as a dense exchange of ``n`` elements.
+
+    Shorter messages would only measure how long the ranks take to wake up on shared cores.
     """
     return round(n * _bytes("dense", n, 2) / _bytes(scheme, n, 2))
 
@@ -51,10 +52,12 @@ def _bytes(scheme: str, n: int, ranks: int) -> float:
 
 
 def _record(first: Timing, timing: Timing) -> Record:
-    """How far the growth of the time is from that of the formula."""
-    promised = _bytes(timing.name, timing.n, timing.ranks) / _bytes(first.name, first.n, first.ranks)
-    off = 100 * abs(timing.seconds / first.seconds / promised - 1)
+    """Build the record of the relative error between the growth in time and the formula's growth in bytes."""
+    expected = _bytes(timing.name, timing.n, timing.ranks) / _bytes(first.name, first.n, first.ranks)
+    error = 100 * abs(timing.seconds / first.seconds / expected - 1)
     title = (
-        f"{timing.name}, {first.ranks} to {timing.ranks} ranks: growth beside the formula's {promised:.3f}x"
+        f"{timing.name}, {first.ranks} to {timing.ranks} ranks: growth against the formula's {expected:.3f}x"
     )
-    return Record.at_most(title, off, _OFF, "%", n=timing.n, ranks=timing.ranks, bytes=timing.bytes)
+    return Record.at_most(
+        title, error, _TARGET_PERCENT, "%", n=timing.n, ranks=timing.ranks, bytes=timing.bytes
+    )

@@ -1,7 +1,6 @@
-"""A million simulated parties of which a round sees a thousand: what the others cost, in time and memory.
+"""The time and memory that a million simulated parties cost when each round samples only a thousand.
 
-Four processes with torch and a thousand parties take more than a gigabyte by themselves; what the bar is for
-comes on top of that.
+Four processes with torch and a thousand parties already need over 1 GB, so the target is for the excess.
 """
 
 import time
@@ -23,26 +22,26 @@ _SECONDS: Final = 0.1
 _GIGABYTES: Final = 1.0
 
 
-def run(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Beside it a run that has only as many parties as a round sees."""
-    parties, cohort, rounds = got.number("parties"), got.number("cohort"), got.number("rounds")
-    found: dict[int, dict[str, Any]] = {}
+def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Compare a run with many parties with a run that has only as many parties as the cohort."""
+    parties, cohort, rounds = opts.number("parties"), opts.number("cohort"), opts.number("rounds")
+    results: dict[int, dict[str, Any]] = {}
     for count in track({f"{count:,} parties": count for count in (cohort, parties)}):
-        found[count] = run_worker(measure, count, cohort, rounds, where=_RANKS)
-    many, few = found[parties], found[cohort]
-    title, facts = f"{parties:,} parties, cohort of {cohort:,}", {"n": many["n"], "ranks": _RANKS}
+        results[count] = run_worker(measure, count, cohort, rounds, where=_RANKS)
+    many, few = results[parties], results[cohort]
+    title, fields = f"{parties:,} parties, cohort of {cohort:,}", {"n": many["n"], "ranks": _RANKS}
     unseen = (many["memory"] - few["memory"]) / 1e9
     yield [
-        Record.at_most(f"{title}: sampling and bookkeeping of a round", many["own"], _SECONDS, "s", **facts),
-        Record.at_most(f"{title}: memory of all ranks for the others", unseen, _GIGABYTES, "GB", **facts),
+        Record.at_most(f"{title}: sampling and bookkeeping of a round", many["own"], _SECONDS, "s", **fields),
+        Record.at_most(f"{title}: memory of all ranks for the others", unseen, _GIGABYTES, "GB", **fields),
     ]
     for what, unit in (("memory", "GB"), ("round", "s"), ("start", "s")):
-        one, other = (found[count][what] / (1e9 if unit == "GB" else 1.0) for count in (parties, cohort))
-        yield [Record.of(f"{title}: {what}", one, f"{cohort:,} parties", other, None, unit=unit, **facts)]
+        one, other = (results[count][what] / (1e9 if unit == "GB" else 1.0) for count in (parties, cohort))
+        yield [Record.of(f"{title}: {what}", one, f"{cohort:,} parties", other, None, unit=unit, **fields)]
 
 
 def config_for(parties: int, cohort: int) -> dict[str, Any]:
-    """Each party has 60 of 100,000 samples of 784 features: 188 GB if those of a million were kept."""
+    """Return settings in which each party draws 60 of 100,000 samples (188 GB if a million were stored)."""
     return synthetic_run(
         parties, 100_000, 784, test_samples=1000, executor="vmap", lr=0.03, model="logistic",
         partition={"name": "sample", "size": 60},
@@ -51,8 +50,12 @@ def config_for(parties: int, cohort: int) -> dict[str, Any]:
 
 
 def measure(parties: int, cohort: int, rounds: int) -> dict[str, Any]:
-    """Medians over the rounds of the slowest rank: ``round`` seconds, of which ``own`` belong to no
-    phase of the exchange or the training; ``memory``: the peak of all ranks together, a checkpoint included.
+    """Run ``rounds`` rounds, and return their time and memory. Every rank must call this.
+
+    Returns:
+        The slowest rank's ``start`` time, median ``round`` time, and median time outside training and
+        exchange (``own``); the joint peak ``memory`` of all ranks, with a checkpoint; and the model size
+        ``n``.
     """
     began = time.perf_counter()
     with worker() as (transport, folder):

@@ -1,6 +1,6 @@
-"""Whole rounds over ranks, parties, sizes, codecs, collectives and topologies: a line each in one CSV file.
+"""A sweep of round times over ranks, parties, sizes, codecs, collectives and topologies, saved as CSV.
 
-A second start goes on where the first one ended: points that this commit measured on this machine are kept.
+The sweep is resumable: it skips the points that this commit has already measured on this machine.
 """
 
 import csv
@@ -33,14 +33,22 @@ from hpc_fl.versions import versions
 _NONE: Final = "none"
 _FEATURES, _CLASSES = 64, 10
 _MOST_ROUNDS: Final = 200
-"""After which an accuracy counts as never reached."""
+"""The number of rounds after which an accuracy counts as not reached."""
 
 
 @dataclass(frozen=True)
 class Point:
-    """``scaling``: whether ``parties`` is each rank's number (weak) or that of all (strong). ``params``:
-    of the model, nearly. ``link``: none for mpirun as it is, in a Slurm job over its nodes; else the rate of
-    the links of a virtual cluster with a host for each rank.
+    """One combination of the sweep's options.
+
+    Attributes:
+        scaling: "weak" if ``parties`` counts per rank, "strong" if it is the total.
+        ranks: The number of ranks.
+        parties: The number of parties.
+        params: The model's approximate number of parameters.
+        codec: The value of ``exchange.codec``.
+        collective: The value of ``exchange.collective``.
+        topology: The value of ``exchange.topology``, or "none".
+        link: The link rate of a virtual cluster with one host per rank, or "none" for plain mpirun.
     """
 
     scaling: str
@@ -53,7 +61,7 @@ class Point:
     link: str
 
     def config(self) -> dict[str, Any]:
-        """Each party has 64 samples of 64 features; the model is an MLP with one hidden layer."""
+        """Return the settings: an MLP with one hidden layer, and 64 samples of 64 features per party."""
         parties = self.parties * (self.ranks if self.scaling == "weak" else 1)
         hidden = max(1, round((self.params - _CLASSES) / (_FEATURES + 1 + _CLASSES)))
         topology = None if self.topology == _NONE else self.topology
@@ -67,21 +75,21 @@ class Point:
 
     @property
     def series(self) -> str:
-        """What a line of the plots has in common: all but the number of ranks."""
+        """The label of this point's curve, made of all its fields except the number of ranks."""
         shown = {**asdict(self), "ranks": "", "params": f"{self.params:.3g}"}
         return " ".join(str(value) for value in shown.values() if value not in ("", _NONE, "auto"))
 
 
 Row: TypeAlias = Mapping[str, Any]
 Rows: TypeAlias = Mapping[Point, Row]
-"""What was found, by point."""
+"""The results, by point."""
 
 
 class SweepResults:
-    """A CSV file with a line for each measurement: what was asked for, machine, commit, and what was found.
+    """The sweep's CSV file, with one row of parameters, machine, commit and results per measurement.
 
-    Lines of other machines and commits stay in the file, and answer nothing here. Raises :class:`ConfigError`
-    where ``path`` is no such table, or cannot be written.
+    Rows from other machines or commits stay in the file, but :meth:`find` ignores them. Raises
+    :class:`ConfigError` if ``path`` holds a different table or cannot be written.
     """
 
     def __init__(self, path: Path) -> None:
@@ -95,13 +103,13 @@ class SweepResults:
                 raise ConfigError(f"csv: {path} is another table; give a new file")
 
     def find(self, asked: Row) -> Row | None:
-        """The newest line of this machine and commit that answers ``asked``."""
+        """Return the newest row from this machine and commit that matches ``asked``, or None."""
         key = self._line(asked).items()
         return next((row for row in reversed(self._rows) if key <= row.items()), None)
 
-    def add(self, asked: Row, found: Row) -> None:
-        """Writes the file with one more line."""
-        self._rows.append(self._line(asked, found))
+    def add(self, asked: Row, results: Row) -> None:
+        """Append a row with the parameters ``asked`` and their ``results``, and rewrite the file."""
+        self._rows.append(self._line(asked, results))
         try:
             with self._path.open("w", newline="", encoding="utf-8") as file:
                 writer = csv.DictWriter(file, list(self._rows[-1]), extrasaction="ignore")
@@ -110,43 +118,43 @@ class SweepResults:
         except OSError as error:
             raise ConfigError(f"csv: {self._path} cannot be written ({error.strerror})") from error
 
-    def _line(self, asked: Row, found: Row | None = None) -> dict[str, str]:
-        return {key: str(value) for key, value in {**asked, **self._here, **(found or {})}.items()}
+    def _line(self, asked: Row, results: Row | None = None) -> dict[str, str]:
+        return {key: str(value) for key, value in {**asked, **self._here, **(results or {})}.items()}
 
 
-def run(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """Every combination of the values that options have is a point."""
-    table = SweepResults(Path(got["csv"]))
-    more = {"rounds": got.number("rounds", 2), "accuracy": got.number("accuracy", 0)}
-    points = _points(got)
+def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Measure each combination of the options that the CSV file lacks, and yield its record."""
+    table = SweepResults(Path(opts["csv"]))
+    more = {"rounds": opts.number("rounds", 2), "accuracy": opts.number("accuracy", 0)}
+    points = _points(opts)
 
     def known() -> Rows:
-        found = {point: table.find(asdict(point) | more) for point in points}
-        return {point: row for point, row in found.items() if row is not None}
+        results = {point: table.find(asdict(point) | more) for point in points}
+        return {point: row for point, row in results.items() if row is not None}
 
     missing = {f"{point.series}, {point.ranks} ranks": point for point in points if point not in known()}
     if len(missing) < len(points):
-        say(f"{got['csv']}: {len(points) - len(missing)} of {len(points)} points are there already")
+        say(f"{opts['csv']}: {len(points) - len(missing)} of {len(points)} points are there already")
     for point in track(missing):
         with nullcontext(point.ranks) if point.link == _NONE else NetLab(point.ranks, point.link) as where:
             table.add(asdict(point) | more, run_worker(measure, asdict(point), *more.values(), where=where))
         rows = known()
         first = min((other for other in rows if other.series == point.series), key=lambda other: other.ranks)
-        row, yardstick = rows[point], f"as much from each rank as with {first.ranks}"
-        facts = {"n": int(row["n"]), "ranks": point.ranks, "bytes": round(float(row["bytes"]))}
+        row, baseline = rows[point], f"perfect scaling from {first.ranks} ranks"
+        fields = {"n": int(row["n"]), "ranks": point.ranks, "bytes": round(float(row["bytes"]))}
         seconds, perfect = float(row["seconds"]), _ideal(first, point, rows)
-        yield [Record.of(point.series, seconds, yardstick, perfect, None, **facts)]
-    if got["plot"]:
-        draw(known(), Path(got["plot"]))
+        yield [Record.of(point.series, seconds, baseline, perfect, None, **fields)]
+    if opts["plot"]:
+        draw(known(), Path(opts["plot"]))
 
 
-def _points(got: BenchmarkOptions) -> list[Point]:
-    """Every combination that can run; the others are told. Raises :class:`ConfigError` where none can."""
-    kinds = got.names("scaling", dict.fromkeys(("weak", "strong")))
-    numbers = [sorted(got.numbers(name)) for name in ("ranks", "parties", "params")]
-    words: list[list[Any]] = [got[name].split(",") for name in ("codec", "collective", "topology", "link")]
+def _points(opts: BenchmarkOptions) -> list[Point]:
+    """Return the valid combinations and report the others. Raises :class:`ConfigError` if none is valid."""
+    kinds = opts.names("scaling", dict.fromkeys(("weak", "strong")))
+    numbers = [sorted(opts.numbers(name)) for name in ("ranks", "parties", "params")]
+    words: list[list[Any]] = [opts[name].split(",") for name in ("codec", "collective", "topology", "link")]
     for link in words[-1]:
-        netns.bits_per_second(link)  # refuses what is no rate
+        netns.bits_per_second(link)  # Raises for an invalid rate.
         if link != _NONE and (reason := netns.why_not(link)):
             raise ConfigError(f"link: {reason}")
     points, refused = [], {}
@@ -158,24 +166,25 @@ def _points(got: BenchmarkOptions) -> list[Point]:
         except ConfigError as error:
             refused[point.series] = str(error)
     for series, reason in refused.items():
-        say(f"left out: {series}: {reason}")
+        say(f"skipped: {series}: {reason}")
     if not points:
         raise ConfigError("case=sweep: none of these combinations can run, see above")
     return points
 
 
 def _ideal(first: Point, point: Point, rows: Rows) -> float:
-    """Seconds of ``point`` if its ranks did as much each as those of ``first``."""
+    """Return the round time that ``point`` would have with perfect scaling from ``first``."""
     fewer = 1.0 if point.scaling == "weak" else first.ranks / point.ranks
     return float(rows[first]["seconds"]) * fewer
 
 
 def measure(fields: Row, rounds: int, accuracy: int) -> dict[str, Any]:
-    """What a :class:`Point` with these ``fields`` takes; every rank must call it.
+    """Train the :class:`Point` with these ``fields``, and return its CSV results. Every rank must call this.
 
-    Medians over the rounds after the first, and the quickest and slowest: ``bytes`` that a rank sent, on
-    average; ``memory``: bytes a parameter that a rank needed above what it had before the run; ``learned``:
-    seconds until the model had this ``accuracy``, in percent.
+    Times and ``bytes`` (the mean per rank) are medians over the rounds after the first. ``memory`` is a
+    rank's
+    extra bytes per parameter, and ``learned`` the seconds to reach ``accuracy`` per cent. Only rank 0 gets
+    them.
     """
     with worker() as (transport, folder):
         before, config = resident()["VmRSS"], make_config({**Point(**fields).config(), "rounds": rounds})
@@ -205,7 +214,7 @@ def measure(fields: Row, rounds: int, accuracy: int) -> dict[str, Any]:
 
 
 def _seconds_to(accuracy: int, session: Session) -> float:
-    """Of the rounds until the model has it, in percent, on held-out samples; NaN where it never has."""
+    """Return the training seconds until the test accuracy reaches ``accuracy`` per cent, or NaN."""
     spent = 0.0
     for _ in range(_MOST_ROUNDS):
         began = time.perf_counter()
@@ -220,14 +229,15 @@ _PANELS: Final[Mapping[str, Callable[[Rows, Point, Point], float]]] = {
     "time of a round [s]": lambda rows, _, at: float(rows[at]["seconds"]),
     "efficiency [%]": lambda rows, first, at: 100 * _ideal(first, at, rows) / float(rows[at]["seconds"]),
     "sent by a rank in a round [MB]": lambda rows, _, at: float(rows[at]["bytes"]) / 1e6,
-    "memory of a rank [B a parameter]": lambda rows, _, at: float(rows[at]["memory"]),
+    "memory of a rank [B per parameter]": lambda rows, _, at: float(rows[at]["memory"]),
     "time to the accuracy [s]": lambda rows, _, at: float(rows[at]["learned"]),
 }
 
 
 def draw(rows: Rows, path: Path) -> None:
-    """A panel for each of the above against the number of ranks, and one of the phases at the most ranks.
-    Raises :class:`ConfigError` where the file cannot be written.
+    """Plot time, efficiency, bytes and memory against the rank count, and the phases at the most ranks.
+
+    Raises :class:`ConfigError` if the file cannot be written.
     """
     from hpc_fl.report import canvas
 

@@ -1,4 +1,4 @@
-"""Weak scaling from one rank to two: twice the parties, and with every codec as long a round."""
+"""Weak scaling from one rank to two: with twice the parties, a round should take as long, for every codec."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -29,27 +29,28 @@ CODECS: Final[dict[str, dict[str, Any]]] = {
     "ternary": {"ratio": 0.01},
     "lowrank": {"rank": 4},
 }
-_WANTED: Final = 0.95
-_NAP: Final = 1e-3
+_EFFICIENCY_TARGET: Final = 0.95
+_POLL_SECONDS: Final = 1e-3
 
 
-def run(got: BenchmarkOptions) -> Iterator[list[Record]]:
-    """The yardstick is two ranks that train at the same time without any exchange, which is what the machine
-    allows; beside that, one that trains alone. All run in one job, with one thread a rank.
+def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Compare two-rank rounds with two ranks that train without an exchange, and those with a single rank.
+
+    All run in one job, with one thread per rank.
     """
-    codecs, samples = got.names("codecs", CODECS), got.number("samples")
+    codecs, samples = opts.names("codecs", CODECS), opts.number("samples")
     for _ in track({f"weak scaling, {len(codecs)} codecs": codecs}):
-        found = run_worker(measure, samples, got.number("turns"), codecs, where=2)
-        facts = {"n": found["n"], "ranks": 2}
-        apart, alone = found["alone"]
-        yield [Record.of("two ranks that train apart", apart, "one rank", alone, None, **facts)]
-        for codec, (seconds, apart) in found["together"].items():
+        results = run_worker(measure, samples, opts.number("turns"), codecs, where=2)
+        fields = {"n": results["n"], "ranks": 2}
+        independent, alone = results["alone"]
+        yield [Record.of("two ranks without an exchange", independent, "one rank", alone, None, **fields)]
+        for codec, (seconds, independent) in results["together"].items():
             name = f"{codec}: a round of 2 ranks"
-            yield [Record.of(name, seconds, "they train apart", apart, 1 / _WANTED, **facts)]
+            yield [Record.of(name, seconds, "no exchange", independent, 1 / _EFFICIENCY_TARGET, **fields)]
 
 
 def config_for(ranks: int, samples: int, codec: str) -> dict[str, Any]:
-    """A party on each rank, the CNN of ``bench round``: 1.6 million parameters."""
+    """Return settings with one party per rank and the CNN of ``bench round`` (1.6 million parameters)."""
     return synthetic_run(
         ranks, samples * ranks, 3, 32, 32, executor="loop",
         model={"name": "cnn", "channels": [32, 64], "hidden": 128},
@@ -59,26 +60,31 @@ def config_for(ranks: int, samples: int, codec: str) -> dict[str, Any]:
 
 
 def measure(samples: int, turns: int, codecs: list[str]) -> dict[str, Any]:
-    """Seconds of a round beside those of its yardstick, as the slower rank saw them."""
+    """Return (round, baseline) seconds for each codec, on the slower rank. Both ranks must call this."""
     with worker(threads=1) as (world, folder), closing(world.split(world.rank)) as solo:
         own = _session(solo, samples, codecs[0], folder / "alone")
-        alone, apart = (_timed(world, own, takes_part=takes_part) for takes_part in (world.rank == 0, True))
-        found = {}
+        alone, independent = (
+            _timed(world, own, takes_part=takes_part) for takes_part in (world.rank == 0, True)
+        )
+        results = {}
         for codec in codecs:
             together = _timed(world, _session(world, samples, codec, folder / codec), takes_part=True)
-            found[codec] = _beside(together, apart, turns)
+            results[codec] = _paired_times(together, independent, turns)
         return {
-            "alone": _beside(apart, alone, turns),
-            "together": found,
+            "alone": _paired_times(independent, alone, turns),
+            "together": results,
             "n": own.federation.model.n,
         }
 
 
-def _beside(subject: Callable[[], float], yardstick: Callable[[], float], turns: int) -> tuple[float, float]:
-    """The median of the subject's seconds, and what is to them as the median of the ratios says: those of a
-    pair are measured one right after the other, as the machine's speed changes.
+def _paired_times(
+    subject: Callable[[], float], baseline: Callable[[], float], turns: int
+) -> tuple[float, float]:
+    """Return the subject's median seconds, and the baseline's seconds implied by the median paired ratio.
+
+    Each pair is timed back to back, because the machine's speed drifts.
     """
-    pairs = [interleave(subject, yardstick, times=1, warmup=int(turn == 0)) for turn in range(turns)]
+    pairs = [interleave(subject, baseline, times=1, warmup=int(turn == 0)) for turn in range(turns)]
     seconds = median(first for first, _ in pairs)
     return seconds, seconds / median(first / second for first, second in pairs)
 
@@ -90,24 +96,22 @@ def _session(transport: Transport, samples: int, codec: str, folder: Path) -> Se
 
 
 def _timed(world: Transport, session: Session, *, takes_part: bool) -> Callable[[], float]:
-    """Seconds of a round, the longest of the ranks that take part; all begin and end together."""
+    """Return a function that times one round on the slowest participating rank, between two barriers."""
 
     def turn() -> float:
-        _meet(world)
+        _sleeping_barrier(world)
         start = time.perf_counter()
         if takes_part:
             session.federation.report(*session.federation.step(), None)
         seconds = time.perf_counter() - start if takes_part else 0.0
-        _meet(world)
+        _sleeping_barrier(world)
         return slowest(world, seconds)
 
     return turn
 
 
-def _meet(world: Transport) -> None:
-    """A barrier whose ranks sleep while they wait: one that looks all the time would take the memory's
-    and the core's speed from those that work.
-    """
+def _sleeping_barrier(world: Transport) -> None:
+    """Wait at a barrier by sleeping, since a busy wait would slow down the ranks that still work."""
     request = world.iallreduce(torch.zeros(1))
     while not request.done():
-        time.sleep(_NAP)
+        time.sleep(_POLL_SECONDS)

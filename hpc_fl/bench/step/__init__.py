@@ -1,7 +1,6 @@
-"""``hpc-fl bench step``: a step of ``hvd.DistributedOptimizer`` beside Horovod's and DDP's, in one job.
+"""``hpc-fl bench step``: a step of ``hvd.DistributedOptimizer``, compared with Horovod and DDP in one job.
 
-In this machine's shared memory, where the computing is the bottleneck, and between the hosts of a virtual
-cluster, where the network is.
+Computation is the bottleneck in shared memory, and the network is on the virtual cluster.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -22,98 +21,99 @@ from hpc_fl.telemetry.track import track
 _ALONE, _AFTERWARDS, _DDP, _POWERSGD = "no exchange", "dense afterwards", "DDP", "DDP with PowerSGD 4"
 _ENCODED: Final = ("onebit", "topk 1%")
 _FIRST_LOSS: Final = log(2048)
-"""Of the MLP, whose classes are 2,048. Losses are as good as equal where they differ by a hundredth of it."""
+"""The MLP's initial loss, with 2,048 classes. Losses within 1% of this value count as equal."""
 _ELEMENTS: Final = {"resnet18": 11_200_000, "mlp": 16_800_000, "transformer": 10_000_000, "latency": 1 << 10}
-"""Of the gradients that Horovod adds up."""
+"""The number of gradient elements that Horovod reduces, by case."""
 _Measured: TypeAlias = dict[str, dict[str, float]]
 _Where: TypeAlias = int | NetLab
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
-    got = BenchmarkOptions("step", options)
-    cases = got.names("case", _CASES)
-    if (in_lab := {"lab", "hidden"} & {*cases}) and (reason := netns.why_not(got["rate"])):
+    """Yield the records of the selected cases."""
+    opts = BenchmarkOptions("step", options)
+    cases = opts.names("case", _CASES)
+    if (in_lab := {"lab", "hidden"} & {*cases}) and (reason := netns.why_not(opts["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave out {', '.join(sorted(in_lab))}")
     for name in track({name: name for name in cases}):
-        yield _CASES[name](got, name)
+        yield _CASES[name](opts, name)
 
 
-def _measure(got: BenchmarkOptions, kind: str, where: _Where, *names: str) -> _Measured:
+def _measure(opts: BenchmarkOptions, kind: str, where: _Where, *names: str) -> _Measured:
     present = [name for name in names if name != HOROVOD or installed(name)]
     settings = best_settings(_ELEMENTS[kind], where) if HOROVOD in present else {}
-    times = got.number("times")
-    found: _Measured = run_worker(measure_all, kind, present, times, where=where, variables=dict(settings))
-    return found
+    times = opts.number("times")
+    results: _Measured = run_worker(measure_all, kind, present, times, where=where, variables=dict(settings))
+    return results
 
 
-def _beside(
-    measured: _Measured, bars: Sequence[tuple[str, str, float | None]], what: str, **facts: Any
+def _records(
+    measured: _Measured, targets: Sequence[tuple[str, str, float | None]], title: str, **fields: Any
 ) -> list[Record]:
-    """For each of ``bars`` a subject's seconds beside those of its yardstick."""
+    """Build a record for each (subject, baseline, target) whose baseline was measured."""
     return [
         Record.of(
-            f"{what}, {name}", measured[name]["seconds"], other, measured[other]["seconds"], bar, **facts
+            f"{title}, {name}", measured[name]["seconds"], other, measured[other]["seconds"], target, **fields
         )
-        for name, other, bar in bars
+        for name, other, target in targets
         if other in measured
     ]
 
 
-def _locally(got: BenchmarkOptions, kind: str) -> list[Record]:
-    """A step in shared memory."""
-    ranks = got.number("ranks", 2)
-    found = _measure(got, kind, ranks, _ALONE, "dense", HOROVOD, _DDP)
-    bars = (("dense", HOROVOD, 0.95), ("dense", _DDP, 1.0), ("dense", _ALONE, None))
-    return _beside(found, bars, f"{kind}, a step", ranks=ranks)
+def _locally(opts: BenchmarkOptions, kind: str) -> list[Record]:
+    """Time a step of model ``kind`` in shared memory."""
+    ranks = opts.number("ranks", 2)
+    results = _measure(opts, kind, ranks, _ALONE, "dense", HOROVOD, _DDP)
+    targets = (("dense", HOROVOD, 0.95), ("dense", _DDP, 1.0), ("dense", _ALONE, None))
+    return _records(results, targets, f"{kind}, a step", ranks=ranks)
 
 
-def _latency(got: BenchmarkOptions, _: str) -> list[Record]:
-    """An allreduce of 4 KB."""
-    ranks = got.number("ranks", 2)
-    found = _measure(got, "latency", ranks, "dense", HOROVOD)
-    return _beside(found, [("dense", HOROVOD, 1 / 20)], "allreduce of 4 KB", n=1 << 10, ranks=ranks)
+def _latency(opts: BenchmarkOptions, _: str) -> list[Record]:
+    """Time an allreduce of 4 KB."""
+    ranks = opts.number("ranks", 2)
+    results = _measure(opts, "latency", ranks, "dense", HOROVOD)
+    return _records(results, [("dense", HOROVOD, 1 / 20)], "allreduce of 4 KB", n=1 << 10, ranks=ranks)
 
 
-def _in_lab(got: BenchmarkOptions, _: str) -> list[Record]:
-    """A step of the MLP between hosts, and what it has learned after equal steps."""
-    hosts = got.number("hosts", 2)
-    with NetLab(hosts, got["rate"]) as lab:
-        found = _measure(got, "mlp", lab, _ALONE, "dense", *_ENCODED, HOROVOD, _DDP, _POWERSGD)
-    bars: list[tuple[str, str, float | None]] = [("dense", HOROVOD, 1.05)]
-    bars += [
-        (name, other, bar) for name in _ENCODED for other, bar in ((HOROVOD, 1 / 2.5), (_POWERSGD, 1 / 2))
+def _in_lab(opts: BenchmarkOptions, _: str) -> list[Record]:
+    """Time a step of the MLP on the virtual cluster, and compare the losses after equally many steps."""
+    hosts = opts.number("hosts", 2)
+    with NetLab(hosts, opts["rate"]) as lab:
+        results = _measure(opts, "mlp", lab, _ALONE, "dense", *_ENCODED, HOROVOD, _DDP, _POWERSGD)
+    targets: list[tuple[str, str, float | None]] = [("dense", HOROVOD, 1.05)]
+    targets += [
+        (name, other, target)
+        for name in _ENCODED
+        for other, target in ((HOROVOD, 1 / 2.5), (_POWERSGD, 1 / 2))
     ]
-    bars += [(name, _ALONE, None) for name in ("dense", *_ENCODED)]
-    what = f"mlp, {hosts} hosts, {got['rate']}, a step"
-    allowed = found[_POWERSGD]["loss"] + _FIRST_LOSS / 100
+    targets += [(name, _ALONE, None) for name in ("dense", *_ENCODED)]
+    title = f"mlp, {hosts} hosts, {opts['rate']}, a step"
+    allowed = results[_POWERSGD]["loss"] + _FIRST_LOSS / 100
     losses = [
-        Record.at_most(f"loss at the end, {name} beside {_POWERSGD}", found[name]["loss"], allowed, "nats")
+        Record.at_most(f"loss at the end, {name} against {_POWERSGD}", results[name]["loss"], allowed, "nats")
         for name in _ENCODED
     ]
-    return _beside(found, bars, what, ranks=hosts) + losses
+    return _records(results, targets, title, ranks=hosts) + losses
 
 
-def _hidden(got: BenchmarkOptions, _: str) -> list[Record]:
-    """Which share of the transformer's exchange is hidden behind its backward pass: by how much less is to be
-    done after that, beside an exchange that begins there.
-    """
-    hosts = got.number("hosts", 2)
-    with NetLab(hosts, got["rate"]) as lab:
-        found = _measure(got, "transformer of 1024 words", lab, _ALONE, "dense", _AFTERWARDS)
-    alone, dense, afterwards = (found[name]["after"] for name in (_ALONE, "dense", _AFTERWARDS))
+def _hidden(opts: BenchmarkOptions, _: str) -> list[Record]:
+    """Measure the share of the transformer's allreduce that overlaps with its backward pass."""
+    hosts = opts.number("hosts", 2)
+    with NetLab(hosts, opts["rate"]) as lab:
+        results = _measure(opts, "transformer of 1024 words", lab, _ALONE, "dense", _AFTERWARDS)
+    alone, dense, afterwards = (results[name]["after"] for name in (_ALONE, "dense", _AFTERWARDS))
     share = 100 * (afterwards - dense) / (afterwards - alone)
-    what = f"transformer, {hosts} hosts, {got['rate']}, share of the exchange hidden"
-    return [Record.at_least(what, share, 60.0, "%", ranks=hosts)]
+    title = f"transformer, {hosts} hosts, {opts['rate']}, share of the exchange hidden"
+    return [Record.at_least(title, share, 60.0, "%", ranks=hosts)]
 
 
-def _accuracy(got: BenchmarkOptions, _: str) -> list[Record]:
-    """The digits CNN after equal steps: at most half a point below dense gradients."""
-    ranks = got.number("ranks", 2)
-    found = run_worker(accuracies, got.number("steps"), got.numbers("seeds", 0), where=ranks)
-    wanted = found.pop("dense") - 0.5
+def _accuracy(opts: BenchmarkOptions, _: str) -> list[Record]:
+    """Compare each compression's accuracy on the digits with that of dense gradients, less half a point."""
+    ranks = opts.number("ranks", 2)
+    results = run_worker(accuracies, opts.number("steps"), opts.numbers("seeds", 0), where=ranks)
+    wanted = results.pop("dense") - 0.5
     return [
         Record.at_least(f"digits, {name}", reached, wanted, "%", ranks=ranks)
-        for name, reached in found.items()
+        for name, reached in results.items()
     ]
 
 

@@ -1,6 +1,4 @@
-"""What the ranks of ``hpc-fl bench step`` do: steps of one model by several optimisers, in one job; and whole
-trainings, which say what each compression costs in accuracy.
-"""
+"""The per-rank side of ``hpc-fl bench step``: timed optimiser steps, and training runs for accuracy."""
 
 import math
 import time
@@ -25,10 +23,10 @@ from hpc_fl.models import cnn, mlp, resnet18, transformer
 
 Batch: TypeAlias = tuple[Tensor, Tensor]
 Step: TypeAlias = Callable[[], tuple[float, float]]
-"""Makes a step: its loss, and the seconds that it took after the last gradient."""
+"""Takes one step, and returns its loss and the seconds that it took after the last gradient was ready."""
 Make: TypeAlias = Callable[[nn.Module, Batch], Step]
 _STEPS: Final = 2
-"""Timed steps of a subject in a row, after one that is not."""
+"""The number of consecutive timed steps of a subject, after one untimed step."""
 _SMALL: Final = 1 << 10
 _CALLS: Final = 1000
 
@@ -52,11 +50,11 @@ MODELS: Final[dict[str, Callable[[], tuple[nn.Module, Batch]]]] = {
     "transformer": _words,
     "transformer of 1024 words": partial(_words, 16),
 }
-"""With 11, 16.8 and 10 million parameters, each with a batch of synthetic samples."""
+"""Factories of (model, synthetic batch). The models have 11, 16.8 and 10 million parameters."""
 
 
 def _step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> Step:
-    last = [0.0]  # when the first layer's gradient was there, which comes last
+    last = [0.0]  # The time of the first layer's gradient, which is computed last.
 
     def note(_: Tensor) -> None:
         last[0] = time.perf_counter()
@@ -103,7 +101,7 @@ def _ddp(model: nn.Module, batch: Batch) -> Step:
 def _powersgd(model: nn.Module, batch: Batch) -> Step:
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 
-    # In one bucket: over gloo the hook's collectives of several get mixed up, and the job dies.
+    # Use one bucket: over gloo, the hook's collectives for several buckets interleave and crash the job.
     whole = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=4096)
     state = powersgd.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
     whole.register_comm_hook(state, powersgd.powerSGD_hook)
@@ -111,7 +109,7 @@ def _powersgd(model: nn.Module, batch: Batch) -> Step:
 
 
 class Found(NamedTuple):
-    """What is known of a subject."""
+    """A subject's median step time and final loss."""
 
     seconds: float
     loss: float = math.nan
@@ -120,7 +118,7 @@ class Found(NamedTuple):
 
     @classmethod
     def of(cls, timed: Sequence[tuple[float, ...]]) -> Self:
-        """Of so many steps."""
+        """Summarise the (seconds, loss, seconds after the last gradient) of several steps."""
         seconds, losses, after = zip(*timed, strict=True)
         return cls(median(seconds), losses[-1], median(after))
 
@@ -139,7 +137,7 @@ SUBJECTS: Final[dict[str, Make]] = {
 
 @contextmanager
 def _running(name: str) -> Iterator[None]:
-    """Horovod's thread, which looks for work every millisecond, runs for its own steps only."""
+    """Keep Horovod initialised only for its own steps, because its thread polls every millisecond."""
     if name != HOROVOD:
         yield
         return
@@ -151,9 +149,9 @@ def _running(name: str) -> Iterator[None]:
 
 
 def measure(transport: Transport, kind: str, names: list[str], times: int) -> dict[str, Found]:
-    """By subject what is known of its steps, as the slowest rank saw them; every rank must call it."""
+    """Time the steps of the subjects ``names`` on model ``kind``, alternately. Every rank must call this."""
     steps: dict[str, Step] = {}
-    found: dict[str, list[tuple[float, ...]]] = {name: [] for name in names}
+    results: dict[str, list[tuple[float, ...]]] = {name: [] for name in names}
     for name in names:
         torch.manual_seed(0)
         with _running(name):
@@ -164,13 +162,14 @@ def measure(transport: Transport, kind: str, names: list[str], times: int) -> di
         for name, step in steps.items():
             with _running(name):
                 step()
-                found[name] += [_timed(transport, step) for _ in range(_STEPS)]
-    return {name: Found.of(several) for name, several in found.items()}
+                results[name] += [_timed(transport, step) for _ in range(_STEPS)]
+    return {name: Found.of(several) for name, several in results.items()}
 
 
 def _timed(transport: Transport, step: Step) -> tuple[float, ...]:
-    """Seconds and loss of a step, the largest of all ranks, and its seconds after the last gradient on the
-    rank that came to it last: the others also wait for that rank.
+    """Return a step's seconds and loss (maxima over ranks), and its seconds after the last gradient.
+
+    The last value is the minimum over ranks, as the other ranks also wait for the slowest backward pass.
     """
     transport.barrier()
     start = time.perf_counter()
@@ -181,8 +180,8 @@ def _timed(transport: Transport, step: Step) -> tuple[float, ...]:
 
 
 def latency(transport: Transport, names: list[str]) -> dict[str, Found]:
-    """The median seconds of an allreduce of 4 KB, one after the other, as the OSU benchmarks time it."""
-    found = {}
+    """Return each subject's median time of back-to-back 4 KB allreduces, as the OSU benchmarks measure it."""
+    results = {}
     for name in names:
         with _running(name):
             module: Any = import_module("horovod.torch" if name == HOROVOD else "hpc_fl.horovod")
@@ -193,17 +192,17 @@ def latency(transport: Transport, names: list[str]) -> dict[str, Found]:
                 calls.append(time.perf_counter() - start)
             total = np.array([median(calls[_CALLS // 10 :])])
             transport.allreduce(total)
-            found[name] = Found(float(total[0]) / transport.size)
-    return found
+            results[name] = Found(float(total[0]) / transport.size)
+    return results
 
 
 def measure_all(kind: str, names: list[str], times: int) -> dict[str, dict[str, float]]:
-    """By subject the fields of :class:`Found`; every rank must call it."""
+    """Run :func:`measure` or :func:`latency` in a worker, and return dicts. Every rank must call this."""
     hvd.init()
     transport = runtime.start()
     with gloo_group(transport):
-        found = latency(transport, names) if kind == "latency" else measure(transport, kind, names, times)
-    return {name: one._asdict() for name, one in found.items()}
+        results = latency(transport, names) if kind == "latency" else measure(transport, kind, names, times)
+    return {name: one._asdict() for name, one in results.items()}
 
 
 _BATCH: Final = 32
@@ -219,7 +218,7 @@ COMPRESSIONS: Final[dict[str, dict[str, Any]]] = {
 
 
 def accuracy(options: dict[str, Any], steps: int, seed: int) -> float:
-    """Per cent, after ``steps`` steps of the CNN on this rank's share of them; every rank must call it."""
+    """Train the digits CNN and return its test accuracy in per cent. Every rank must call this."""
     data = digits()
     x, y = _tensors(data.train.rows(np.arange(hvd.rank(), len(data.train), hvd.size())))
     torch.manual_seed(seed)
@@ -246,7 +245,7 @@ def _tensors(rows: tuple[Any, Any]) -> tuple[Tensor, Tensor]:
 
 
 def accuracies(steps: int, seeds: list[int]) -> dict[str, float]:
-    """Of each compression, as the mean over the seeds; every rank must call it."""
+    """Return each compression's test accuracy, averaged over the seeds. Every rank must call this."""
     hvd.init()
     return {
         name: mean(accuracy(options, steps, seed) for seed in seeds) for name, options in COMPRESSIONS.items()

@@ -1,4 +1,4 @@
-"""Records and how they are told; no law here depends on how fast the machine is."""
+"""Benchmark records and their output. No test here depends on the machine's speed."""
 
 from __future__ import annotations
 
@@ -33,20 +33,22 @@ KEYS = {
     "bar",
     "holds",
 }
-"""What every record has."""
+"""The keys that every record has."""
 
 
 @pytest.mark.parametrize(
     ("seconds", "bar", "holds"), [(1.0, 0.5, True), (1.01, 0.5, False), (0.5, 0.5, True), (9.0, None, None)]
 )
-def test_a_bar_is_the_largest_ratio_that_holds(seconds: float, bar: float | None, holds: bool | None) -> None:
+def test_target_is_the_largest_ratio_that_holds(
+    seconds: float, bar: float | None, holds: bool | None
+) -> None:
     record = Record.of("case", seconds, "yardstick", 2.0, bar)
     assert record.ratio == seconds / 2.0
     assert record.holds is holds
 
 
 @pytest.mark.parametrize("value", [96.9, 97.0, 97.1])
-def test_at_least_and_at_most_are_opposites_but_at_the_bar(value: float) -> None:
+def test_at_least_and_at_most_are_opposites_except_at_the_target(value: float) -> None:
     above, below = Record.at_least("a", value, 97.0, "%"), Record.at_most("b", value, 97.0, "%")
     assert above.holds is (value >= 97.0)
     assert below.holds is (value <= 97.0)
@@ -58,7 +60,7 @@ def test_details_of_a_record_are_kept() -> None:
 
 
 @pytest.mark.parametrize(("block", "order"), [(1, "ababababab"), (3, "abaaabbbab"), (9, "abaaaabbbb")])
-def test_subject_and_yardstick_take_turns(block: int, order: str) -> None:
+def test_interleave_alternates_subject_and_baseline(block: int, order: str) -> None:
     calls: list[str] = []
 
     def timed(name: str, seconds: list[float]) -> Callable[[], float]:
@@ -88,7 +90,7 @@ def test_a_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         write_records(tmp_path / "missing" / "records.json", header("round"), [])
 
 
-def test_the_table_fits_100_columns_and_keeps_every_name(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_fits_110_columns_and_keeps_every_name(capsys: pytest.CaptureFixture[str]) -> None:
     records = [
         Record.of("lr-one-party (loop)", 0.00123, "bare mpi4py loop", 0.001, 1.3, ranks=4),
         Record.of("until first round", 8.1, "bare imports", 6.0, 1.5, ranks=4),
@@ -167,7 +169,7 @@ def test_an_interrupted_benchmark_keeps_what_was_measured(tmp_path: Path) -> Non
     assert record["case"] == "first"
 
 
-def test_runs_at_once_are_compared_with_one_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_runs_are_compared_with_a_single_run(monkeypatch: pytest.MonkeyPatch) -> None:
     from hpc_fl.bench import round as bench
 
     seconds = iter([(1.0, 2.0), (1.5, 5.0), (2.0, 4.0)])

@@ -1,4 +1,4 @@
-"""``bench collectives``: what it computes from what was measured, and all of it once at a small size."""
+"""``bench collectives``: the records that it derives from timings, and one small end-to-end run."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_the_transformer_has_exactly_so_many_parameters(n: int) -> None:
 
 
 @pytest.mark.parametrize("fastest", SETTINGS)
-def test_yardsticks_over_mpi_run_with_the_settings_that_are_best_for_them(
+def test_mpi_baselines_run_with_their_fastest_settings(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fastest: str
 ) -> None:
     ran: list[tuple[list[str], dict[str, str]]] = []
@@ -88,7 +88,7 @@ def test_yardsticks_over_mpi_run_with_the_settings_that_are_best_for_them(
     assert ran == [(["onebit", GLOO], {})]
 
 
-def test_bars_on_the_virtual_cluster() -> None:
+def test_targets_on_the_virtual_cluster() -> None:
     samples = [
         sample("dense", 1.25, 150_000_000, wire=150_300_000, off=0.002),
         sample("onebit", 0.2, 4_690_000, wire=4_900_000, off=0.04),
@@ -113,7 +113,7 @@ def test_bars_on_the_virtual_cluster() -> None:
     assert counted["onebit"].wire == 4_900_000
 
 
-def test_without_horovod_its_bars_are_not_judged(capsys: pytest.CaptureFixture[str]) -> None:
+def test_horovod_targets_are_skipped_without_horovod(capsys: pytest.CaptureFixture[str]) -> None:
     records = records_of(LAB, [sample("onebit", 0.1, 4_690_000), sample(GLOO, 1.3)], PEERS)
     absent = only(records, "onebit", f"{HOROVOD} (not installed)")
     assert absent.holds is None
@@ -125,7 +125,7 @@ def test_without_horovod_its_bars_are_not_judged(capsys: pytest.CaptureFixture[s
     json.dumps([record.ratio for record in records], allow_nan=False)
 
 
-def test_compression_pays_beside_the_fastest_dense_allreduce() -> None:
+def test_break_even_uses_the_fastest_dense_allreduce() -> None:
     samples = [
         sample("dense", 0.050, 0),  # through memory that the ranks share
         sample("dense mean", 0.060, 150_000_000),
@@ -142,7 +142,7 @@ def test_compression_pays_beside_the_fastest_dense_allreduce() -> None:
     assert "dense" not in pays
 
 
-def test_small_messages_and_short_buffers_have_bars_of_their_own() -> None:
+def test_small_messages_have_their_own_targets() -> None:
     samples = [
         sample("dense", 1e-5, 4096, n=SMALL),
         sample(HOROVOD, 1e-3, n=SMALL),
@@ -173,14 +173,12 @@ def test_runs_that_ended_are_counted(ended: int) -> None:
         ({"ranks": "1"}, "ranks: got '1'"),
     ],
 )
-def test_an_option_that_cannot_be_is_named(options: dict[str, str], named: str) -> None:
+def test_error_names_the_invalid_option(options: dict[str, str], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         next(collectives.run(options))
 
 
-def test_the_picture_and_the_table_show_every_scheme(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_plot_and_table_show_every_scheme(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     samples = [sample(name, 0.1 + i, 1000 * i + 1) for i, name in enumerate((*CASES, *PEERS))]
     records = records_of(LAB, samples, PEERS)
     draw(records, tmp_path / "plot.png")
@@ -196,7 +194,7 @@ def test_the_picture_and_the_table_show_every_scheme(
 def test_a_small_benchmark_from_end_to_end(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hpc_fl.bench.collectives.ranks.SETTINGS", {"its own choice": {}})
+    monkeypatch.setattr("hpc_fl.bench.collectives.ranks.SETTINGS", {"default": {}})
     file, plot = tmp_path / "collectives.json", tmp_path / "plot.png"
     few = ["where=local", "n=20000", "p=2", "times=1", "warmup=1", "schemes=dense,onebit"]
     run_benchmark("collectives", [*few, f"plot={plot}"], file)
@@ -212,6 +210,6 @@ def test_a_small_benchmark_from_end_to_end(
     assert "onebit, 20000 x 2, local" in capsys.readouterr().out
 
 
-def test_tuning_needs_a_world() -> None:
+def test_tune_needs_a_rank_count_or_a_launcher() -> None:
     with pytest.raises(ConfigError, match="-n"):
         tune([], None)

@@ -1,4 +1,4 @@
-"""``bench gossip``: what it computes from what was measured, and its parts once at a small size."""
+"""``bench gossip``: the records that it derives from results, and one small end-to-end run."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ def told(monkeypatch: pytest.MonkeyPatch, accuracies: dict[str, float]) -> dict[
 def test_every_case_is_a_configuration(name: str) -> None:
     config = load_config(Path(DIGITS), [f"parties={PARTIES}", *CASES[name].settings])
     assert config.parties == PARTIES
-    assert CASES[name].beside in (*CASES, "")
-    assert CASES[name].behind is None or CASES[name].beside
+    assert CASES[name].baseline in (*CASES, "")
+    assert CASES[name].margin is None or CASES[name].baseline
 
 
 @pytest.mark.parametrize(("name", "points"), [("ring", 3.0), ("exponential", 1.0)])
 @pytest.mark.parametrize("off", [-0.01, 0.01])
-def test_a_bar_is_so_many_points_below(
+def test_accuracy_target_is_a_margin_below_the_baseline(
     name: str, points: float, off: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = told(monkeypatch, {"fedavg": 0.98, name: 0.98 - points / 100 + off / 100})
@@ -80,7 +80,7 @@ def test_the_better_algorithm_is_above_plain_gossip(
     ]
 
 
-def test_a_case_runs_what_it_is_compared_with(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_case_also_trains_its_baseline(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[tuple[str, ...]] = []
 
     def run(_: Runs, seed: int, *settings: str) -> dict[str, Any]:
@@ -116,7 +116,7 @@ def test_two_ranks_of_a_ring_are_one_pair() -> None:
     assert sent(ring)(10, 1) == 0
 
 
-def test_bars_of_the_virtual_cluster() -> None:
+def test_targets_on_the_virtual_cluster() -> None:
     def sample(name: str, seconds: float, nbytes: int) -> Timing:
         return Timing(name, N, 4, 1, seconds, nbytes, nbytes, 0.0)
 
@@ -140,7 +140,7 @@ def test_bars_of_the_virtual_cluster() -> None:
 def test_short_exchanges_take_twice_as_long_at_most(seconds: float, holds: bool) -> None:
     samples = [Timing(SENDRECV, 1024, 2, 1, 1.0), *(Timing(name, 1024, 2, 1, seconds) for name in SHORT)]
     records = records_of(Place("local", None), samples, (SENDRECV,), SHORT)
-    assert [record.holds for record in records] == [holds, None]  # that which wakes a thread has no bar
+    assert [record.holds for record in records] == [holds, None]  # the asynchronous one has no target
 
 
 @pytest.mark.parametrize("name", [*LAB, *SHORT])
@@ -158,7 +158,7 @@ def test_the_ranks_find_every_scheme(name: str) -> None:
         ({"where": "digits", "seeds": "one"}, "seeds: got 'one'"),
     ],
 )
-def test_an_option_that_cannot_be_is_named(options: dict[str, str], named: str) -> None:
+def test_error_names_the_invalid_option(options: dict[str, str], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         next(gossip.run(options))
 

@@ -1,4 +1,4 @@
-"""The kernel benchmark at a small size: it measures everything, and needs little to be there."""
+"""The kernel benchmark at a small size: it covers every operation, and needs few dependencies."""
 
 import json
 import subprocess
@@ -31,15 +31,15 @@ run_benchmark("kernels", ["n=2000", "times=1", "peers=0"], Path(sys.argv[1]))
 """
 
 
-def test_every_operation_is_measured_beside_its_yardsticks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_operation_is_compared_with_its_baselines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
     records = list(chain.from_iterable(kernels.run({"n": "5000", "times": "1"})))
     assert all(r.seconds and r.yardstick_seconds and r.ratio for r in records)
     assert all(r.holds == (r.ratio <= r.bar) for r in records if r.ratio and r.bar is not None)
     without = {r.case for r in records if r.bar is None}
     assert all(case.startswith("torch.add in place") or case.endswith("portable") for case in without)
-    beside = {yardstick: [r.case for r in records if r.yardstick == yardstick] for yardstick in YARDSTICKS}
-    assert {name: len(cases) for name, cases in beside.items()} == YARDSTICKS
+    beside = {yardstick: [r.case for r in records if r.yardstick == yardstick] for yardstick in BASELINES}
+    assert {name: len(cases) for name, cases in beside.items()} == BASELINES
     one_bit = next(r for r in records if r.case == f"1-bit, gaussian, {SETS[-1]}")
     assert one_bit.bytes == round(12.125 * 5000)
     assert one_bit.bandwidth == one_bit.bytes / one_bit.seconds
@@ -47,7 +47,7 @@ def test_every_operation_is_measured_beside_its_yardsticks(monkeypatch: pytest.M
 
 
 SETS = tuple(load().sets)
-YARDSTICKS = {
+BASELINES = {
     "torch.add": 14 * len(SETS) + 4,  # 5 operations of gaussian and heavy data, 2 of ties and crowds
     "torch.add in place": 2 * len(SETS),
     "torch topk path": 4,
@@ -76,7 +76,7 @@ def test_an_unknown_device_is_refused() -> None:
 
 
 @pytest.mark.slow
-def test_it_runs_where_only_the_kernels_needs_are_met(tmp_path: Path) -> None:
+def test_benchmark_runs_with_only_the_kernels_dependencies(tmp_path: Path) -> None:
     file = tmp_path / "records.json"
     command = [sys.executable, "-c", WITHOUT_EXTRAS, str(file)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIME_LIMIT)

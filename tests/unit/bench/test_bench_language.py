@@ -1,4 +1,4 @@
-"""The benchmark of long rounds: what it compares, and what its ranks count."""
+"""``bench language``: its baseline, and the bytes and compute time that its ranks count."""
 
 from pathlib import Path
 from typing import Any
@@ -9,7 +9,7 @@ from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.language import WAYS, computing, run
 
 
-def test_each_way_stands_beside_an_exchange_after_every_step(
+def test_each_method_is_compared_with_an_exchange_after_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def trained(_: Runs, seed: int, *settings: str) -> dict[str, Any]:

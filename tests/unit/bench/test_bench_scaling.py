@@ -1,4 +1,4 @@
-"""What `hpc-fl bench scaling` makes of its options and of what was measured; nothing here measures."""
+"""``bench scaling``: its options and the records that it derives. Nothing here is timed."""
 
 import json
 from pathlib import Path
@@ -51,7 +51,7 @@ def test_configurations_of_all_cases_are_valid() -> None:
     assert set(CASES) == {"weak", "growth", "parties", "memory", "size", "sweep"}
 
 
-def test_times_that_grow_like_the_bytes_are_as_the_formula_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_growth_error_is_zero_when_time_grows_like_the_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     class Lab:
         def __init__(self, hosts: int, *_: object, **__: object) -> None:
             self.hosts = hosts
@@ -81,7 +81,7 @@ def test_times_that_grow_like_the_bytes_are_as_the_formula_says(monkeypatch: pyt
     assert records[-1].n == pytest.approx(32 * records[0].n, rel=1e-3)
 
 
-def test_a_sweep_goes_on_where_it_ended(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_sweep_resumes_from_its_csv_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     measured: list[Point] = []
 
     def worker(_: object, fields: dict[str, Any], *__: object, **___: object) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def test_a_sweep_goes_on_where_it_ended(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert len(file.read_text().splitlines()) == 3
 
 
-def test_another_commit_s_measurements_answer_nothing(tmp_path: Path) -> None:
+def test_sweep_ignores_results_of_another_commit(tmp_path: Path) -> None:
     table = SweepResults(tmp_path / "x.csv")
     table.add({"ranks": 2}, {"seconds": 1.5})
     assert SweepResults(tmp_path / "x.csv").find({"ranks": 2}) == table.find({"ranks": 2})

@@ -27,7 +27,7 @@ SMALL = {
     "telemetry": {"progress": False, "tensorboard": False, "report": False},
 }
 NEAR = 3.0
-"""Points that a codec may stay behind after so few rounds: what is kept back has not all come yet."""
+"""The percentage points that a codec may trail after so few rounds, while its residual is still unsent."""
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -60,7 +60,7 @@ def test_every_codec_learns_and_is_smaller(name: str, dense: float, tmp_path: Pa
     assert ratio < 0.6
 
 
-def test_what_is_reached_with_one_percent_is_owed_to_error_feedback(dense: float, tmp_path: Path) -> None:
+def test_topk_at_one_percent_loses_accuracy_without_error_feedback(dense: float, tmp_path: Path) -> None:
     assert trained(tmp_path / "run", CASES["topk1"][1], feedback=False)[0] < dense - NEAR
 
 

@@ -1,4 +1,4 @@
-"""The command line: what it prints and how it ends. (Runs over ranks: tests/system.)"""
+"""The output and the exit codes of the command line. Multi-rank runs are tested in tests/system."""
 
 import os
 import subprocess
@@ -35,7 +35,7 @@ def test_help_names_every_command(tmp_path: Path) -> None:
     )
 
 
-def test_it_tells_its_version(tmp_path: Path) -> None:
+def test_version_flag_prints_the_version(tmp_path: Path) -> None:
     done = hpc_fl("--version", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, f"hpc-fl {version('hpc_fl')}\n")
 
@@ -59,7 +59,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(tmp_path: Path, launch: list[str]
     assert not list(tmp_path.iterdir()), "nothing was started"
 
 
-def test_two_configurations_are_one_too_many(tmp_path: Path) -> None:
+def test_second_configuration_file_is_rejected(tmp_path: Path) -> None:
     done = hpc_fl("train", "a.yaml", "b.yaml", cwd=tmp_path)
     assert done.returncode == 2
     assert "b.yaml" in done.stderr
@@ -76,13 +76,13 @@ def test_a_dry_run_prints_configuration_and_command(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("choice", ["--no-ulfm", "comm.transport=horovod", "cohort.first=2"])
-def test_ulfm_can_be_left_out(choice: str, tmp_path: Path) -> None:
+def test_ulfm_can_be_disabled(choice: str, tmp_path: Path) -> None:
     without = hpc_fl("train", "-n", "3", "--dry-run", choice, cwd=tmp_path).stdout
     assert "mpirun -n 3" in without
     assert "--with-ft" not in without
 
 
-def test_without_n_there_is_no_ulfm_to_leave_out(tmp_path: Path) -> None:
+def test_no_ulfm_requires_n(tmp_path: Path) -> None:
     alone = hpc_fl("train", "--no-ulfm", cwd=tmp_path)
     assert alone.returncode == 2
     assert "--no-ulfm" in alone.stderr
@@ -126,7 +126,7 @@ def test_plan_shows_the_stages(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("words", [("report", "nowhere"), ("train", "--resume", "name=never-ran")])
-def test_what_is_not_there_is_named(tmp_path: Path, words: tuple[str, ...]) -> None:
+def test_error_names_the_missing_run(tmp_path: Path, words: tuple[str, ...]) -> None:
     done = hpc_fl(*words, cwd=tmp_path)
     assert done.returncode in (1, 2)
     assert len(done.stderr.splitlines()) == 1

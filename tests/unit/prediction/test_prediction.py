@@ -1,4 +1,4 @@
-"""Predicted rounds: laws of the formulas, the machine file, and what the command line refuses."""
+"""Predicted rounds: properties of the formulas, the machine file, and invalid command lines."""
 
 from __future__ import annotations
 
@@ -54,19 +54,19 @@ def test_two_levels_send_less_between_nodes_than_a_ring_of_all_ranks() -> None:
     assert levels.seconds(work_of(levels, Identity(), N)) < flat.seconds(work_of(flat, Identity(), N))
 
 
-def test_every_codec_has_a_cost_wherever_it_can_travel() -> None:
+def test_every_codec_has_a_cost_with_each_of_its_collectives() -> None:
     carriers = {carrier for spec in SPECS.values() for carrier in spec.collectives}
     assert carriers == set(WORK)
 
 
 @pytest.mark.parametrize("share", [0.001, 0.01, 0.0156, 0.1, 0.3])
-def test_indices_take_what_is_expected_of_them(share: float) -> None:
+def test_sparse_indices_take_the_predicted_bytes(share: float) -> None:
     n = 1 << 20
     chosen = np.flatnonzero(np.random.default_rng(0).random(n) < share).astype(np.int32)
     assert write_indices(chosen, n)[1].nbytes == pytest.approx(usual_bytes(len(chosen), n), rel=0.01)
 
 
-def test_the_configured_round_comes_first_and_is_the_choice_where_it_is_left_open() -> None:
+def test_first_forecast_uses_the_configured_or_automatic_codec() -> None:
     job = Workload(N, cohort=64, steps=10, flop=1e9)
     machine = ASSUMED.with_link(0.1, None)
     (first, *others) = rounds(machine, job, 64, 64)
@@ -100,7 +100,7 @@ def test_gossip_sends_what_is_predicted(topology: str, parties: int, ranks: int)
     assert next(rounds(ASSUMED, job_of(config), ranks, ranks)).nbytes == max(run_ranks(ranks, sent))
 
 
-def test_parties_agree_as_fast_on_any_number_of_ranks() -> None:
+def test_rounds_to_consensus_do_not_depend_on_the_rank_count() -> None:
     job = job_of(make_config({"parties": 6, "exchange": {"topology": "ring"}}))
     assert {next(rounds(ASSUMED, job, ranks, ranks)).agreed_after for ranks in (1, 3, 1000)} == {18}
 
@@ -111,7 +111,7 @@ def test_parties_are_divided_over_the_ranks() -> None:
     assert seconds == pytest.approx([200.0, 20.0, 0.2, 0.2])
 
 
-def test_the_largest_question_is_answered() -> None:
+def test_prediction_works_at_the_largest_rank_count() -> None:
     found = list(rounds(ASSUMED, Workload(10**9, cohort=1_000_000, steps=1, flop=1), 100_000, 12_500))
     assert len(found) == len(CANDIDATES) - 1, "low rank needs the tensors' shapes"
 
@@ -141,8 +141,8 @@ def test_ranks_measure_the_same_machine(
     monkeypatch.setattr(probe, "host_names", lambda _: list(hosts))
     monkeypatch.setattr(probe, "_TIMES", 1)
     monkeypatch.setattr(probe, "_REPEATS", 2)
-    monkeypatch.setattr(probe, "_FURTHER", ())
-    monkeypatch.setattr(probe, "_CALLED", (OneBit(),))
+    monkeypatch.setattr(probe, "_EXTRA_CODECS", ())
+    monkeypatch.setattr(probe, "_REDUCED_CODECS", (OneBit(),))
     first, *others = run_ranks(len(hosts), probe.measure_machine)
     assert all(
         (one.kernels, one.within, one.between) == (first.kernels, first.within, first.between)
@@ -190,7 +190,7 @@ def test_a_codec_that_the_machine_file_lacks_is_assumed(tmp_path: Path) -> None:
         (["exchange.topology=hierarchical"], "hierarchical"),
         (["parties=6", "exchange.topology=hypercube"], "hypercube: 6 nodes; a power of two expected"),
         (["parallel.party_ranks=2"], "divide --ranks and --parameters by 2"),
-        (["partition=vertical", "model=logistic"], "there activations travel"),
+        (["partition=vertical", "model=logistic"], "only the exchange of updates, not of activations"),
     ],
 )
 def test_bad_input_is_one_line_that_names_the_option(words: list[str], told: str) -> None:
@@ -205,7 +205,7 @@ def test_the_benchmark_refuses_points_that_say_nothing(points: str) -> None:
         list(run({"points": points}))
 
 
-def test_a_scenario_is_read_from_words() -> None:
+def test_scenario_is_parsed_from_key_value_pairs() -> None:
     scenario = scenario_of("stragglers=0.1, gossip=true, rounds=3")
     assert (scenario.stragglers, scenario.gossip, scenario.rounds) == (0.1, True, 3)
     assert scenario_of("none") == scenario_of("")
@@ -224,7 +224,7 @@ def clock(text: str) -> float:
 @pytest.mark.parametrize(
     ("run", "reported", "factor"), [("INTELLECT-1", 498.0, 2.0), ("SparseLoCo", 70.0, 1.5)]
 )
-def test_what_the_field_has_reported_is_expected_here(run: str, reported: float, factor: float) -> None:
+def test_predictions_match_published_runs(run: str, reported: float, factor: float) -> None:
     """By the command lines of docs/scaling.md, which also say what was assumed."""
     page = (ROOT / "docs" / "scaling.md").read_text().replace("\\\n", "")
     (line,) = re.findall(rf"^hpc-fl predict (.*# {run})$", page, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Laws of the simulated run: the formula where nothing goes wrong, and nothing that goes wrong helps."""
+"""The simulation equals the formula without disturbances, and no disturbance makes a run faster."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_same_seed_gives_the_same_run(gossip: bool) -> None:
 
 
 @GOSSIP
-def test_the_living_go_on(gossip: bool) -> None:
+def test_surviving_ranks_continue_after_failures(gossip: bool) -> None:
     outcome = simulate(Scenario(lifetime=100, gossip=gossip), ROUND, 32)
     assert 0 < outcome.dead < 32
     assert len(outcome.ends) == 10
