@@ -1,13 +1,22 @@
-"""The updates of all parties -> their weighted mean on every rank; or their own buffers, mixed."""
+"""Exchanges, which aggregate the parties' updates on every rank, or mix their models by gossip."""
 
-from hpc_fl.exchange.dense import DenseExchange as DenseExchange
-from hpc_fl.exchange.exchange import Exchange as Exchange
-from hpc_fl.exchange.exchange import ExchangeResult as ExchangeResult
-from hpc_fl.exchange.exchange import Updates as Updates
-from hpc_fl.exchange.gossip import GossipExchange as GossipExchange
-from hpc_fl.exchange.payloads import Encoder as Encoder
-from hpc_fl.exchange.payloads import PayloadExchange as PayloadExchange
-from hpc_fl.exchange.payloads import Plain as Plain
-from hpc_fl.exchange.reduced import ReducedExchange as ReducedExchange
-from hpc_fl.exchange.transform import Transform as Transform
-from hpc_fl.exchange.transform import Transforms as Transforms
+from hpc_fl.exchange.dense import DenseExchange
+from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
+from hpc_fl.exchange.gossip import GossipExchange
+from hpc_fl.exchange.payloads import Encoder, PayloadExchange, Plain
+from hpc_fl.exchange.reduced import ReducedExchange
+from hpc_fl.exchange.transform import Transform, Transforms
+
+__all__ = [
+    "DenseExchange",
+    "Encoder",
+    "Exchange",
+    "ExchangeResult",
+    "GossipExchange",
+    "PayloadExchange",
+    "Plain",
+    "ReducedExchange",
+    "Transform",
+    "Transforms",
+    "Updates",
+]

@@ -68,12 +68,12 @@ class Activations:
         self._send(own, [self.judge], number)
         return None
 
-    def hand_back(self, slopes: Tensor, number: int) -> Tensor:
+    def hand_back(self, gradients: Tensor, number: int) -> Tensor:
         """Return the label owner's gradients (b, width) on every rank. Other ranks pass only the shape."""
         if self.transport.rank == self.judge:
-            self._send(slopes, self.others, number)
-            return slopes
-        return self._received(slopes, [self.judge])[0]
+            self._send(gradients, self.others, number)
+            return gradients
+        return self._received(gradients, [self.judge])[0]
 
     def _send(self, rows: Tensor, ranks: Sequence[int], number: int) -> None:
         flat = rows.detach().contiguous().view(-1).cpu()

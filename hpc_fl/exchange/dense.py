@@ -1,12 +1,12 @@
-"""Float32 as it is, added up by an allreduce.
+"""The exchange that sums uncompressed float32 updates with an allreduce.
 
 ::
 
     outbox  [ buffer 1 | buffer 2 | ... | tail ]    one float32 buffer, one message
 
-Each party's buffers are added to the outbox times the party's share of the weight; the sum over ranks is the
-mean, scaled up where parties were left out. The tail carries what every rank must know at the same moment:
-the weight that entered, the training loss, how many parties were left out, whether to stop.
+Each party's buffers are added to the outbox, times the party's share of the weight. The sum over the ranks is
+the mean, which is rescaled if parties were excluded. The tail carries the numbers that every rank needs at
+the same time: the total weight, the training loss, the counts of parties, and the request to stop.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ from hpc_fl.exchange.outbox import Outbox, names_everywhere
 from hpc_fl.multidevice import DeviceLayout
 
 _TAIL: Final = 5
-"""Weight, weighted loss, parties, parties left out, stop."""
+"""The numbers in the tail: weight, weighted loss, contributing parties, excluded parties and stop."""
 
 
 @dataclass(eq=False)
 class DenseExchange(Exchange):
-    """The mean of the buffers, summed by ``collective``; see :class:`Exchange`.
+    """Computes the weighted mean with a dense allreduce. See :class:`Exchange` for further arguments.
 
-    A rank adds its parties up before it sends, so the bytes do not depend on how many it has.
+    A rank sums its parties before it sends, so the bytes do not depend on how many parties it hosts.
+
+    Args:
+        collective: The allreduce.
     """
 
     collective: Collective
@@ -52,7 +55,7 @@ class DenseExchange(Exchange):
 
     @property
     def length(self) -> int:
-        """Elements of the message."""
+        """The number of elements in the message, including its tail."""
         return self._message.numel()
 
     def _open(self, round_: int, total: float) -> None:
@@ -61,15 +64,15 @@ class DenseExchange(Exchange):
     def _add(self, updates: Updates) -> None:
         self.left_out += self._outbox.add(updates)
 
-    def _travel(self, stop: bool) -> None:
-        self._close(stop)
+    def _communicate(self, stop: bool) -> None:
+        self._write_tail(stop)
         self.collective.allreduce(self._message)
 
     def _start(self, stop: bool) -> Sequence[Handle]:
-        self._close(stop)
+        self._write_tail(stop)
         return [self.collective.start(self._message)]
 
-    def _close(self, stop: bool) -> None:
+    def _write_tail(self, stop: bool) -> None:
         tail = np.array([*self._outbox.sums, len(self.left_out), stop], dtype=np.float32)
         self._tail.copy_(torch.from_numpy(tail))
 

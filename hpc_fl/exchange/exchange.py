@@ -175,7 +175,7 @@ class Exchange(ABC):
         """
         self._gather(updates, round_, total)
         with self.spans("communicate"):
-            self._travel(stop)
+            self._communicate(stop)
         return self._finish()
 
     def start(
@@ -222,23 +222,23 @@ class Exchange(ABC):
 
     def _finish(self) -> ExchangeResult:
         with self.spans("decode"):
-            mixed = self._result()
-            ended = self._ended(mixed.left_out)
-            alone = not mixed.weight > 0 and not mixed.refused and self.transforms.always
-            mixed = replace(mixed, counted=() if mixed.refused else ended.counted, noise_only=alone)
-            untransformed = {name: mixed.buffers[name].clone() for name in self.tracked}
-            if mixed.changes:
+            result = self._result()
+            ended = self._ended(result.left_out)
+            noise_only = not result.weight > 0 and not result.refused and self.transforms.always
+            result = replace(result, counted=() if result.refused else ended.counted, noise_only=noise_only)
+            untransformed = {name: result.buffers[name].clone() for name in self.tracked}
+            if result.changes:
                 self.transforms.serve(ended)
-                self.transforms.aggregate(mixed.buffers)
+                self.transforms.aggregate(result.buffers)
             if self.tracked:
-                mixed = replace(mixed, deliveries=self._deliveries(mixed, untransformed))
-        return mixed
+                result = replace(result, deliveries=self._deliveries(result, untransformed))
+        return result
 
-    def _deliveries(self, mixed: ExchangeResult, untransformed: Mapping[str, Tensor]) -> dict[int, Delivery]:
+    def _deliveries(self, result: ExchangeResult, untransformed: Mapping[str, Tensor]) -> dict[int, Delivery]:
         """Complete the applied rows by the transforms of the aggregate and by what residuals will deliver."""
         for name, aggregate in untransformed.items():
-            self._tracker.adjust(name, mixed.counted, mixed.buffers[name] - aggregate)
-        deliveries, feedback = self._tracker.take(mixed.counted), self._feedback_state()
+            self._tracker.adjust(name, result.counted, result.buffers[name] - aggregate)
+        deliveries, feedback = self._tracker.take(result.counted), self._feedback_state()
         before, self._state_before = self._state_before, {}
         for party, delivery in deliveries.items():
             for name, residual in self._residuals(feedback.get(party, {})).items():
@@ -271,7 +271,7 @@ class Exchange(ABC):
     def _add(self, updates: Updates) -> None:
         """Add these parties to the outgoing message, or list them in ``left_out``."""
 
-    def _travel(self, stop: bool) -> None:
+    def _communicate(self, stop: bool) -> None:
         """Communicate and wait."""
         for handle in self._start(stop):
             handle.wait()

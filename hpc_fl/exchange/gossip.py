@@ -1,4 +1,4 @@
-"""The parties' own buffers, each mixed with those of the party's neighbours."""
+"""The exchange of a gossip run, which mixes each party's buffers with those of its neighbours."""
 
 from __future__ import annotations
 
@@ -19,26 +19,32 @@ from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Schedule
 
 Present = frozenset[int] | None
-"""The parties that take part in a round; None: all."""
+"""The parties that take part in a round, or None for all."""
 
 
 @dataclass(frozen=True)
 class Mixing:
-    """A round's mixing under way."""
+    """A gossip step that is in flight."""
 
     handles: Sequence[MixingHandle]
 
     def wait(self) -> tuple[int, ...]:
-        """Returns when all buffers are mixed: the parties hosted here that were left out of some."""
+        """Wait until all buffers are mixed. Return the hosted parties that were excluded as not finite."""
         return tuple(sorted({party for handle in self.handles for party in handle.wait()}))
 
 
 @dataclass(eq=False)
 class GossipExchange:
-    """Mixes buffers by the matrices of ``schedule``, whose nodes are the parties; ``mixers``: by the name of
-    a buffer, what carries it; ``elements``: of all buffers of one party. Every rank must make the same calls.
+    """Averages each party's buffers with its neighbours' buffers. Every rank must make the same calls.
 
-    Absent parties keep their buffers; the weights of those present are those of the graph without them.
+    Absent parties keep their buffers, and the others mix by the weights of the graph without them.
+
+    Args:
+        transport: The ranks that take part.
+        schedule: The mixing matrix of each round. Its nodes are the parties.
+        mixers: The mixer of each buffer, by name.
+        ledger: Counts the bytes that are sent.
+        elements: The total length of one party's buffers.
     """
 
     transport: Transport
@@ -49,21 +55,35 @@ class GossipExchange:
     elements: int
 
     def mix(self, rows: Mapping[str, Tensor], round_: int, present: Present = None) -> tuple[int, ...]:
-        """Mixes ``rows``, (B, length) by name for the parties hosted here, in place, and waits. Those of them
-        that were left out, as not finite.
+        """Run one gossip step in place, and wait for it.
+
+        Args:
+            rows: The buffers (B, length) of the hosted parties, by name.
+            round_: The round, which selects the mixing matrix.
+            present: The parties that take part, or None for all.
+
+        Returns:
+            The hosted parties that were excluded because a buffer was not finite.
         """
         matrix = self.schedule.matrix(round_, present)
         left = [self.mixers[name].mix(of, matrix, round_) for name, of in rows.items()]
         return tuple(sorted({party for parties in left for party in parties}))
 
     def start(self, rows: Mapping[str, Tensor], round_: int, present: Present = None) -> Mixing:
-        """Like :meth:`mix` without waiting; ``rows`` are not to be touched before ``wait()``."""
+        """Start :meth:`mix` without waiting. Do not touch ``rows`` until ``wait()`` has returned."""
         matrix = self.schedule.matrix(round_, present)
         return Mixing([self.mixers[name].start(of, matrix, round_) for name, of in rows.items()])
 
     def report(self, sums: NDArray[np.float64], left_out: Sequence[int], stop: bool) -> ExchangeResult:
-        """How the round went for all parties, the same on every rank; no buffers. ``sums``: of the parties
-        hosted here that entered, the number, their losses, and the number again.
+        """Combine the ranks' statistics of a round. Every rank must call this.
+
+        Args:
+            sums: For the hosted parties that contributed: their weight, their summed loss and their number.
+            left_out: The hosted parties that were excluded.
+            stop: Whether this rank asks all ranks to stop.
+
+        Returns:
+            A result without buffers, which is identical on every rank.
         """
         facts = share_facts(self.transport, self.ledger, sums, len(left_out), stop)
         weight, loss, parties = facts.sums.sum(0).tolist()
@@ -78,27 +98,28 @@ class GossipExchange:
         )
 
     def agree(self, values: Mapping[str, Tensor]) -> None:
-        """By name, what that buffer of all parties is now, (length,), the same bits on every rank. Every rank
-        must call it.
+        """Tell the mixers that all parties now hold these buffers (length,). Every rank must call this.
+
+        The values must be bitwise identical on every rank.
         """
         for name, tensor in values.items():
             self.mixers[name].agree(tensor)
 
     def close(self) -> None:
-        """Ends the threads and frees the transports of the mixers (collective)."""
+        """End the mixers' threads and free their transports. Every rank must call this."""
         for mixer in self.mixers.values():
             mixer.close()
 
     def reset(self) -> None:
-        """Forgets what the mixers kept of neighbours, when parties are gone for good (collective)."""
+        """Drop the mixers' state about neighbours after parties have left. Every rank must call this."""
         for mixer in self.mixers.values():
             mixer.reset()
 
     def state(self) -> PartyStates:
-        """What the mixers keep for the parties hosted here, for a checkpoint."""
+        """Return the mixers' state for each hosted party, for a checkpoint."""
         return flatten_party_states({name: mixer.state() for name, mixer in self.mixers.items()})
 
     def restore(self, state: PartyStates) -> None:
-        """The inverse of :meth:`state`, with the parties hosted here now."""
+        """Load a result of :meth:`state`, with the parties that this rank hosts now."""
         for name, mixer in self.mixers.items():
             mixer.restore(party_substates(state, name))

@@ -1,12 +1,12 @@
-"""The message of one rank to all others in a round in which payloads travel.
+"""The wire format of the message in which a rank sends its parties' payloads to all other ranks.
 
 ::
 
-    head      a payload that stands for no buffer; meta: round, buffers, stop; parts: the parties' ids i64,
-              those of the absent ones (left out) i64, each party's weight and loss f32
-    payloads  of each party in that order, one for each buffer
+    head      a payload without a buffer. Its meta: round, number of buffers, stop. Its parts: the ids of the
+              parties (int64), the ids of excluded parties (int64), each party's weight and loss (float32)
+    payloads  for each party in that order, one payload per buffer
 
-All begin at multiples of 8 bytes, as their parts are to lie aligned, and have checksums of their own.
+Each payload starts at a multiple of 8 bytes, so that its parts are aligned, and has its own checksum.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from hpc_fl.compression.reading import parts_of, require, require_id
 from hpc_fl.errors import WireError
 
 _HEAD: Final = 255
-"""What a head has in place of a codec's id."""
+"""The codec id that marks a message's head."""
 
 
 @dataclass(frozen=True)
 class Contribution:
-    """One party's part of the mean: a payload for each travelling buffer."""
+    """One party's weight, loss and encoded update, with one payload per buffer."""
 
     party_id: int
     weight: float
@@ -39,7 +39,7 @@ class Contribution:
 
 @dataclass
 class Outgoing:
-    """The message of this rank, put together party by party; payloads are copied when they are added."""
+    """This rank's message, which is built party by party. Payloads are copied when they are added."""
 
     round_: int
     buffers: int
@@ -50,7 +50,7 @@ class Outgoing:
     _body: bytearray = field(default_factory=bytearray)
 
     def add(self, contribution: Contribution) -> None:
-        """Appends a party. Raises :class:`WireError` for a payload that the wire format cannot hold."""
+        """Append a party's contribution, or raise :class:`WireError` if the format cannot hold a payload."""
         encoded = [payload.tobytes() for payload in contribution.payloads]
         self._ids.append(contribution.party_id)
         self._numbers += contribution.weight, contribution.loss
@@ -60,7 +60,7 @@ class Outgoing:
         self.payload_bytes += sum(payload.nbytes for payload in contribution.payloads)
 
     def pack(self, stop: bool) -> bytes:
-        """The message; ``stop``: whether this rank asks all to stop."""
+        """Return the message as bytes. ``stop`` says whether this rank asks all ranks to stop."""
         ids, left_out = np.array(self._ids, np.int64), np.array(self.left_out, np.int64)
         parts = ids, left_out, np.array(self._numbers, np.float32)
         head = Payload(_HEAD, len(ids), parts, (self.round_, self.buffers, stop)).tobytes()
@@ -69,7 +69,7 @@ class Outgoing:
 
 @dataclass(frozen=True)
 class Incoming:
-    """A message as it arrived; the payloads are views of its memory."""
+    """A received message. Its payloads are views of the received bytes."""
 
     stop: bool
     contributions: Sequence[Contribution]
@@ -77,12 +77,18 @@ class Incoming:
 
     @classmethod
     def unpack(cls, data: NDArray[np.uint8], round_: int, buffers: int) -> Incoming:
-        """The inverse of :meth:`Outgoing.pack`.
+        """Parse and validate the bytes of :meth:`Outgoing.pack`.
 
-        Raises :class:`WireError` for anything that it did not make, or made for another round or for another
-        number of buffers; a payload that cannot be read is named with its party.
+        Args:
+            data: The received bytes.
+            round_: The expected round.
+            buffers: The expected number of buffers per party.
+
+        Raises:
+            WireError: If the message is malformed, or has another round or number of buffers. The error names
+                the party whose payload cannot be read.
         """
-        head, body = _first(data.data.toreadonly())
+        head, body = _split_first_payload(data.data.toreadonly())
         require_id(head, _HEAD, "the head of a message")
         require(len(head.meta) == 3, head, "round, buffers and stop expected as meta")
         its_round, its_buffers, stop = head.meta
@@ -100,7 +106,7 @@ class Incoming:
             payloads = []
             for _ in range(buffers):
                 try:
-                    payload, body = _first(body)
+                    payload, body = _split_first_payload(body)
                 except WireError as error:
                     raise WireError(f"party {party_id}: {error}") from error
                 payloads.append(payload)
@@ -110,8 +116,8 @@ class Incoming:
         return cls(bool(stop), found, left_out)
 
 
-def _first(data: memoryview) -> tuple[Payload, memoryview]:
-    """The payload at the beginning, and what follows behind the zeros."""
+def _split_first_payload(data: memoryview) -> tuple[Payload, memoryview]:
+    """Split off the first payload, and return it with the bytes that follow its padding."""
     end = size_at_head(data)
     payload, start = Payload.frombytes(data[:end]), end + -end % 8
     if data[end:start] != bytes(start - end):

@@ -1,4 +1,4 @@
-"""What the parties of a rank bring together before anything travels, and what all ranks learn of it."""
+"""Sums the updates of a rank's parties before they are sent, and shares a round's totals among the ranks."""
 
 from __future__ import annotations
 
@@ -20,11 +20,18 @@ from hpc_fl.telemetry.ledger import Ledger
 
 
 class Outbox:
-    """The weighted sum of this rank's parties, in ``buffers`` (n,) by name, which it overwrites.
+    """Accumulates the weighted sum of this rank's parties.
 
-    ``sums``: weight, weighted loss and number of those that entered; weights are divided by the expected
-    ``total`` before, so that the sum over all ranks is the mean, and large but finite updates cannot overflow
-    it. ``parties``: the ids of those that entered.
+    Weights are divided by the expected total first. The sum over all ranks is then the mean, and large but
+    finite updates cannot overflow it.
+
+    Args:
+        buffers: The buffers (n,) by name that hold the sum. They are overwritten.
+
+    Attributes:
+        total: The expected total weight.
+        sums: The weight, the weighted loss and the number of the parties that were added.
+        parties: The ids of the parties that were added.
     """
 
     def __init__(self, buffers: Mapping[str, Tensor]) -> None:
@@ -32,7 +39,7 @@ class Outbox:
         self.open(1.0)
 
     def open(self, total: float) -> None:
-        """Empties it; ``total``: the sum of the weights of all parties expected on all ranks."""
+        """Reset the sum to zero. ``total`` is the summed weight of the parties expected on all ranks."""
         self.total = total if total > 0 else 1.0
         self.sums = np.zeros(3)
         self.parties: list[int] = []
@@ -67,7 +74,7 @@ class Outbox:
         return left_out
 
     def rescale(self, before: float, after: float) -> None:
-        """Multiplies the buffers by before / after, where some weight is left and parties were left out."""
+        """Multiply the buffers by ``before / after``, a ratio of total weights, unless ``after`` is 0."""
         if 0 < after != before:
             for buffer in self.buffers.values():
                 buffer.mul_(before / after)
@@ -79,8 +86,9 @@ def all_finite(losses: Tensor, buffers: Mapping[str, Tensor]) -> bool:
 
 
 def finite_rows(rows: Tensor) -> Tensor:
-    """Which rows of (B, n) hold neither NaN nor infinity; (B,) bool. Only those whose sum is not finite, as
-    it may be an overflow, are looked at element by element.
+    """Return a boolean mask (B,) of the rows of (B, n) that hold neither NaN nor infinity.
+
+    Only rows whose sum is not finite, which may be an overflow, are checked element by element.
     """
     finite = rows.sum(1).isfinite()
     for row in (~finite).nonzero().flatten().tolist():
@@ -90,9 +98,12 @@ def finite_rows(rows: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class RoundTotals:
-    """What every rank knows of a round. ``sums`` (P, 3): by rank, the weight, the weighted loss and the
-    number of the parties that entered; ``left_out``: whether some party did not; ``stop``: whether some
-    rank asks all to stop.
+    """The totals of a round, which are identical on every rank.
+
+    Attributes:
+        sums: For each rank, the weight, the weighted loss and the number of its contributing parties (P, 3).
+        left_out: Whether any party was excluded.
+        stop: Whether any rank asks to stop.
     """
 
     sums: NDArray[np.float64]
@@ -103,7 +114,15 @@ class RoundTotals:
 def share_facts(
     transport: Transport, ledger: Ledger, sums: NDArray[np.float64], left_out: int, stop: bool
 ) -> RoundTotals:
-    """The facts of all ranks, given this one's. Every rank must call it."""
+    """Gather every rank's totals of a round. Every rank must call this.
+
+    Args:
+        transport: The ranks that take part.
+        ledger: Counts the bytes that are sent.
+        sums: The weight, the weighted loss and the number of this rank's contributing parties.
+        left_out: The number of this rank's excluded parties.
+        stop: Whether this rank asks all ranks to stop.
+    """
     mine = np.array([*sums, left_out, float(stop)])
     table = np.zeros((transport.size, len(mine)))
     transport.allgather(mine, table)
@@ -112,5 +131,5 @@ def share_facts(
 
 
 def names_everywhere(transport: Transport, names: Sequence[int]) -> tuple[int, ...]:
-    """The party ids that all ranks name, ascending (collective)."""
+    """Gather party ids from all ranks, and return them in ascending order. Every rank must call this."""
     return tuple(sorted(party for theirs in allgather_json(transport, list(names)) for party in theirs))

@@ -31,22 +31,24 @@ from hpc_fl.training.context import Round, with_round
 
 
 class Plain:
-    """An encoder without error feedback."""
+    """Encodes updates with ``codec``, without error feedback. Its methods are those of ``ErrorFeedback``."""
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
 
     def encode(self, party_id: int, round_: int, x: Tensor) -> Payload:
+        """Encode a party's update ``x`` with the codec's random stream for that party and round."""
         return self.codec.at(round_, party_id).encode(x)
 
     def take_back(self) -> None:
-        pass
+        """Do nothing, because there is no residual to roll back."""
 
     def state(self) -> PartyStates:
+        """Return no state."""
         return {}
 
     def restore(self, state: PartyStates) -> None:
-        pass
+        """Do nothing, because there is no state."""
 
 
 Encoder = ErrorFeedback | Plain
@@ -120,9 +122,9 @@ class PayloadExchange(Exchange):
     def _result(self) -> ExchangeResult:
         messages = [self._unpack(rank, data) for rank, data in enumerate(self._gathering.messages)]
         self._gathering = Gathering((), ())  # The messages are freed when this returns.
-        came = [(rank, one) for rank, message in enumerate(messages) for one in message.contributions]
-        came.sort(key=lambda pair: pair[1].party_id)
-        weight = sum(one.weight for _, one in came)
+        received = [(rank, one) for rank, message in enumerate(messages) for one in message.contributions]
+        received.sort(key=lambda pair: pair[1].party_id)
+        weight = sum(one.weight for _, one in received)
         left_out = tuple(sorted(party for message in messages for party in message.left_out))
         if self.aggregator is not None:
             self._context = self._ended(left_out)
@@ -130,32 +132,32 @@ class PayloadExchange(Exchange):
         for place, (name, buffer) in enumerate(self._buffers.items()):
             buffer.zero_()
             if weight > 0:
-                self._aggregate(came, place, name, weight)
+                self._aggregate(received, place, name, weight)
         return ExchangeResult(
             buffers=self._buffers,
             weight=weight,
-            loss=sum(one.weight * one.loss for _, one in came) / weight if weight > 0 else float("nan"),
-            parties=len(came),
+            loss=sum(one.weight * one.loss for _, one in received) / weight if weight > 0 else float("nan"),
+            parties=len(received),
             left_out=left_out,
             stop=any(message.stop for message in messages),
-            payload_bytes=sum(payload.nbytes for _, one in came for payload in one.payloads),
-            plain_bytes=len(came) * sum(buffer.nbytes for buffer in self._buffers.values()),
+            payload_bytes=sum(payload.nbytes for _, one in received for payload in one.payloads),
+            plain_bytes=len(received) * sum(buffer.nbytes for buffer in self._buffers.values()),
             dense_bytes=dense_bytes(sum(map(len, self._buffers.values())), self.transport.size),
         )
 
     def _aggregate(
-        self, came: Sequence[tuple[int, Contribution]], place: int, name: str, weight: float
+        self, received: Sequence[tuple[int, Contribution]], place: int, name: str, weight: float
     ) -> None:
         """Aggregate the ``place``-th payload of every party into the buffer ``name``."""
         buffer = self._buffers[name]
-        weighted = [(rank, one) for rank, one in came if one.weight > 0]
+        weighted = [(rank, one) for rank, one in received if one.weight > 0]
         parties = [one.party_id for _, one in weighted]
         if name == STATISTICS and self.statistics is not None:
             assert self._context.agreed is not None
             current = self._context.agreed[-len(buffer) :]
             buffer.copy_(self.statistics(self._rows(weighted, place, name), parties, current))
         elif name == STATISTICS or self.aggregator is None:
-            for rank, one in came:
+            for rank, one in received:
                 self._decode(rank, one, place, name, one.weight / weight, buffer)
                 if name in self.tracked and rank == self.transport.rank:
                     self._tracker.record(name, one.party_id, self._rows([(rank, one)], place, name)[0])
@@ -169,10 +171,10 @@ class PayloadExchange(Exchange):
                 applied = attribute(self.aggregator, rows, weights, buffer, self._spreads[name])
                 self._record_applied(name, parties, applied)
 
-    def _rows(self, came: Sequence[tuple[int, Contribution]], place: int, name: str) -> Tensor:
+    def _rows(self, received: Sequence[tuple[int, Contribution]], place: int, name: str) -> Tensor:
         """Decode the ``place``-th payload of each contribution into a row."""
-        rows = self.layouts[name].zeros(len(came))
-        for row, (rank, one) in zip(rows, came, strict=True):
+        rows = self.layouts[name].zeros(len(received))
+        for row, (rank, one) in zip(rows, received, strict=True):
             self._decode(rank, one, place, name, 1.0, row)
         return rows
 

@@ -1,4 +1,4 @@
-"""Elements that a party has not sent stay in a model of its own."""
+"""Sparse updates whose unsent elements stay in each party's local model."""
 
 from __future__ import annotations
 
@@ -16,19 +16,23 @@ from hpc_fl.state import PartyStates
 
 
 class PersonalSparsifier(Plain):
-    """Each party has a whole model of its own. Of how that differs from the agreed one after its local work,
-    the party sends the elements that ``codec`` chooses. There it takes what is agreed then, and goes on with
-    its own values elsewhere: what it did not send may grow until it is chosen.
+    """An encoder under which each party keeps a personalised model, and shares only selected elements of it.
 
-    ``agreed`` (n,): the values of all, and ``parties``: where models are kept, with the elements ``taken``;
-    set by whoever runs the rounds.
+    After local training, a party sends the elements that ``codec`` selects from its difference to the global
+    model. It then adopts the global values of those elements, and keeps its own values elsewhere, where the
+    difference can grow until it is selected.
+
+    Attributes:
+        agreed: The global model (n,), set by :meth:`bind`.
+        parties: Each party's ``model`` and the mask ``taken`` of the elements that it sent, set by
+            :meth:`bind`.
     """
 
     agreed: Tensor
     parties: PartyStates
 
     def bind(self, params: Tensor, parties: PartyStates) -> bool:
-        """Receive the global model and the parties' state. Return whether parties are evaluated on theirs."""
+        """Store the global model and the parties' state. Return whether the models are personalised."""
         self.agreed, self.parties = params, parties
         return type(self) is PersonalSparsifier
 
@@ -55,17 +59,19 @@ class PersonalSparsifier(Plain):
         return payload
 
     def arrived(self, update: Tensor) -> None:
-        """Sees the mean ``update`` of a round (n,), 0 where nobody sent anything, before it is applied."""
+        """Receive a round's mean update (n,) before it is applied. It is 0 where no party sent a value."""
 
     def take(self, parties: Sequence[int]) -> None:
-        """After a round, gives these parties what is agreed now, where it matters to them."""
+        """Copy the new global values of the elements that these parties sent into their own models."""
         for party, model in zip(parties, self.start(parties), strict=True):
             self.parties[party]["model"] = model
 
 
 class LocalResidualSparsifier(PersonalSparsifier):
-    """As above, but a party takes what is agreed wherever some party has sent it. So all models stay near to
-    the agreed one, which is what the rounds are for.
+    """An encoder under which a party adds its unsent residual to the global model before it trains.
+
+    A residual is dropped wherever any party has sent an element, so the local models stay close to the global
+    model, which is the result of the run.
     """
 
     def start(self, parties: Sequence[int]) -> list[Tensor]:
@@ -87,4 +93,4 @@ class LocalResidualSparsifier(PersonalSparsifier):
             own["unsent"] = place_like(own["unsent"], update).masked_fill_(update != 0, 0)
 
     def take(self, parties: Sequence[int]) -> None:
-        """Nothing: what is agreed is not kept by party."""
+        """Do nothing, because parties store only residuals and no copy of the global model."""

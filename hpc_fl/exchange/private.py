@@ -103,7 +103,7 @@ class NoisySumExchange(SumExchange):
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
         votes = [] if self._adaptive is None else [torch.zeros(())]
         self._sum = self._mechanism.sum_like([*self._buffers.values(), *votes])
-        self._came, self._loss, self._in_shares = 0, 0.0, False
+        self._contributors, self._loss, self._in_shares = 0, 0.0, False
         for name in self._sparse:
             self._choose_indices(round_, name, self.sum_integers)
 
@@ -125,17 +125,17 @@ class NoisySumExchange(SumExchange):
         finite = self._sum.add(rows).isfinite().cpu().numpy()
         self.left_out += [party for party, valid in zip(updates.party_ids, finite, strict=True) if not valid]
         counted = finite & (updates.weights > 0)
-        self._came += int(counted.sum())
+        self._contributors += int(counted.sum())
         self._loss += float(updates.losses.cpu().numpy()[counted].sum())
 
-    def _travel(self, stop: bool) -> None:
+    def _communicate(self, stop: bool) -> None:
         mechanism = self._mechanism
-        mine = np.array([self._came, self._loss if self.secure is None else 0.0, 0.0], np.float64)
+        mine = np.array([self._contributors, self._loss if self.secure is None else 0.0, 0.0], np.float64)
         self._facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop)
         if self.transport.rank == 0:
             mechanism.record.add(mechanism.event)
-        came, loss, _ = self._facts.sums.sum(0).tolist()
-        self._came = round(came)
+        contributors, loss, _ = self._facts.sums.sum(0).tolist()
+        self._contributors = round(contributors)
         if self.secure is None:
             self._loss, integers = loss, self._in_the_clear(self._sum.on_host())
         else:
@@ -160,7 +160,7 @@ class NoisySumExchange(SumExchange):
         if not self._members:
             return self._with_central_noise(integers.int())
         secure.among(self._members, self._members, self._context.number)
-        enough = self._came >= parties_needed(self.threshold, len(self._cohort))
+        enough = self._contributors >= parties_needed(self.threshold, len(self._cohort))
         losses = torch.tensor([self._loss if enough else nan], dtype=torch.float32)
         if enough:
             secure.allreduce(losses)
@@ -186,9 +186,9 @@ class NoisySumExchange(SumExchange):
             form=ProtectedResult.form if self.secure is None else self.secure.form,
             noisy=self._in_shares,
             buffers=self._dense_buffers(counted=True),
-            weight=float(self._came),
-            loss=float(self._loss) / self._came if self._came else nan,
-            parties=self._came,
+            weight=float(self._contributors),
+            loss=float(self._loss) / self._contributors if self._contributors else nan,
+            parties=self._contributors,
             left_out=names_everywhere(self.transport, self.left_out) if self._facts.left_out else (),
             stop=self._facts.stop,
             dense_bytes=dense_bytes(sum(self.lengths.values()), self.transport.size),
@@ -242,7 +242,7 @@ class LocalNoiseExchange(Exchange):
     def _open(self, round_: int, total: float) -> None:
         if self.transport.rank == 0:
             self._noise.record.add(self._event)
-        self._came, self.inner.left_out = 0, []
+        self._contributors, self.inner.left_out = 0, []
         self.inner._open(round_, total)
 
     def _choose(self, updates: Updates) -> Updates:
@@ -251,32 +251,32 @@ class LocalNoiseExchange(Exchange):
         return self.inner._choose(updates)
 
     def _add(self, updates: Updates) -> None:
-        ids, came = np.array(updates.party_ids), updates.weights > 0
-        failed = came & np.isin(ids, self._noise.non_finite)
+        ids, valid = np.array(updates.party_ids), updates.weights > 0
+        failed = valid & np.isin(ids, self._noise.non_finite)
         self.left_out += ids[failed].tolist()
-        came &= ~failed
-        self._came += int(came.sum())
-        losses = torch.where(torch.from_numpy(came), updates.losses.cpu(), 0.0).to(updates.losses.device)
+        valid &= ~failed
+        self._contributors += int(valid.sum())
+        losses = torch.where(torch.from_numpy(valid), updates.losses.cpu(), 0.0).to(updates.losses.device)
         self.inner._add(replace(updates, weights=np.ones(len(ids), np.float32), losses=losses))
 
-    def _travel(self, stop: bool) -> None:
-        self.inner._travel(stop)
+    def _communicate(self, stop: bool) -> None:
+        self.inner._communicate(stop)
 
     def _start(self, stop: bool) -> Sequence[Handle]:
         return self.inner._start(stop)
 
     def _result(self) -> ExchangeResult:
-        mixed, mine = self.inner._result(), np.array([self._came, 0, 0], np.float64)
-        facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop=False)
-        failed = names_everywhere(self.transport, self.left_out) if facts.left_out else ()
-        came = round(facts.sums[:, 0].sum()) if mixed.weight > 0 else 0
+        result, mine = self.inner._result(), np.array([self._contributors, 0, 0], np.float64)
+        totals = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop=False)
+        failed = names_everywhere(self.transport, self.left_out) if totals.left_out else ()
+        contributors = round(totals.sums[:, 0].sum()) if result.weight > 0 else 0
         return replace(
-            ProtectedResult(**vars(mixed)),
+            ProtectedResult(**vars(result)),
             noisy=True,
-            weight=float(came),
-            loss=mixed.loss * mixed.weight / came if came else nan,
-            parties=came,
-            left_out=tuple(sorted({*failed, *mixed.left_out})),
+            weight=float(contributors),
+            loss=result.loss * result.weight / contributors if contributors else nan,
+            parties=contributors,
+            left_out=tuple(sorted({*failed, *result.left_out})),
         )
 
     def state(self) -> PartyStates:

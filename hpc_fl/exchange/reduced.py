@@ -49,7 +49,7 @@ class ReducedExchange(Exchange):
         super().__post_init__()
         self._outbox = Outbox({name: layout.zeros() for name, layout in self.layouts.items()})
         self._home, self._round = min(self.hosted, default=None), 0
-        self._under_way: list[Running[Reduced]] = []
+        self._in_flight: list[Running[Reduced]] = []
         self._reduced: list[Reduced] = []
         self._all_weight, self._round_share = 0.0, 1.0
 
@@ -64,7 +64,7 @@ class ReducedExchange(Exchange):
     def _add(self, updates: Updates) -> None:
         self.left_out += self._outbox.add(updates)
 
-    def _travel(self, stop: bool) -> None:
+    def _communicate(self, stop: bool) -> None:
         entering, buffers = self._share(stop), self._outbox.buffers
         self._reduced = [
             reduction.allreduce(buffers[name], entering, self._round)
@@ -73,11 +73,11 @@ class ReducedExchange(Exchange):
 
     def _start(self, stop: bool) -> Sequence[Handle]:
         entering, buffers = self._share(stop), self._outbox.buffers
-        self._under_way = [
+        self._in_flight = [
             reduction.start(buffers[name], entering, self._round)
             for name, reduction in self._active().items()
         ]
-        return self._under_way
+        return self._in_flight
 
     def _active(self) -> dict[str, Reduction]:
         """Return this round's reductions. A round without updates must not flush a paired residual."""
@@ -96,8 +96,8 @@ class ReducedExchange(Exchange):
         return 1.0 if outbox.sums[0] > 0 else 0.0
 
     def _result(self) -> ExchangeResult:
-        if self._under_way:
-            self._reduced, self._under_way = [handle.wait() for handle in self._under_way], []
+        if self._in_flight:
+            self._reduced, self._in_flight = [handle.wait() for handle in self._in_flight], []
         outbox, facts = self._outbox, self._facts
         lost = sorted({rank for reduced in self._reduced for rank in reduced.left_out})
         entered = facts.sums.copy()

@@ -111,10 +111,10 @@ class SumExchange(Exchange):
         return replace(updates, buffers=buffers)
 
     def _start(self, stop: bool) -> Sequence[Handle]:
-        return [self._lane.submit(lambda: self._travel(stop))]
+        return [self._lane.submit(lambda: self._communicate(stop))]
 
     @abstractmethod
-    def _travel(self, stop: bool) -> None:
+    def _communicate(self, stop: bool) -> None:
         """Replace the buffers by the means over all ranks."""
 
     def _dense_buffers(self, counted: bool) -> dict[str, Tensor]:
@@ -168,7 +168,7 @@ class SecureExchange(SumExchange):
     def _add(self, updates: Updates) -> None:
         self.left_out += self._outbox.add(updates)
 
-    def _travel(self, stop: bool) -> None:
+    def _communicate(self, stop: bool) -> None:
         outbox = self._outbox
         if not all(map(all_finite, outbox.buffers.values())):  # Finite updates can overflow in their sum.
             self.left_out += outbox.parties
@@ -176,15 +176,15 @@ class SecureExchange(SumExchange):
         weight, loss, parties = outbox.sums
         mine = np.array([weight, 0.0, parties])
         self._facts = facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop)
-        self._weight, _, came = facts.sums.sum(0).tolist()
+        self._weight, _, contributors = facts.sums.sum(0).tolist()
         present = np.flatnonzero(facts.sums[:, 0]).tolist()
         self._among(present)
         self._refused, needed = "", parties_needed(self.threshold, len(self._cohort))
-        if came < needed or len(present) < self.exact.needed:
+        if contributors < needed or len(present) < self.exact.needed:
             self._weight = 0.0
             self._refused = (
-                f"parties that came: {round(came)}, on ranks: {len(present)}; a secure sum of this round "
-                f"needs {needed}, on {self.exact.needed}"
+                f"{round(contributors)} parties on {len(present)} ranks contributed, but secure aggregation "
+                f"needs {needed} parties on {self.exact.needed} ranks in this round"
             )
             outbox.open(outbox.total)
             self.transforms.discard()

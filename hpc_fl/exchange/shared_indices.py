@@ -31,10 +31,17 @@ SumUp = Callable[[Tensor], None]
 
 @dataclass(eq=False)
 class SharedIndices:
-    """Which elements of a buffer of n travel in a round, and what the parties hosted here keep of the others.
+    """Chooses the indices of a buffer that all parties send, and keeps the hosted parties' residuals.
 
-    ``codec``: how many, and the random ones. ``shapes``: of the model's tensors; empty: random elements in
-    every round. ``decay``: how much of what was kept is added; 0 keeps nothing.
+    Args:
+        codec: Gives the number of indices, and the seed of random ones.
+        n: The buffer's length.
+        decay: The factor on an error-feedback residual in each round. 0 turns error feedback off.
+        shapes: The shapes of the model's tensors, to choose indices by the residuals' row and column norms.
+            If empty, the indices are random.
+
+    Attributes:
+        indices: The indices of the current round.
     """
 
     codec: RandomK
@@ -42,39 +49,47 @@ class SharedIndices:
     decay: float = 1.0
     shapes: Sequence[Sequence[int]] = ()
     indices: Tensor = field(default_factory=lambda: torch.empty(0, dtype=torch.long), init=False)
-    _kept: dict[int, Tensor] = field(default_factory=dict, init=False)
-    _new: dict[int, Tensor] = field(default_factory=dict, init=False)
+    _residuals: dict[int, Tensor] = field(default_factory=dict, init=False)
+    _pending: dict[int, Tensor] = field(default_factory=dict, init=False)
 
     @property
     def amount(self) -> int:
-        """How many travel."""
+        """The number of elements that are sent in a round."""
         return self.codec.amount(self.n)
 
     def choose(self, round_: int, parties: Sequence[int], sum_up: SumUp, device: torch.device) -> None:
-        """The elements of this round, the same on every rank; ``parties``: those of it hosted here."""
-        self._new.clear()
+        """Choose a round's indices, identically on every rank. Every rank must call this.
+
+        Args:
+            round_: The round, which seeds random indices.
+            parties: The hosted parties of the round's cohort.
+            sum_up: Sums the residuals' row and column norms over the ranks.
+            device: The device for :attr:`indices`.
+        """
+        self._pending.clear()
         key = rng.key(self.codec.seed, round_)
         found = torch.from_numpy(chosen(key, self.n, self.amount).astype("int64"))
         if self.shapes:
             squares = torch.zeros(self.n)
             for party in parties:
-                if party in self._kept:
-                    squares += self._kept[party].cpu().square()
+                if party in self._residuals:
+                    squares += self._residuals[party].cpu().square()
             sums = torch.cat([part.flatten() for part in self._margins(squares)])
             sum_up(sums)
             if sums.any():
                 scores = torch.cat([score.flatten() for score in self._products(sums)])
-                # All have the same sums, and ties go to the lower index.
+                # All ranks have the same sums, and ties go to the lower index.
                 found = torch.sort(-scores, stable=True).indices[: self.amount].sort().values
         self.indices = found.to(device)
 
     def _matrices(self) -> Iterator[tuple[int, int]]:
-        """Rows and columns of every tensor; a vector is one column."""
+        """Yield the numbers of rows and columns of every tensor. A vector is one column."""
         for shape in self.shapes:
             rows = shape[0] if shape else 1
             yield rows, torch.Size(shape[1:]).numel()
 
     def _margins(self, squares: Tensor) -> Iterator[Tensor]:
+        """Yield the row sums and then the column sums of every tensor in ``squares``."""
         start = 0
         for rows, columns in self._matrices():
             matrix = squares[start : start + rows * columns].view(rows, columns)
@@ -84,6 +99,7 @@ class SharedIndices:
                 yield matrix.sum(0)
 
     def _products(self, sums: Tensor) -> Iterator[Tensor]:
+        """Yield each tensor's element scores: the products of its row and column sums, normalised."""
         start = 0
         for rows, columns in self._matrices():
             by_row = sums[start : start + rows]
@@ -99,11 +115,11 @@ class SharedIndices:
         """Return the values that a party sends of its update ``row`` (n,) plus its residual."""
         if not self.decay:
             return self._selected(row) * (self.n / self.amount if self.codec.unbiased else 1.0)
-        whole = row + place_like(self._kept[party], row) if party in self._kept else row.clone()
+        whole = row + place_like(self._residuals[party], row) if party in self._residuals else row.clone()
         values = self._selected(whole)
         set_elements(whole, self.indices, 0)
         if all_finite(whole):  # Under local noise, a party with a non-finite update still counts.
-            self._new[party] = whole if self.decay == 1 else whole.mul_(self.decay)
+            self._pending[party] = whole if self.decay == 1 else whole.mul_(self.decay)
         return values
 
     def _selected(self, row: Tensor) -> Tensor:
@@ -112,9 +128,11 @@ class SharedIndices:
         return row[self.indices]
 
     def counted(self, left_out: Sequence[int]) -> None:
-        """Takes note that the updates of this round have counted, but for some."""
-        self._kept.update({party: kept for party, kept in self._new.items() if party not in left_out})
-        self._new.clear()
+        """Commit this round's new residuals, except for the excluded parties in ``left_out``."""
+        self._residuals.update(
+            {party: residual for party, residual in self._pending.items() if party not in left_out}
+        )
+        self._pending.clear()
 
     def whole(self, values: Tensor, layout: DeviceLayout | None = None) -> Tensor:
         """Scatter ``values`` into zeros (n,) with the given layout, or on the device of ``values``."""
@@ -123,9 +141,9 @@ class SharedIndices:
         return buffer
 
     def state(self) -> PartyStates:
-        """What each party keeps, for a checkpoint."""
-        return {party: {"residual": kept} for party, kept in self._kept.items()}
+        """Return each hosted party's error-feedback residual, for a checkpoint."""
+        return {party: {"residual": residual} for party, residual in self._residuals.items()}
 
     def restore(self, state: PartyStates) -> None:
-        """The inverse of :meth:`state`."""
-        self._kept = {party: dict(kept)["residual"] for party, kept in state.items()}
+        """Load a result of :meth:`state`."""
+        self._residuals = {party: dict(residual)["residual"] for party, residual in state.items()}

@@ -30,7 +30,11 @@ class Transform(Protocol):
 
 
 class Transforms:
-    """A chain of transforms. The first one sees the updates first and the aggregate last."""
+    """A chain of transforms. The first one sees the updates first and the aggregate last.
+
+    Args:
+        steps: The transforms, in the order in which they see the updates.
+    """
 
     def __init__(self, steps: Sequence[Transform] = ()) -> None:
         self._steps = tuple(steps)
@@ -51,20 +55,20 @@ class Transforms:
 
     def state(self) -> dict[str, Tensor]:
         """Return the state for a checkpoint, which is identical on every rank."""
-        return {str(place): step.state() for place, step in self._learning()}
+        return {str(place): step.state() for place, step in self._stateful()}
 
     @property
     def host_state(self) -> tuple[str, ...]:
         """The keys of :meth:`state` whose tensors stay in host memory when the model is on a GPU."""
-        return tuple(str(place) for place, step in self._learning() if getattr(step, "state_on_host", False))
+        return tuple(str(place) for place, step in self._stateful() if getattr(step, "state_on_host", False))
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Load the result of :meth:`state`. A transform without an entry keeps its initial state."""
-        for place, step in self._learning():
+        for place, step in self._stateful():
             if str(place) in state:
                 step.restore(state[str(place)])
 
-    def _learning(self) -> Iterator[tuple[int, Any]]:
+    def _stateful(self) -> Iterator[tuple[int, Any]]:
         return ((place, step) for place, step in enumerate(self._steps) if hasattr(step, "restore"))
 
     def adapt(self) -> None:
@@ -80,11 +84,11 @@ class Transforms:
                 step.discard()
 
     def per_party(self, rows: Mapping[str, Tensor], ids: Sequence[int], round_: int) -> None:
-        """See :class:`Transform`. Averaged statistics (BatchNorm) are not updates and stay unchanged."""
+        """Apply all transforms to the updates in place. Averaged statistics (BatchNorm) stay unchanged."""
         for step in self._steps:
             step.per_party({name: of for name, of in rows.items() if name != STATISTICS}, ids, round_)
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:
-        """See :class:`Transform`."""
+        """Apply the transforms in reverse order to the aggregates in place, except to averaged statistics."""
         for step in reversed(self._steps):
             step.aggregate({name: of for name, of in mixed.items() if name != STATISTICS})

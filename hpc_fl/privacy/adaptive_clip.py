@@ -77,7 +77,7 @@ class AdaptiveClip:
         self._voters += int(finite.sum())
 
     def receive(self, noisy_sum: float) -> None:
-        """Take this round's noisy sum of votes from an exchange that has summed them with the updates."""
+        """Store this round's noisy sum of votes from an exchange that has summed them with the updates."""
         self._noisy_sum = noisy_sum
 
     def aggregate(self, mixed: Mapping[str, Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""The batches of DP-SGD: how they are drawn, and what a noisy gradient on one of them costs."""
+"""The batch samplers of DP-SGD, and the privacy cost of a noisy gradient on each batch."""
 
 from __future__ import annotations
 

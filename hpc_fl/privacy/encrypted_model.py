@@ -1,7 +1,7 @@
-"""A model at a rank that cannot read it, to which the others add whenever they are ready.
+"""An asynchronous parameter server that holds the model under homomorphic encryption.
 
 Aono, Hayashi, Wang, Moriai: Privacy-Preserving Deep Learning via Additively Homomorphic Encryption, IEEE TIFS
-2017: nobody waits for anybody, and the server holds and sends encrypted numbers only.
+2017. No party waits for another, and the server stores and sends only ciphertexts.
 """
 
 from __future__ import annotations
@@ -19,17 +19,36 @@ from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 from hpc_fl.telemetry.ledger import Ledger
 
-_ASKED, _LENGTH, _MESSAGE = 4720, 4721, 4722
+_REQUEST, _LENGTH, _MESSAGE = 4720, 4721, 4722
 _PULL, _PUSH, _END = range(3)
-_NAP: Final = 1e-4
+_POLL_SECONDS: Final = 1e-4
 
 
 class EncryptedModel:
-    """Every rank must make it, with equal arguments; then ``server`` calls :meth:`serve`, and the others call
+    """A model that one rank stores and updates without being able to read it.
+
+    Every rank must construct it with equal arguments. The server then calls :meth:`serve`. The other ranks
+    call
     :meth:`pull` and :meth:`push` as often as they like, and :meth:`close` at the end.
 
-    ``initial`` (n,) float32 is where the model begins. ``bound``: the largest magnitude of an element of it,
-    and of any update. ``most``: so many updates it can take; each doubling costs a bit of precision.
+    Args:
+        transport: The ranks that take part.
+        initial: The initial float32 values (n,).
+        server: The rank that stores the model, and has only the public key.
+        bound: The largest magnitude of an element of ``initial`` or of an update.
+        most: The most updates that the model can take. Each doubling costs one bit of precision.
+        scheme: ``paillier`` or ``ckks``.
+        ledger: Counts the bytes that are sent.
+
+    Example:
+        ```python
+        model = EncryptedModel(transport, torch.zeros(10), server=0)
+        if transport.rank == 0:
+            model.serve()
+        else:
+            model.push(0.1 * (target - model.pull()))
+            model.close()
+        ```
     """
 
     def __init__(
@@ -59,54 +78,58 @@ class EncryptedModel:
         return self._scheme.encrypt(values.numpy(), self._exponents, self._integers)
 
     def serve(self) -> int:
-        """Answers until every other rank has closed; returns how many updates came."""
+        """Answer requests until every other rank has closed, and return the number of updates received."""
         transport = self._transport
         others = [rank for rank in range(transport.size) if rank != self._server]
-        asked = {rank: np.empty(1, np.int64) for rank in others}
-        waiting = {rank: transport.irecv(asked[rank], rank, _ASKED) for rank in others}
+        kinds = {rank: np.empty(1, np.int64) for rank in others}
+        waiting = {rank: transport.irecv(kinds[rank], rank, _REQUEST) for rank in others}
         while waiting:
             arrived = [rank for rank, request in waiting.items() if request.done()]
             for rank in arrived:
-                self._answer(rank, int(asked[rank][0]))
-                if asked[rank][0] == _END:
+                self._answer(rank, int(kinds[rank][0]))
+                if kinds[rank][0] == _END:
                     del waiting[rank]
                 else:
-                    waiting[rank] = transport.irecv(asked[rank], rank, _ASKED)
+                    waiting[rank] = transport.irecv(kinds[rank], rank, _REQUEST)
             if not arrived:
-                time.sleep(_NAP)
+                time.sleep(_POLL_SECONDS)
         return self._terms - 1
 
-    def _answer(self, rank: int, wish: int) -> None:
-        if wish == _PULL:
+    def _answer(self, rank: int, request_kind: int) -> None:
+        if request_kind == _PULL:
             self._transport.send(np.array([len(self._model), self._terms], np.int64), rank, _LENGTH)
             self._transport.send(np.frombuffer(self._model, np.uint8), rank, _MESSAGE)
             self._ledger.add("broadcast", len(self._model))
-        elif wish == _PUSH:
+        elif request_kind == _PUSH:
             update = np.empty(len(self._model), np.uint8)
             self._transport.recv(update, rank, _MESSAGE)
             self._model, self._terms = self._scheme.add(self._model, update.tobytes()), self._terms + 1
 
-    def _ask(self, wish: int) -> None:
-        self._transport.send(np.array([wish], np.int64), self._server, _ASKED)
+    def _request(self, request_kind: int) -> None:
+        self._transport.send(np.array([request_kind], np.int64), self._server, _REQUEST)
 
     def pull(self) -> Tensor:
-        """The model as it is now (n,)."""
-        self._ask(_PULL)
-        facts = np.empty(2, np.int64)
-        self._transport.recv(facts, self._server, _LENGTH)
-        message = np.empty(int(facts[0]), np.uint8)
+        """Fetch and decrypt the current model (n,)."""
+        self._request(_PULL)
+        header = np.empty(2, np.int64)
+        self._transport.recv(header, self._server, _LENGTH)
+        message = np.empty(int(header[0]), np.uint8)
         self._transport.recv(message, self._server, _MESSAGE)
         values = np.empty(self._n, np.float32)
-        self._scheme.decrypt(message.tobytes(), self._exponents, self._integers, int(facts[1]), values)
+        self._scheme.decrypt(message.tobytes(), self._exponents, self._integers, int(header[1]), values)
         return torch.from_numpy(values)
 
     def push(self, update: Tensor) -> None:
-        """Adds an update (n,) to the model."""
+        """Encrypt an update (n,) and send it to the server, which adds it to the model.
+
+        Raises:
+            PrivacyError: If an element exceeds ``bound`` or is not finite.
+        """
         message = self._encrypted(update)
-        self._ask(_PUSH)
+        self._request(_PUSH)
         self._transport.send(np.frombuffer(message, np.uint8), self._server, _MESSAGE)
         self._ledger.add("allreduce", len(message))
 
     def close(self) -> None:
-        """This rank asks for nothing more."""
-        self._ask(_END)
+        """Tell the server that this rank has finished."""
+        self._request(_END)

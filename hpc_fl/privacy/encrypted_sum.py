@@ -1,7 +1,7 @@
-"""A sum made by a rank that cannot read it: the others have the key.
+"""Homomorphic aggregation: one rank adds up ciphertexts, and only the other ranks have the private key.
 
 Aono, Hayashi, Wang, Moriai: Privacy-Preserving Deep Learning via Additively Homomorphic Encryption, IEEE TIFS
-2017. The ranks with the key trust each other with it: whoever gets hold of a message of another can read it.
+2017. The ranks share one key, so any of them could read another's message if it intercepted it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,16 @@ _MESSAGE: Final = 4712
 
 
 class EncryptedSum(SecureSum):
-    """Sums float32 buffers at the rank ``adder``, which has no part in them; see :class:`SecureSum`.
+    """Sums float32 buffers under homomorphic encryption. Every rank must construct one.
 
-    ``scheme``: a name of :data:`SCHEMES`. The first other rank makes the key, and gives it to the others.
+    The interface is that of :class:`SecureSum`. The lowest rank other than ``adder`` generates the key and
+    sends it to the others, encrypted.
+
+    Args:
+        transport: The ranks that take part.
+        ledger: Counts the bytes that are sent.
+        adder: The rank that adds the ciphertexts. It gets only the public key, and must not contribute.
+        scheme: A key of :data:`SCHEMES`.
     """
 
     name = "encrypted"
@@ -64,7 +71,8 @@ class EncryptedSum(SecureSum):
         return found
 
     def _cipher(self, other: int) -> ChaCha20Poly1305:
-        if other == self._adder:  # it gets what nobody can read
+        """Return the cipher that protects the private key between this rank and ``other``."""
+        if other == self._adder:  # The adder's copy is encrypted with a key that is thrown away.
             return ChaCha20Poly1305(ChaCha20Poly1305.generate_key())
         return ChaCha20Poly1305(agree(self._channel, self._channels[other], b"hpc_fl encryption key"))
 
@@ -85,27 +93,27 @@ class EncryptedSum(SecureSum):
             add_noise(words, deviation)
             integers.decode(words, exponents, 0, 1, array)
         message = self.scheme.encrypt(array, exponents, integers) if here else b""
-        total = self._added(message)
+        total = self._add_ciphertexts(message)
         if transport.rank != self._adder:
             self.scheme.decrypt(total, exponents, integers, len(self.present), array)
-        self._spread(array)
+        self._broadcast_sum(array)
 
     def sum_integers(self, integers: NDArray[np.int32]) -> None:
         here = self._transport.rank in self.present
-        total = self._added(self.scheme.encrypt_integers(integers) if here else b"")
+        total = self._add_ciphertexts(self.scheme.encrypt_integers(integers) if here else b"")
         if self._transport.rank != self._adder:
             self.scheme.decrypt_integers(total, integers)
-        self._spread(integers)
+        self._broadcast_sum(integers)
 
-    def _spread(self, array: Floats | NDArray[np.int32]) -> None:
+    def _broadcast_sum(self, array: Floats | NDArray[np.int32]) -> None:
         """Give the decrypted sum to every rank, including the adder, with identical bits."""
         transport, first = self._transport, min(self.present)
         transport.broadcast(array, first)
         if transport.rank == first:
             self._ledger.add("broadcast", array.nbytes * (transport.size - 1))
 
-    def _added(self, message: bytes) -> bytes:
-        """The sum of all messages, from the rank that makes it."""
+    def _add_ciphertexts(self, message: bytes) -> bytes:
+        """Send a ciphertext to the adder, and return the encrypted sum that it broadcasts (collective)."""
         transport, total = self._transport, b""
         if transport.rank == self._adder:
             for other in sorted(self.present):

@@ -1,8 +1,8 @@
-"""Float32 as integers whose sum over the ranks cannot wrap, several to a 32-bit word where they are short.
+"""Fixed-point encoding of float32 values, whose integer sum over the ranks cannot overflow.
 
-Each block of 256 numbers has a scale of its own: the largest magnitude of it on any rank, up to a power of
-two, is the largest integer. Long integers are rounded to the nearest; those of few bits at random, so that
-the sum is right in expectation (Alistarh et al.: QSGD, NIPS 2017).
+Each block of 256 values has its own scale, which maps its largest magnitude on any rank, rounded up to a
+power of two, to the largest integer. 32-bit integers are rounded to the nearest. Shorter ones are packed
+into 32-bit words and rounded stochastically, so that the sum is unbiased (Alistarh et al.: QSGD, NIPS 2017).
 """
 
 from __future__ import annotations
@@ -20,39 +20,51 @@ if TYPE_CHECKING:
 
 BLOCK: Final = 256
 _AT_ONCE: Final = 1 << 16
-"""Numbers that are worked on in the cache."""
+"""The number of values that are processed at once, so that they stay in the cache."""
 _STEP: Final = np.float32(2.0**-16)
-_NOTHING: Final = -90
-"""The scale of a block of zeros, or of what is as good as that: float32 still holds its inverse."""
+_ZERO_EXPONENT: Final = -90
+"""The exponent of a block of zeros or negligible values. Float32 can still hold its inverse scale."""
 Floats = NDArray[np.float32]
 
 
 class FixedPoint:
-    """``bits`` of each number, or 32 less what the sum of so many ``ranks`` needs."""
+    """Converts between float32 values and fixed-point integers that are packed into 32-bit words.
+
+    Args:
+        bits: The width of each value. With 32, a value gets the bits that the carries of the sum leave.
+        ranks: The most terms in a sum.
+    """
 
     def __init__(self, bits: int, ranks: int) -> None:
         carry = (ranks - 1).bit_length()
         self.exact = bits == 32
         self.width = 32 if self.exact else bits + carry
-        """Bits of a number in a word."""
+        """The bits that a value takes in a word, including room for carries."""
         self.each = 32 // self.width
-        """Numbers of a word."""
+        """The number of values in a word."""
         self.largest = 2 ** (30 - carry) if self.exact else 2 ** (bits - 1) - 1
 
     def words(self, n: int) -> int:
-        """How many hold ``n`` numbers."""
+        """Return the number of 32-bit words that hold ``n`` values."""
         return -(-n // self.each)
 
     def unit(self, bound: float) -> float:
-        """How large an integer 1 becomes where the numbers of a block are up to ``bound``."""
+        """Return the integer that 1.0 is scaled to in a block whose magnitudes are at most ``bound``."""
         return float(np.ldexp(self.largest, -int(np.frexp(bound)[1])))
 
     def encode(
         self, x: Floats, exponents: NDArray[np.int8], first: int, random: np.random.Generator
     ) -> Words:
-        """The words of the numbers ``x``, which are those from the ``first`` on, a multiple of ``each``."""
+        """Scale, round and pack a part of a buffer.
+
+        Args:
+            x: The values of the part.
+            exponents: The exponent of each block of the whole buffer; see :func:`exponents_of`.
+            first: The position of ``x`` in the buffer, a multiple of ``each``.
+            random: The generator for stochastic rounding.
+        """
         scaled = np.empty_like(x)
-        _times(x, self._scales(exponents, first, len(x), inverse=False), first, scaled)
+        _scale_blocks(x, self._scales(exponents, first, len(x), inverse=False), first, scaled)
         if self.exact:
             np.rint(scaled, out=scaled)
         else:
@@ -60,7 +72,7 @@ class FixedPoint:
             np.floor(scaled, out=scaled)
             np.minimum(scaled, self.largest, out=scaled)
         numbers = scaled.astype(np.int32).view(np.uint32)
-        numbers += np.uint32(self.largest)  # so that none is below zero
+        numbers += np.uint32(self.largest)  # The offset makes all values non-negative.
         if self.each == 1:
             return numbers
         words = numbers[:: self.each].copy()
@@ -70,8 +82,15 @@ class FixedPoint:
         return words
 
     def decode(self, words: Words, exponents: NDArray[np.int8], first: int, ranks: int, out: Floats) -> None:
-        """Writes the sums of the numbers of so many ``ranks``, of which ``words`` are the sums, into ``out``
-        from the ``first`` on; it may be the same memory where a word holds one number.
+        """Convert a sum of encoded parts back to float32.
+
+        Args:
+            words: The sum of the results of :meth:`encode`.
+            exponents: The exponent of each block of the whole buffer.
+            first: The position of the part in the buffer.
+            ranks: The number of terms in the sum.
+            out: The whole buffer, which is written from ``first``. It may share memory with ``words`` if a
+                word holds one value.
         """
         at_once, mask = _AT_ONCE // self.each, np.uint32(2**self.width - 1)
         numbers = np.empty(at_once * self.each, np.float32)
@@ -82,17 +101,19 @@ class FixedPoint:
                 sums = (one - np.uint32(ranks * self.largest)).view(np.int32)
                 numbers[place :: self.each][: len(part)] = sums
             to = out[begin : begin + len(part) * self.each]
-            _times(numbers[: len(to)], self._scales(exponents, begin, len(to), inverse=True), begin, to)
+            _scale_blocks(
+                numbers[: len(to)], self._scales(exponents, begin, len(to), inverse=True), begin, to
+            )
 
     def _scales(self, exponents: NDArray[np.int8], first: int, count: int, *, inverse: bool) -> Floats:
-        """By block of so many numbers, what makes integers of them, or of integers the numbers."""
+        """Return the factor from float to integer, or its inverse, for each block that the range touches."""
         powers = exponents[first // BLOCK : -(-(first + count) // BLOCK)].astype(np.int32) + 1
         scales = np.ldexp(1 / self.largest, powers) if inverse else np.ldexp(float(self.largest), -powers)
         return scales.astype(np.float32)
 
 
-def _times(x: Floats, scales: Floats, first: int, out: Floats) -> None:
-    """Each number by the scale of its block; ``x`` are those from the ``first`` on. Writes to ``out``."""
+def _scale_blocks(x: Floats, scales: Floats, first: int, out: Floats) -> None:
+    """Write ``x`` times the scales of its blocks to ``out``. ``first`` is its position in the buffer."""
     head = min(-first % BLOCK, len(x))
     blocks, begun = (len(x) - head) // BLOCK, int(head > 0)
     end = head + blocks * BLOCK
@@ -120,11 +141,11 @@ def sum_as_floats(integers: Tensor, add: Callable[[Tensor], None], ranks: int) -
 
 
 def exponents_of(x: Floats) -> NDArray[np.int8]:
-    """Of each block the power of two that its magnitudes are below, less 1."""
-    return np.concatenate([*_largest(x), np.empty(0, np.int8)])
+    """Return, for each block of 256 values, the binary exponent of its largest magnitude, rounded down."""
+    return np.concatenate([*_block_exponents(x), np.empty(0, np.int8)])
 
 
-def _largest(x: Floats) -> Iterator[NDArray[np.int8]]:
+def _block_exponents(x: Floats) -> Iterator[NDArray[np.int8]]:
     for start in range(0, len(x), _AT_ONCE):
         # Magnitudes are in the order of their bits, which are quicker to compare.
         magnitudes = x[start : start + _AT_ONCE].view(np.uint32) & np.uint32(0x7FFFFFFF)
@@ -133,4 +154,4 @@ def _largest(x: Floats) -> Iterator[NDArray[np.int8]]:
         if whole < len(magnitudes):
             largest = np.append(largest, magnitudes[whole:].max())
         exponents = np.frexp(largest.view(np.float32))[1] - 1
-        yield np.where(largest > 0, exponents, _NOTHING).clip(_NOTHING, 127).astype(np.int8)
+        yield np.where(largest > 0, exponents, _ZERO_EXPONENT).clip(_ZERO_EXPONENT, 127).astype(np.int8)

@@ -1,4 +1,4 @@
-"""Encryption under which numbers can be added by somebody who cannot read them.
+"""Additively homomorphic encryption, under which ciphertexts can be added without the private key.
 
 Paillier: Public-Key Cryptosystems Based on Composite Degree Residuosity Classes, EUROCRYPT 1999. CKKS: Cheon,
 Kim, Kim, Song: Homomorphic Encryption for Arithmetic of Approximate Numbers, ASIACRYPT 2017, by TenSEAL.
@@ -27,39 +27,38 @@ _CKKS_UNIT: Final = 2.0**-12
 
 
 class HomomorphicScheme(ABC):
-    """A key, whole or its public half, and what can be done with it.
+    """A key pair, or only its public key, with the operations of an additively homomorphic scheme.
 
-    Messages are made of float32 arrays as :class:`FixedPoint` have them: with the largest magnitude of each
-    block (``exponents``), and room for a sum of so many.
+    A scheme that works on integers encodes float32 arrays with a :class:`FixedPoint` and block exponents.
     """
 
     @classmethod
     @abstractmethod
     def make(cls) -> Self:
-        """A new key."""
+        """Generate a new key pair."""
 
     @abstractmethod
     def halves(self) -> tuple[bytes, bytes]:
-        """The public half, and the whole key."""
+        """Serialise the public key alone, and the whole key pair."""
 
     @classmethod
     @abstractmethod
     def of(cls, key: bytes) -> Self:
-        """The inverse of :meth:`halves`, for either."""
+        """Load either result of :meth:`halves`."""
 
     @abstractmethod
     def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: FixedPoint) -> bytes:
-        """A message of ``x`` (n,), as long for every array of that length."""
+        """Encrypt the float32 array ``x`` (n,), encoded by ``integers`` with the block ``exponents``."""
 
     @abstractmethod
     def add(self, one: bytes, other: bytes) -> bytes:
-        """The message of the sum of two; takes the public half only."""
+        """Add two ciphertexts. This needs only the public key."""
 
     @abstractmethod
     def decrypt(
         self, message: bytes, exponents: NDArray[np.int8], integers: FixedPoint, terms: int, out: Floats
     ) -> None:
-        """Writes the sum of so many ``terms`` into ``out`` (n,)."""
+        """Decrypt a sum of ``terms`` results of :meth:`encrypt` into ``out`` (n,)."""
 
     @abstractmethod
     def encrypt_integers(self, x: NDArray[np.int32]) -> bytes:
@@ -71,7 +70,10 @@ class HomomorphicScheme(ABC):
 
 
 class Paillier(HomomorphicScheme):
-    """Exact integers; a message takes about twice the bytes of float32. 2,048 bits: 112 bits of security."""
+    """Exact Paillier encryption, at about twice the bytes of float32.
+
+    The keys have 2,048 bits, which gives 112 bits of security.
+    """
 
     usual_bits: ClassVar[int] = 2048
 
@@ -79,7 +81,7 @@ class Paillier(HomomorphicScheme):
         self._n, self._p = gmpy2.mpz(n), gmpy2.mpz(p)
         self._square = self._n * self._n
         self._each = (self._n.bit_length() - 1) // (8 * _WORD)
-        """Words of a plain text: no sum of them is as large as n."""
+        """The number of 32-bit words in a plaintext, which stays below n."""
         self._bytes = (self._square.bit_length() + 7) // 8
 
     @classmethod
@@ -100,20 +102,21 @@ class Paillier(HomomorphicScheme):
 
     @cached_property
     def _primes(self) -> tuple[tuple[Any, Any, Any], ...]:
-        """For who has the whole key, of each prime p: p, p^2, and the inverse of what 1 decrypts to by it."""
+        """For each secret prime p: p, p^2, and the inverse of ``_l_function(1 + n, p)`` modulo p."""
         primes = self._p, self._n // self._p
-        return tuple((p, p * p, gmpy2.invert(_fraction(1 + self._n, p), p)) for p in primes)
+        return tuple((p, p * p, gmpy2.invert(_l_function(1 + self._n, p), p)) for p in primes)
 
-    def _noise(self) -> Any:
-        """r^n modulo n^2 for a random r. Where the primes are known, modulo each p^2 it is a random number's
-        p-th power.
+    def _blinding(self) -> Any:
+        """Return the blinding factor r^n modulo n^2 for a random r.
+
+        With the private key, it is computed faster as a random p-th power modulo p^2 for each prime p.
         """
         if not self._p:
             return gmpy2.powmod(secrets.randbelow(int(self._n) - 1) + 1, self._n, self._square)
         (p, pp, _), (q, qq, _) = self._primes
         by_p = gmpy2.powmod(secrets.randbelow(int(p) - 1) + 1, p, pp)
         by_q = gmpy2.powmod(secrets.randbelow(int(q) - 1) + 1, q, qq)
-        return _joined(by_p, by_q, pp, qq)
+        return _chinese_remainder(by_p, by_q, pp, qq)
 
     def encrypt(self, x: Floats, exponents: NDArray[np.int8], integers: FixedPoint) -> bytes:
         return self._encrypt_words(integers.encode(x, exponents, 0, np.random.default_rng(0)))
@@ -131,7 +134,7 @@ class Paillier(HomomorphicScheme):
         found = []
         for start in range(0, len(words), self._each):
             plain = int.from_bytes(words[start : start + self._each].tobytes(), "little") - offset
-            found.append(int((1 + plain * self._n) * self._noise() % self._square).to_bytes(self._bytes))
+            found.append(int((1 + plain * self._n) * self._blinding() % self._square).to_bytes(self._bytes))
         return b"".join(found)
 
     def _numbers(self, message: bytes) -> Iterator[Any]:
@@ -153,7 +156,11 @@ class Paillier(HomomorphicScheme):
     def _decrypt_words(self, message: bytes, offset: int = 0) -> Words:
         (p, _, by_p), (q, _, by_q) = self._primes
         plain = [
-            (_joined(_fraction(one, p) * by_p % p, _fraction(one, q) * by_q % q, p, q) + offset) % self._n
+            (
+                _chinese_remainder(_l_function(one, p) * by_p % p, _l_function(one, q) * by_q % q, p, q)
+                + offset
+            )
+            % self._n
             for one in self._numbers(message)
         ]
         return np.frombuffer(
@@ -161,18 +168,18 @@ class Paillier(HomomorphicScheme):
         )
 
 
-def _fraction(number: Any, p: Any) -> Any:
-    """(number^(p-1) - 1) / p modulo p, of which Paillier's plain text is a multiple."""
+def _l_function(number: Any, p: Any) -> Any:
+    """Return Paillier's L function of ``number``: (number^(p-1) mod p^2 - 1) / p."""
     return (gmpy2.powmod(number, p - 1, p * p) - 1) // p
 
 
-def _joined(by_one: Any, by_other: Any, one: Any, other: Any) -> Any:
-    """The number below one * other with these remainders."""
+def _chinese_remainder(by_one: Any, by_other: Any, one: Any, other: Any) -> Any:
+    """Return the number below ``one * other`` with the two given remainders (Chinese remainder theorem)."""
     return by_one + one * ((by_other - by_one) * gmpy2.invert(one, other) % other)
 
 
 class Ckks(HomomorphicScheme):
-    """Approximate numbers, many at once; a message takes some 16 times the bytes of float32."""
+    """Approximate CKKS encryption of 4,096 values per ciphertext, at about 16 times the bytes of float32."""
 
     def __init__(self, context: Any) -> None:
         self._context = context
@@ -242,4 +249,4 @@ def _parts(message: bytes) -> Iterator[bytes]:
 
 
 SCHEMES: Final[dict[str, type[HomomorphicScheme]]] = {"paillier": Paillier, "ckks": Ckks}
-"""By name."""
+"""The schemes by their names in ``exchange.secure.by``."""

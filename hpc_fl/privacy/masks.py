@@ -1,4 +1,4 @@
-"""Uniform words that a key names: who has the key can take off what others cannot tell from noise."""
+"""Key agreement, and the pseudorandom masks of secure aggregation that a key expands to."""
 
 from __future__ import annotations
 
@@ -20,32 +20,36 @@ _ZEROS: Final = memoryview(bytes(4 * _AT_ONCE))
 
 
 def agree(mine: X25519PrivateKey, theirs: bytes, purpose: bytes) -> bytes:
-    """A key of 32 bytes that only the owners of the two key pairs know: X25519 (RFC 7748), then HKDF with
-    SHA-256 (RFC 5869), which gives another one for every ``purpose``.
+    """Derive a shared 32-byte key by X25519 (RFC 7748) and HKDF with SHA-256 (RFC 5869).
+
+    Args:
+        mine: This side's private key.
+        theirs: The other side's public key.
+        purpose: A label. Different labels give independent keys.
     """
     shared = mine.exchange(X25519PublicKey.from_public_bytes(theirs))
     return HKDF(SHA256(), 32, salt=None, info=purpose).derive(shared)
 
 
 class KeyStream:
-    """Words by AES-256 in counter mode; any part of them can be made without those before it."""
+    """A stream of pseudorandom 32-bit words with random access, from AES-256 in counter mode."""
 
     def __init__(self, key: bytes) -> None:
         self._key = AES(key)
         self._scratch = np.empty(_AT_ONCE + _BLOCK, np.uint32)
 
     def words(self, first: int, count: int) -> Words:
-        """``count`` words from the ``first`` on, 65,532 at most: a view until the next call."""
+        """Return up to 65,532 words from position ``first``, as a view that the next call overwrites."""
         skipped = first % 4
-        context = self._from(first // 4)
+        context = self._encryptor_at(first // 4)
         context.update_into(_ZEROS[: 4 * (count + skipped)], self._scratch.view(np.uint8).data)
         return self._scratch[skipped : skipped + count]
 
-    def _from(self, block: int) -> CipherContext:
+    def _encryptor_at(self, block: int) -> CipherContext:
         return Cipher(self._key, CTR(block.to_bytes(_BLOCK))).encryptor()
 
     def add(self, to: Words, first: int, *, subtract: bool = False) -> None:
-        """Adds the words from the ``first`` on to ``to``, modulo 2^32."""
+        """Add the words from position ``first`` to ``to``, or subtract them, in place and modulo 2^32."""
         change = np.subtract if subtract else np.add
         for start in range(0, len(to), _AT_ONCE - 4):
             part = to[start : start + _AT_ONCE - 4]

@@ -1,14 +1,15 @@
-"""A member of a sum that nobody can take apart, from its keys to what it says so that the sum can be read.
+"""One participant's part in the secure aggregation protocol: its keys, secret shares and masks.
 
-Bonawitz et al.: Practical Secure Aggregation for Privacy-Preserving Machine Learning, CCS 2017. Of three::
+Bonawitz et al.: Practical Secure Aggregation for Privacy-Preserving Machine Learning, CCS 2017. With three
+members::
 
-    keys      each draws a seed and a pair of keys, for this sum alone, and shows the public key
-    shares    each shares out its seed and its private key among all, encrypted
-    masked    member 1 sends  x1 + words(seed 1) - words(key of 0 and 1) + words(key of 1 and 2)
-    opened    of who has sent that, the shares of its seed; of who has not, those of its key
+    keys      each member draws a seed and a key pair for this sum alone, and publishes the public key
+    shares    each member sends encrypted Shamir shares of its seed and its private key to all
+    masking   member 1 sends  x1 + mask(seed 1) - mask(key of 0 and 1) + mask(key of 1 and 2)
+    opening   all reveal their shares of each contributor's seed, and of each dropout's private key
 
-What two members have in common cancels. Nobody gives shares of both secrets of one member: with both, what it
-sent could be read.
+The pairwise masks cancel in the sum. Nobody reveals shares of both secrets of one member, which together
+would unmask its message.
 """
 
 from __future__ import annotations
@@ -26,23 +27,27 @@ from hpc_fl.privacy.masks import KeyStream, agree
 from hpc_fl.privacy.shamir import SHARE, join, split, weights_at
 
 SEALED: Final = 2 * SHARE + 16
-"""Bytes of the shares that one member gives another: encrypted, with a code that shows changes."""
+"""The size in bytes of the encrypted and authenticated shares that one member sends to another."""
 _NONCE: Final = bytes(12)
 
 
 @dataclass(frozen=True)
 class Public:
-    """The public keys of a member: ``channel``, by which shares are encrypted to it, and ``mask``."""
+    """A member's public keys: ``channel`` encrypts shares for it, and ``mask`` derives its pairwise masks."""
 
     channel: bytes
     mask: bytes
 
 
 class Member:
-    """Member number ``place`` of one sum; for another sum there has to be another one.
+    """One participant in one secure sum. Every sum needs new instances.
 
-    ``channel``: the member's private key for messages to it. ``threshold``: so many members can open the sum.
-    Whatever would say more than the sum raises :class:`PrivacyError`.
+    A request that could reveal more than the sum raises :class:`PrivacyError`.
+
+    Args:
+        place: The member's number.
+        threshold: The number of members that are needed to unmask the sum.
+        channel: The private key with which the member decrypts the shares that it receives.
     """
 
     def __init__(self, place: int, threshold: int, channel: X25519PrivateKey) -> None:
@@ -54,15 +59,15 @@ class Member:
 
     @property
     def public(self) -> Public:
-        """What all may know."""
+        """The member's public keys."""
         keys = self._channel, self._key
         return Public(*(key.public_key().public_bytes_raw() for key in keys))
 
     def share(self, publics: Mapping[int, Public]) -> dict[int, bytes]:
-        """For each of those that have shown their keys, itself too, its shares of this member's secrets."""
+        """Split this member's secrets among ``publics``, and return the others' encrypted shares."""
         if len(publics) < self._threshold:
             raise PrivacyError(
-                f"secure sum: {len(publics)} members are there, and {self._threshold} would have to be"
+                f"secure sum: {len(publics)} members sent keys, but {self._threshold} are needed"
             )
         self._publics, places = publics, sorted(publics)
         secret = self._key.private_bytes_raw()
@@ -77,26 +82,32 @@ class Member:
         return sealed
 
     def _cipher(self, other: int, sender: int, receiver: int) -> ChaCha20Poly1305:
-        """What encrypts from one member to another, one message alone: the purpose names this sum's keys."""
+        """Return the cipher for the one message from ``sender`` to ``receiver``, bound to this sum's keys."""
         purpose = b"hpc_fl shares" + self._publics[sender].mask + self._publics[receiver].mask
         return ChaCha20Poly1305(agree(self._channel, self._publics[other].channel, purpose))
 
     def take(self, sealed: Mapping[int, bytes]) -> None:
-        """The shares that the others have given this one; who has given none is not in the sum."""
+        """Decrypt and store the other members' shares. A member that sent none is not part of the sum."""
         for place, text in sealed.items():
             plain = self._cipher(place, place, self.place).decrypt(_NONCE, text, None)
             self._held[place] = int.from_bytes(plain[:SHARE]), int.from_bytes(plain[SHARE:])
 
     def masks(self) -> list[tuple[KeyStream, bool]]:
-        """Words that it adds to its numbers, or subtracts where that is said."""
-        return [(KeyStream(self._seed), False), *_pairs(self.place, self._key, self._publics, self._held)]
+        """Return the masks for this member's message, each with whether it is subtracted instead of added."""
+        return [
+            (KeyStream(self._seed), False),
+            *_pairwise_masks(self.place, self._key, self._publics, self._held),
+        ]
 
     def open(self, present: Set[int]) -> dict[int, int]:
-        """By member, its share of one of the two secrets, once it is known whose numbers are in the sum."""
+        """Reveal one share per member: of its seed if it is in ``present``, and otherwise of its key."""
         if self._present not in (None, present):
             raise PrivacyError("secure sum: asked to open it for other members than before")
         if len(present) < self._threshold or not present <= self._held.keys():
-            raise PrivacyError(f"secure sum: of {len(present)} members; {self._threshold} are needed")
+            raise PrivacyError(
+                f"secure sum: {len(present)} members contributed, but {self._threshold} are needed, all of "
+                "which have shared their secrets"
+            )
         self._present = frozenset(present)
         return {place: held[place not in present] for place, held in self._held.items()}
 
@@ -107,10 +118,16 @@ def left_over(
     opened: Mapping[int, Mapping[int, int]],
     threshold: int,
 ) -> list[tuple[KeyStream, bool]]:
-    """What takes off what the sum of those ``present`` still has on it: words to add, or to subtract where
-    that is said.
+    """Return the masks that unmask the sum, each with whether it is subtracted instead of added.
 
-    ``publics``: of all who have shown their keys. ``opened``: by member, what it gave when asked to open.
+    Args:
+        publics: The public keys of all members.
+        present: The members whose messages are in the sum.
+        opened: Each member's result of :meth:`Member.open`.
+        threshold: The number of members that are needed to unmask the sum.
+
+    Raises:
+        PrivacyError: If fewer than ``threshold`` members have revealed their shares.
     """
     if len(opened) < threshold:
         raise PrivacyError(f"secure sum: {len(opened)} members helped to open it; {threshold} are needed")
@@ -120,15 +137,15 @@ def left_over(
         secret = join({holder: opened[holder][place] for holder in holders}, weights)
         if place in present:
             found.append((KeyStream(secret), True))
-        else:  # what it would have added itself is missing from the sum
-            found += _pairs(place, X25519PrivateKey.from_private_bytes(secret), publics, present)
+        else:  # A dropout's pairwise masks have not cancelled.
+            found += _pairwise_masks(place, X25519PrivateKey.from_private_bytes(secret), publics, present)
     return found
 
 
-def _pairs(
+def _pairwise_masks(
     place: int, key: X25519PrivateKey, publics: Mapping[int, Public], others: Iterable[int]
 ) -> list[tuple[KeyStream, bool]]:
-    """The words that a member has in common with each of the others: the lower adds, the higher subtracts."""
+    """Return a member's pairwise masks. The lower member of a pair adds, and the higher one subtracts."""
     found = []
     for other in sorted(others):
         if other != place:

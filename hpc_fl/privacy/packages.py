@@ -1,4 +1,4 @@
-"""What the privacy extra installs."""
+"""Checks for the optional packages of the ``privacy`` extra."""
 
 from importlib.util import find_spec
 
@@ -6,7 +6,10 @@ from hpc_fl.errors import ConfigError
 
 
 def require_packages() -> None:
-    """Raises :class:`ConfigError` where the packages for noise and masks are not installed."""
+    """Raise :class:`ConfigError` if a package of the ``privacy`` extra is not installed."""
     missing = [name for name in ("cryptography", "dp_accounting") if find_spec(name) is None]
     if missing:
-        raise ConfigError(f"noise and masks need {' and '.join(missing)}: pip install 'hpc_fl[privacy]'")
+        raise ConfigError(
+            f"differential privacy and secure aggregation need {' and '.join(missing)}: "
+            "pip install 'hpc_fl[privacy]'"
+        )

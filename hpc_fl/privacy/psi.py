@@ -1,14 +1,13 @@
-"""Which ids all sites have, without showing an id to any.
+"""Private set intersection (PSI): finds the ids that all sites have, without revealing any other id.
 
-Each rank hashes its ids to points of Curve25519 and multiplies them by a secret number of its own, and so
-does every other rank: equal ids are equal points in the end, and nobody can say whose without the numbers of
-all.
+Each rank hashes its ids to points of Curve25519, and every rank multiplies all points by its own secret
+scalar. Equal ids end as equal points, which cannot be traced to an id without all scalars::
 
-    the judge's ids    in parts, over all other ranks and back
-    those of others    over all other ranks, and to the judge at last
+    the label owner's points    pass in parts through all other ranks, and back
+    another rank's points       pass through all other ranks, and to the label owner last
 
-So the judge alone can compare, and it tells each rank which of its ids all have. It learns besides which of
-its own ids each other rank has; with two ranks that is the same.
+Only the label owner can compare points, and it tells each rank which of its ids all ranks have. With more
+than two ranks, it also learns which of its own ids each single rank has.
 
 Meadows: A More Efficient Cryptographic Matchmaking Protocol, 1986; Huberman, Franklin, Hogg, 1999.
 """
@@ -28,18 +27,27 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport, exchange
 
 _POINT: Final = 32
-"""Bytes."""
+"""The size of a curve point in bytes."""
 
 Points = NDArray[np.uint8]
-"""(n, 32)."""
+"""An array (n, 32) of curve points."""
 
 
 def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArray[np.bool_]:
-    """Of each of this rank's ``ids``, which differ, whether all ranks have it. Every rank must call it."""
+    """Find the ids that all ranks have by private set intersection. Every rank must call this.
+
+    Args:
+        transport: The ranks that have ids.
+        ids: This rank's ids, without duplicates.
+        judge: The rank that compares the blinded ids, usually the label owner.
+
+    Returns:
+        For each of ``ids``, whether all ranks have it.
+    """
     if transport.size == 1:
         return np.ones(len(ids), bool)
-    order = np.random.default_rng().permutation(len(ids))  # that of a table may tell something
-    own = _multiplied(
+    order = np.random.default_rng().permutation(len(ids))  # A table's order could reveal something.
+    own = _blind(
         key := X25519PrivateKey.generate(),
         np.frombuffer(b"".join(_hashed(ids[place]) for place in order), np.uint8).reshape(-1, _POINT),
     )
@@ -49,12 +57,12 @@ def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArr
     sizes = [sizes[rank] for rank in others]
     found = np.empty(len(ids), bool)
     if transport.rank == judge:
-        found[order] = _judged(transport, key, own, others, parts, sizes)
+        found[order] = _compare_points(transport, key, own, others, parts, sizes)
     else:
         ring = _Ring(transport, key, others)
         sent = transport.isend(ring.round(own, sizes), judge)
         part = _received(transport, judge, parts[ring.place])
-        back = transport.isend(ring.round(_multiplied(key, part), parts), judge)
+        back = transport.isend(ring.round(_blind(key, part), parts), judge)
         sent.wait()
         back.wait()
         shared = np.empty(len(ids), np.uint8)
@@ -64,26 +72,27 @@ def intersect(transport: Transport, ids: Sequence[str], judge: int = 0) -> NDArr
 
 
 class _Ring:
-    """The ranks without the judge, each of which hands on what it has multiplied."""
+    """The ranks other than the label owner, each of which blinds points and passes them to the next."""
 
     def __init__(self, transport: Transport, key: X25519PrivateKey, ranks: Sequence[int]) -> None:
         self._transport, self._key, self._ranks = transport, key, ranks
         self.place = ranks.index(transport.rank)
 
     def round(self, points: Points, sizes: Sequence[int]) -> Points:
-        """``points`` that this rank has multiplied go to all others; those of the next rank, by all.
-        ``sizes``: how many each rank began with.
+        """Pass ``points`` round the ring, and return the next rank's points, blinded by the whole ring.
+
+        ``sizes`` are the numbers of points with which the ranks begin.
         """
         count = len(self._ranks)
         after, before = (self._ranks[(self.place + way) % count] for way in (1, -1))
         for step in range(1, count):
             arriving = np.empty((sizes[(self.place - step) % count], _POINT), np.uint8)
             exchange(self._transport, [(points, after)], [(arriving, before)])
-            points = _multiplied(self._key, arriving)
+            points = _blind(self._key, arriving)
         return points
 
 
-def _judged(
+def _compare_points(
     transport: Transport,
     key: X25519PrivateKey,
     own: Points,
@@ -91,13 +100,13 @@ def _judged(
     parts: Sequence[int],
     sizes: Sequence[int],
 ) -> NDArray[np.bool_]:
-    """Which of the judge's points all have; the others are told which of theirs."""
+    """As the label owner, return which of its points all ranks have, and tell the others about theirs."""
     ends = np.cumsum(parts)[:-1].tolist()
     sent = [transport.isend(part, rank) for part, rank in zip(np.split(own, ends), others, strict=True)]
-    after = [*range(1, len(others)), 0]  # what a rank has at last began at the next one
+    after = [*range(1, len(others)), 0]  # A rank ends with the points of the next one.
     theirs, back = dict[int, Any](), dict[int, Any]()
     for rank, place in zip(others, after, strict=True):
-        theirs[place] = _comparable(_multiplied(key, _received(transport, rank, sizes[place])))
+        theirs[place] = _comparable(_blind(key, _received(transport, rank, sizes[place])))
     for rank, place in zip(others, after, strict=True):
         back[place] = _comparable(_received(transport, rank, parts[place]))
     for request in sent:
@@ -113,8 +122,8 @@ def _hashed(one: str) -> bytes:
     return blake2b(one.encode(), digest_size=_POINT, person=b"hpc_fl ids").digest()
 
 
-def _multiplied(key: X25519PrivateKey, points: Points) -> Points:
-    """Any 32 bytes are a point of the curve or of its twist, and both are as hard to undo."""
+def _blind(key: X25519PrivateKey, points: Points) -> Points:
+    """Multiply points by a secret scalar. Any 32 bytes lie on the curve or on its equally secure twist."""
     text, read, multiply = points.tobytes(), X25519PublicKey.from_public_bytes, key.exchange
     found = b"".join([multiply(read(text[start : start + _POINT])) for start in range(0, len(text), _POINT)])
     return np.frombuffer(found, np.uint8).reshape(-1, _POINT)

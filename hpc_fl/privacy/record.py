@@ -55,7 +55,7 @@ class Event:
 
 
 Calls = Counter[tuple[Group, Event]]
-"""How often each group was exposed to each event."""
+"""The number of times that each group was exposed to each event."""
 
 
 class Guard(Protocol):

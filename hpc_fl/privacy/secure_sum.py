@@ -60,7 +60,7 @@ class SecureSum(Algorithm):
 
     name = "secure"
     form = "masked"
-    """How a rank's numbers leave it, for the audit log."""
+    """The form in which a rank's numbers leave it, for the audit log."""
 
     def __init__(
         self, transport: Transport, ledger: Ledger, *, threshold: float = 0.6, bits: int = 32, seed: int = 0
@@ -68,7 +68,7 @@ class SecureSum(Algorithm):
         super().__init__(transport, ledger)
         self._threshold, self._bits, self._seed = threshold, bits, seed
         self._channel = X25519PrivateKey.generate()
-        self._channels = self._from_all(self._channel.public_key().public_bytes_raw())
+        self._channels = self._allgather_bytes(self._channel.public_key().public_bytes_raw())
         self._ring, self._noise = _MaskedRing(transport, ledger, ahead=_AHEAD), _NO_NOISE
         self.rounding_error: Floats | None = None
         self.among(range(transport.size))
@@ -162,19 +162,19 @@ class SecureSum(Algorithm):
         def fill(part: slice) -> None:
             if here:
                 encode(part)
-                _put_on(masks, words, part)
+                _apply_masks(masks, words, part)
             else:
                 words[part] = 0
 
-        course = self._ring.add(words, fill)
+        plan = self._ring.add(words, fill)
         left = self._open(publics, member if here else None)
-        self._ring.spread(words, course, partial(_put_on, left, words), decode)
+        self._ring.spread(words, plan, partial(_apply_masks, left, words), decode)
 
     def _share_secrets(self) -> tuple[dict[int, Public], Member | None]:
         """Exchange keys and secret shares. Return the members' public keys, and this rank if it is one."""
         rank, size = self._transport.rank, self._transport.size
         member = Member(rank, self.needed, self._channel) if rank in self._members else None
-        masks = self._from_all(bytes(_KEY) if member is None else member.public.mask)
+        masks = self._allgather_bytes(bytes(_KEY) if member is None else member.public.mask)
         publics = {place: Public(self._channels[place], masks[place]) for place in self._members}
         sealed = np.zeros((size, SEALED), np.uint8)
         if member is not None:
@@ -190,7 +190,7 @@ class SecureSum(Algorithm):
     def _open(self, publics: Mapping[int, Public], member: Member | None) -> list[tuple[KeyStream, bool]]:
         """Reconstruct the masks that remain on the sum from the shares of the present members."""
         mine = {} if member is None else member.open(self.present)
-        said = self._from_all(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
+        said = self._allgather_bytes(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
         opened = {
             holder: {
                 place: int.from_bytes(said[holder][i * SHARE : (i + 1) * SHARE])
@@ -200,7 +200,7 @@ class SecureSum(Algorithm):
         }
         return left_over(publics, self.present, opened, self.needed)
 
-    def _from_all(self, mine: bytes) -> list[bytes]:
+    def _allgather_bytes(self, mine: bytes) -> list[bytes]:
         """Gather equally long byte strings from all ranks (collective)."""
         table = np.empty((self._transport.size, len(mine)), np.uint8)
         self._transport.allgather(np.frombuffer(mine, np.uint8), table)
@@ -214,7 +214,7 @@ def add_noise(words: Words, deviation: float) -> None:
         words += discrete_gaussian(deviation, len(words)).astype(np.int32).view(np.uint32)
 
 
-def _put_on(masks: Sequence[tuple[KeyStream, bool]], words: Words, part: slice) -> None:
+def _apply_masks(masks: Sequence[tuple[KeyStream, bool]], words: Words, part: slice) -> None:
     for stream, subtract in masks:
         stream.add(words[part], part.start, subtract=subtract)
 
@@ -225,37 +225,37 @@ class _MaskedRing(Ring):
     def add(self, words: Words, fill: Callable[[slice], None]) -> Course:
         """Reduce-scatter ``words``. ``fill`` writes each part of them just before it is first needed."""
         self._before = fill
-        course = self._course(len(words))
-        self._go_round(words, course, range(course.added))
-        return course
+        plan = self._plan(len(words))
+        self._run_items(words, plan, range(plan.added))
+        return plan
 
     def spread(
         self,
         words: Words,
-        course: Course,
+        plan: Course,
         clear: Callable[[slice], None],
         finish: Callable[[slice], None],
     ) -> None:
         """Allgather the sums. ``clear`` unmasks a part first, and ``finish`` gets each completed part."""
         self._before, self._finish = clear, finish
-        self._go_round(words, course, range(course.added, course.items))
+        self._run_items(words, plan, range(plan.added, plan.items))
 
-    def _source(self, array: NDArray[Any], course: Course, item: int) -> NDArray[Any]:
-        part = course.sent(item)
-        if item % course.added < course.segments:  # the first step of either half
+    def _source(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+        part = plan.sent(item)
+        if item % plan.added < plan.segments:  # the first step of either half
             self._before(part)
         return array[part]
 
-    def _arrived(self, array: NDArray[Any], course: Course, item: int) -> None:
-        if item < course.added:
-            self._before(course.received(item))
-        super()._arrived(array, course, item)
-        if item >= course.items - course.segments:  # the last hop
-            self._finish(course.received(item))
+    def _on_received(self, array: NDArray[Any], plan: Course, item: int) -> None:
+        if item < plan.added:
+            self._before(plan.received(item))
+        super()._on_received(array, plan, item)
+        if item >= plan.items - plan.segments:  # the last hop
+            self._finish(plan.received(item))
 
-    def _left(self, array: NDArray[Any], course: Course, item: int) -> None:
-        if item >= course.added:
-            self._finish(course.sent(item))
+    def _on_sent(self, array: NDArray[Any], plan: Course, item: int) -> None:
+        if item >= plan.added:
+            self._finish(plan.sent(item))
 
     def _slot(self, item: int, part: slice) -> NDArray[Any]:
         return super()._slot(item, part).view(np.uint32)

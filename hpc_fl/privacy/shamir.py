@@ -1,7 +1,7 @@
-"""Secrets in shares: any ``threshold`` of them give the secret back, and fewer say nothing about it.
+"""Shamir secret sharing: any ``threshold`` shares reconstruct the secret, and fewer reveal nothing.
 
 Shamir: How to Share a Secret, Communications of the ACM, 1979. The secret is the value at 0 of a random
-polynomial of degree ``threshold`` - 1 over the integers modulo a prime, and share i its value at i + 1.
+polynomial of degree ``threshold`` - 1 over the integers modulo a prime, and share i is its value at i + 1.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ PRIME: Final = 2**256 + 297
 """The smallest prime above all secrets of ``SECRET`` bytes."""
 SECRET: Final = 32
 SHARE: Final = 33
-"""Bytes of a secret, and of a share."""
+"""``SECRET`` and ``SHARE`` are the sizes of a secret and of a share in bytes."""
 
 
 def split(secret: bytes, threshold: int, count: int) -> list[int]:
-    """``count`` shares of a secret of 32 bytes."""
+    """Split a 32-byte secret into ``count`` shares, of which any ``threshold`` reconstruct it."""
     polynomial = [int.from_bytes(secret), *(secrets.randbelow(PRIME) for _ in range(threshold - 1))]
     shares = []
     for place in range(1, count + 1):
@@ -30,21 +30,24 @@ def split(secret: bytes, threshold: int, count: int) -> list[int]:
 
 
 def join(shares: Mapping[int, int], weights: Sequence[int]) -> bytes:
-    """The secret of which ``shares`` holds ``threshold`` shares by their numbers, from 0. ``weights``: those
-    of :func:`weights_at` for these numbers, in the same order.
+    """Reconstruct a secret.
+
+    Args:
+        shares: As many shares as the threshold, by holder.
+        weights: The result of :func:`weights_at` for these shares, in the same order.
     """
     value = sum(weight * share for weight, share in zip(weights, shares.values(), strict=True)) % PRIME
     return value.to_bytes(SHARE)[-SECRET:]
 
 
 def weights_at(places: Sequence[int]) -> list[int]:
-    """Lagrange's weights for the value at 0, from shares with these numbers."""
+    """Return the Lagrange coefficients that interpolate the secret from the shares with these indices."""
     found = []
     for place in places:
-        above, below = 1, 1
+        numerator, denominator = 1, 1
         for other in places:
             if other != place:
-                above = above * (other + 1) % PRIME
-                below = below * (other - place) % PRIME
-        found.append(above * pow(below, -1, PRIME) % PRIME)
+                numerator = numerator * (other + 1) % PRIME
+                denominator = denominator * (other - place) % PRIME
+        found.append(numerator * pow(denominator, -1, PRIME) % PRIME)
     return found

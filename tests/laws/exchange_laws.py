@@ -1,5 +1,6 @@
-"""What an exchange must do, for any number of ranks. Every rank calls each law with its transport, and with
-what makes the exchange: dense, or of payloads.
+"""Properties of every exchange, for any number of ranks.
+
+Every rank calls each ``law_*`` function with its transport and the factory of a dense or a payload exchange.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -91,7 +92,7 @@ def headers(parties: int) -> int:
 
 
 def sent(make: Make, parties: int, size: int) -> dict[str, int]:
-    """What a rank with so many parties sends of one buffer, by the formulas in docs/algorithms."""
+    """Return the bytes that a rank with this many parties sends per buffer, by the documented formulas."""
     if make is dense:
         tail = 5
         return {"allreduce": -(-2 * (size - 1) * 4 * (N + tail) // size)}
@@ -103,7 +104,7 @@ def sent(make: Make, parties: int, size: int) -> dict[str, int]:
 
 
 def updates(parties: Sequence[int], names: Sequence[str] = ("update",), **spoil: float) -> Iterator[Updates]:
-    """Parties, weighing one more than their number; ``p2=x`` puts x into party 2's first buffer."""
+    """Build updates whose weights are the party ids plus 1. ``p2=x`` puts x into party 2's first buffer."""
     if not parties:
         return
     buffers = {name: torch.stack([party(p, b) for p in parties]) for b, name in enumerate(names)}

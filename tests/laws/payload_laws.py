@@ -1,6 +1,4 @@
-"""What holds for updates that travel as payloads, for any number of ranks. Every rank calls each law with its
-transport.
-"""
+"""Properties of the payload exchange, for any number of ranks. Every rank calls each ``law_*`` function."""
 
 from collections.abc import Callable
 from typing import Final
@@ -43,7 +41,7 @@ def law_the_number_of_ranks_changes_nothing(transport: Transport) -> None:
 
 
 def law_what_error_feedback_keeps_back_comes_later(transport: Transport) -> None:
-    """Over all rounds: sum of means + weighted mean of what is kept now = sum of the mean updates."""
+    """The sum of all rounds' means, plus the weighted mean residual, equals the sum of the mean updates."""
     exchange = payloads(transport, Ledger(), ONE, TopK(ratio=0.1), ErrorFeedback)
     arrived = torch.stack(rounds_of(transport, exchange, range(4))).sum(0)
     kept = torch.zeros_like(arrived)
@@ -71,7 +69,7 @@ def law_a_restored_exchange_goes_on_with_the_same_bits(transport: Transport) -> 
 
 
 def law_a_party_left_out_keeps_its_residual(transport: Transport) -> None:
-    """Of every buffer, whichever is not finite."""
+    """No residual changes, whichever buffer is not finite."""
     names = ("update", "control")
     for order in (names, names[::-1]):  # the first is spoilt
         exchange = payloads(transport, Ledger(), names, TopK(ratio=0.1), ErrorFeedback)

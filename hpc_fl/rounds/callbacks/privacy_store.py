@@ -51,7 +51,7 @@ class RunFiles(Protocol):
 
 @dataclass(frozen=True)
 class Stored:
-    """What the folders of a run say about its earlier sessions.
+    """The privacy account of a run's earlier sessions, as recovered from its folders.
 
     Attributes:
         account: The newest intact copy, with the reservations of a crashed round charged. None if there is

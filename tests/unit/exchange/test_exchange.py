@@ -1,4 +1,4 @@
-"""The exchange laws over threads; messages that cannot be read."""
+"""The exchange properties on thread ranks, and the handling of malformed messages."""
 
 from collections.abc import Callable
 
@@ -33,7 +33,7 @@ def test_law_of_payloads(law: Callable[[Transport], None], size: int) -> None:
     run_ranks(size, law)
 
 
-def test_finite_rows_are_told_exactly() -> None:
+def test_finite_rows_finds_exactly_the_finite_rows() -> None:
     rows = torch.tensor(
         [[3e38, 3e38], [1.0, 2.0], [float("nan"), 0.0], [float("inf"), -float("inf")], [-3e38, -3e38]]
     )
@@ -69,7 +69,7 @@ def unpack(data: bytes, round_: int = 3) -> Incoming:
 
 
 @pytest.mark.parametrize("stop", [False, True])
-def test_a_message_arrives_as_it_was(stop: bool) -> None:
+def test_a_message_survives_packing_and_unpacking(stop: bool) -> None:
     found = unpack(message(stop=stop))
     assert (found.stop, list(found.left_out)) == (stop, [9])
     assert [(c.party_id, c.weight, c.loss) for c in found.contributions] == [(4, 2.0, 0.5), (7, 2.0, 0.5)]
@@ -112,7 +112,7 @@ class Spoiling(Allgather):
         return super().start(altered, payload_bytes)
 
 
-def test_what_cannot_be_decoded_is_named_with_its_rank_and_party() -> None:
+def test_a_decoding_error_names_its_rank_and_party() -> None:
     def exchange(collective: Allgather, encoder: Plain) -> PayloadExchange:
         device = torch.device("cpu")
         return PayloadExchange(solo(), {"update": encoder}, collective, lengths={"update": 5}, device=device)
@@ -127,7 +127,7 @@ def test_what_cannot_be_decoded_is_named_with_its_rank_and_party() -> None:
 
 
 @pytest.mark.parametrize(("weight", "loss"), [(-1.0, 0.0), (float("nan"), 0.0), (1.0, float("inf"))])
-def test_numbers_that_would_spoil_the_mean_are_refused(weight: float, loss: float) -> None:
+def test_invalid_weights_and_losses_are_rejected(weight: float, loss: float) -> None:
     outgoing = Outgoing(0, 0)
     outgoing.add(Contribution(5, weight, loss, ()))
     with pytest.raises(WireError, match="party 5"):

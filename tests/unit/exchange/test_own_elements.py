@@ -1,4 +1,4 @@
-"""Personalised sparsification: parties send and take the elements that matter to them."""
+"""Personalised sparsification: each party shares only the elements that its codec selects."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,7 +23,7 @@ PERSONAL: dict[str, Any] = {"codec": {"name": "topk", "ratio": 0.2, "personal": 
 
 
 def wards(rank: int, ranks: int) -> Mapping[str, Any]:
-    """Ten sites with digits of other kinds each, a fifth of them held out there."""
+    """Ten sites with non-IID digits, each of which holds out a fifth of its samples."""
     x, y = load_digits(return_X_y=True)
     rng = np.random.default_rng(0)
     shares = rng.dirichlet([0.1] * 10, 10)
@@ -38,7 +38,7 @@ def wards(rank: int, ranks: int) -> Mapping[str, Any]:
     return found
 
 
-def test_the_mean_is_of_those_who_sent() -> None:
+def test_each_element_is_averaged_over_its_senders() -> None:
     rows = torch.tensor([[1.0, 0.0, 2.0], [3.0, 0.0, 0.0]])
     found = SendersMean()(rows, torch.tensor([1.0, 3.0]))
     torch.testing.assert_close(found, torch.tensor([2.5, 0.0, 2.0]))
@@ -53,8 +53,8 @@ def test_where_all_elements_are_sent_it_is_federated_averaging(tmp_path: Path, p
     torch.testing.assert_close(own, averaged)
 
 
-def test_what_nobody_has_sent_stays_in_parties_models(tmp_path: Path) -> None:
-    """And a resumed run has the same bits."""
+def test_unsent_elements_stay_in_the_personalised_models(tmp_path: Path) -> None:
+    """A resumed run is also bitwise identical."""
     exchange = {"codec": {"name": "topk", "ratio": 0.1}, "error_feedback": {"local": True}}
     session = Session(config(exchange=exchange, rounds=4), solo(), run_dir=tmp_path / "run")
     federation, before = session.federation, session.federation.params.clone()
@@ -73,7 +73,7 @@ def test_what_nobody_has_sent_stays_in_parties_models(tmp_path: Path) -> None:
     assert torch.equal(params_of(resumed), params_of(session))
 
 
-def test_parties_go_on_with_what_they_did_not_send(tmp_path: Path) -> None:
+def test_parties_train_from_their_unsent_residuals(tmp_path: Path) -> None:
     session = run(solo(), tmp_path / "run", exchange=PERSONAL)
     agreed, kept = params_of(session), session.federation.rounds.state().parties
     for party in range(6):
@@ -86,14 +86,14 @@ def test_parties_go_on_with_what_they_did_not_send(tmp_path: Path) -> None:
     assert torch.equal(torch.cat(layout), kept[3]["strategy.model"])
 
 
-def test_a_run_that_was_interrupted_goes_on(tmp_path: Path) -> None:
+def test_an_interrupted_run_resumes(tmp_path: Path) -> None:
     whole = params_of(run(solo(), tmp_path / "whole", exchange=PERSONAL))
     run(solo(), tmp_path / "cut", exchange=PERSONAL, rounds=2)
     assert torch.equal(params_of(run(solo(), tmp_path / "cut", exchange=PERSONAL, resume=True)), whole)
 
 
 @pytest.mark.slow
-def test_a_tenth_of_the_bytes_serves_parties_as_well(tmp_path: Path) -> None:
+def test_a_tenth_of_the_bytes_matches_the_party_accuracy_of_fedavg(tmp_path: Path) -> None:
     """On samples that each party has held out, against federated averaging with all elements."""
     found = {}
     for name, exchange in (
@@ -130,6 +130,6 @@ def test_a_tenth_of_the_bytes_serves_parties_as_well(tmp_path: Path) -> None:
         ({"exchange": {"codec": "topk", "error_feedback": {"local": True, "decay": 0.5}}}, "error_feedback"),
     ],
 )
-def test_what_does_not_go_with_it_is_refused(changes: dict[str, Any], line: str) -> None:
+def test_incompatible_options_are_rejected(changes: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError, match=line):
         make_config({"exchange": PERSONAL, **changes})

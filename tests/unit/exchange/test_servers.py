@@ -1,4 +1,4 @@
-"""Ranks that host no party, and add up a part of all updates each."""
+"""Parameter servers: ranks without parties, each of which sums one shard of all updates."""
 
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ def on(ranks: int, folder: Path, *, rounds: int = 5, resume: bool = False, **cha
     return first
 
 
-def test_the_mean_is_that_of_ranks_without_servers(tmp_path: Path) -> None:
+def test_servers_give_the_same_mean_as_an_allreduce(tmp_path: Path) -> None:
     served = on(5, tmp_path / "served", comm={"servers": 2})
     torch.testing.assert_close(served, on(3, tmp_path / "plain"), rtol=1e-4, atol=1e-6)
     last = read_jsonl(tmp_path / "served" / "metrics.jsonl")[-1]
@@ -33,14 +33,14 @@ def test_the_mean_is_that_of_ranks_without_servers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("codec", ["onebit", {"name": "topk", "ratio": 0.05}])
-def test_what_servers_keep_back_is_resumed(codec: Any, tmp_path: Path) -> None:
+def test_server_residuals_are_restored_on_resume(codec: Any, tmp_path: Path) -> None:
     changes: dict[str, Any] = {"comm": {"servers": 1}, "exchange": {"codec": codec}}
     whole = on(3, tmp_path / "whole", rounds=6, **changes)
     on(3, tmp_path / "parts", rounds=3, **changes)
     assert torch.equal(on(3, tmp_path / "parts", rounds=6, resume=True, **changes), whole)
 
 
-def test_nobody_waits_for_the_slowest_with_a_server(tmp_path: Path) -> None:
+def test_a_server_does_not_wait_for_the_slowest_party(tmp_path: Path) -> None:
     training = {"steps": 4, "batch_size": 8, "executor": "loop", "optimizer": {"lr": 0.2}}
     strategy = {"name": "fedbuff", "buffer": 2}
     on(3, tmp_path, rounds=40, comm={"servers": 1}, strategy=strategy, training=training)
@@ -57,7 +57,7 @@ def test_nobody_waits_for_the_slowest_with_a_server(tmp_path: Path) -> None:
         ({"partition": "vertical", "model": "logistic"}, "vertical mode does not implement"),
     ],
 )
-def test_what_has_no_servers_is_refused(changes: dict[str, Any], line: str) -> None:
+def test_options_that_do_not_support_servers_are_rejected(changes: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError, match=line):
         make_config({"comm": {"servers": 1}, **changes})
 

@@ -1,4 +1,4 @@
-"""Transforms on the way of an update: clipping by norm, and the order of several."""
+"""Transforms of updates: clipping by norm, and the order of a chain."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -42,14 +42,14 @@ def test_clipping_bounds_the_norm_and_keeps_the_direction(norm: float, size: flo
         torch.testing.assert_close(cosine, torch.ones(3).double(), rtol=1e-5, atol=0)
 
 
-def test_what_is_not_finite_is_left_for_the_exchange_to_find() -> None:
+def test_clipping_leaves_non_finite_updates_non_finite() -> None:
     rows = {"update": torch.tensor([[float("inf"), 1.0], [float("nan"), 1.0]])}
     Clip(1.0, Ledger()).per_party(rows, [0, 1], 0)
     assert not rows["update"].isfinite().all(1).any()
 
 
 class Noted:
-    """Writes down when it was called."""
+    """A transform that records its calls."""
 
     def __init__(self, name: str, said: list[str]) -> None:
         self.name, self.said = name, said
@@ -61,7 +61,7 @@ class Noted:
         self.said.append(self.name)
 
 
-def test_the_first_sees_the_updates_first_and_the_aggregate_last() -> None:
+def test_the_first_transform_sees_updates_first_and_the_aggregate_last() -> None:
     said: list[str] = []
     steps = Transforms([Noted("a", said), Noted("b", said)])
     rows = {"update": torch.ones(1, 2), STATISTICS: torch.ones(1, 2)}
@@ -71,7 +71,7 @@ def test_the_first_sees_the_updates_first_and_the_aggregate_last() -> None:
 
 
 @pytest.mark.parametrize("norm", [0.5, 2.0])
-def test_one_loud_party_moves_the_mean_no_further_than_its_share(norm: float) -> None:
+def test_clipping_bounds_the_influence_of_one_party(norm: float) -> None:
     rows = {"update": torch.tensor([[1e20, 0.0], [0.0, 0.1]])}
     Clip(norm, Ledger()).per_party(rows, [0, 1], 0)
     torch.testing.assert_close(rows["update"], torch.tensor([[norm, 0.0], [0.0, 0.1]]))
@@ -86,7 +86,7 @@ WAYS: Final[dict[str, dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("exchange", WAYS.values(), ids=WAYS)
-def test_a_run_counts_whom_it_has_clipped(exchange: dict[str, Any], tmp_path: Path) -> None:
+def test_a_run_records_the_number_of_clipped_updates(exchange: dict[str, Any], tmp_path: Path) -> None:
     clip = {"name": "clip", "norm": 1e-3}
 
     def both_ranks(transport: Transport) -> None:
@@ -108,6 +108,6 @@ def test_a_run_counts_whom_it_has_clipped(exchange: dict[str, Any], tmp_path: Pa
         ({"transforms": ["blur"]}, "exchange.transforms.*clip"),
     ],
 )
-def test_what_cannot_be_is_refused_when_read(exchange: dict[str, Any], message: str) -> None:
+def test_invalid_transforms_are_rejected_on_loading(exchange: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         make_config({"exchange": exchange})

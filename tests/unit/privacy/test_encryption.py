@@ -1,4 +1,4 @@
-"""Sums by a rank that cannot read them, and a model that it keeps for the others."""
+"""Homomorphic aggregation, and the encrypted parameter server."""
 
 from pathlib import Path
 from typing import Any
@@ -20,14 +20,14 @@ from hpc_fl.telemetry import Ledger
 
 @pytest.fixture
 def _short_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As right as long ones, and made in no time."""
+    """Use short Paillier keys, which give the same results and are fast to generate."""
     monkeypatch.setattr(Paillier, "usual_bits", 512)
 
 
 @pytest.mark.usefixtures("_short_keys")
 @pytest.mark.parametrize("name", SCHEMES)
 @pytest.mark.parametrize("n", [1, 255, 5000])
-def test_who_has_the_public_half_adds_what_the_others_read(name: str, n: int) -> None:
+def test_ciphertexts_add_with_the_public_key_alone(name: str, n: int) -> None:
     whole = SCHEMES[name].make()
     public = type(whole).of(whole.halves()[0])
     rows = np.random.default_rng(n).standard_normal((3, n)).astype(np.float32)
@@ -43,7 +43,7 @@ def test_who_has_the_public_half_adds_what_the_others_read(name: str, n: int) ->
 
 @pytest.mark.usefixtures("_short_keys")
 @pytest.mark.parametrize("by", SCHEMES)
-def test_a_run_is_the_one_in_the_clear(by: str, tmp_path: Path) -> None:
+def test_an_encrypted_run_equals_the_plain_run(by: str, tmp_path: Path) -> None:
     def rank(transport: Transport) -> list[torch.Tensor]:
         secure: dict[str, Any] = {"exchange": {"secure": {"by": by}}, "comm": {"servers": 1}}
         return [
@@ -58,8 +58,8 @@ def test_a_run_is_the_one_in_the_clear(by: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("_short_keys")
-def test_nobody_waits_for_a_model_that_its_server_cannot_read() -> None:
-    """Each of three ranks adds what it finds missing, at its own pace."""
+def test_the_encrypted_model_takes_asynchronous_updates() -> None:
+    """Three ranks pull and push independently of each other."""
     target, steps = torch.linspace(-2, 2, 40), 12
 
     def rank(transport: Transport) -> Any:
@@ -80,7 +80,7 @@ def test_nobody_waits_for_a_model_that_its_server_cannot_read() -> None:
         torch.testing.assert_close(one, target, atol=0.05, rtol=0)
 
 
-def test_who_adds_up_has_no_part_in_the_sum() -> None:
+def test_the_adding_rank_must_not_contribute() -> None:
     def rank(transport: Transport) -> None:
         EncryptedSum(transport, Ledger(), adder=1, scheme="ckks").among([0, 1], [0, 1])
 

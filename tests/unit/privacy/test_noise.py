@@ -1,4 +1,4 @@
-"""Noise: as much as was promised, counted as it is known to be, and refused where it would protect nobody."""
+"""Gaussian noise has its configured variance and known epsilon, and unsafe configurations are rejected."""
 
 from math import exp
 from pathlib import Path
@@ -22,18 +22,18 @@ from hpc_fl.training.cohort import Poisson
 
 
 @pytest.mark.parametrize("deviation", [0.4, 1.0, 3.7])
-def test_integers_come_as_often_as_they_should(deviation: float) -> None:
+def test_the_discrete_gaussian_has_the_right_frequencies(deviation: float) -> None:
     found = discrete_gaussian(deviation, 200_000)
     values = np.arange(-60, 61)
-    chances = np.exp(-(values**2) / (2 * deviation**2))
-    expected = 200_000 * chances / chances.sum()
+    probabilities = np.exp(-(values**2) / (2 * deviation**2))
+    expected = 200_000 * probabilities / probabilities.sum()
     seen = expected > 5
     counts = np.array([(found == value).sum() for value in values])
-    chi = ((counts - expected) ** 2 / expected)[seen].sum()
+    chi = ((counts - expected)[seen] ** 2 / expected[seen]).sum()
     assert chi < seen.sum() + 6 * np.sqrt(2 * seen.sum())
 
 
-def test_numbers_have_the_deviation_and_a_common_step() -> None:
+def test_noise_has_its_standard_deviation_and_lies_on_a_grid() -> None:
     found = gaussian(0.3, 100_000)
     assert found.std() == pytest.approx(0.3, rel=0.02)
     assert abs(found.mean()) < 0.006
@@ -52,13 +52,13 @@ def test_numbers_have_the_deviation_and_a_common_step() -> None:
         (Release(1.0), 1, 4.73),
     ],
 )
-def test_epsilon_is_the_known_one(release: Release, rounds: int, epsilon: float) -> None:
+def test_epsilon_matches_reference_values(release: Release, rounds: int, epsilon: float) -> None:
     assert release.epsilon(rounds, 1e-5) == pytest.approx(epsilon, abs=0.006)
     if release.drawn is None:  # which takes long to look for
         assert noise_for(release, epsilon, rounds, 1e-5) == pytest.approx(release.noise, rel=0.01)
 
 
-def test_a_single_gaussian_keeps_its_promise() -> None:
+def test_the_exact_delta_of_one_release_is_within_the_bound() -> None:
     """The exact delta of one round (Balle, Wang 2018) is never above the one that epsilon was asked for."""
     from statistics import NormalDist
 
@@ -69,7 +69,7 @@ def test_a_single_gaussian_keeps_its_promise() -> None:
         assert delta <= 1e-5
 
 
-def test_the_command_says_epsilon_and_noise() -> None:
+def test_the_epsilon_command_prints_epsilon_or_noise() -> None:
     def said(*options: str) -> str:
         return CliRunner().invoke(app, ["epsilon", *options]).output
 
@@ -81,7 +81,7 @@ def test_the_command_says_epsilon_and_noise() -> None:
         CliRunner().invoke(app, ["epsilon", "--noise", "0", "--rounds", "10"], catch_exceptions=False)
     assert "by Rényi" in said("--noise", "1e-5", "--rounds", "10")
     assert "by Rényi" in said("--noise", "1", "--rounds", "1000000000")
-    assert said("--epsilon", "8", "--sampling", "0.01", "--rounds", "1000").startswith("noise 0.616")
+    assert said("--epsilon", "8", "--sampling", "0.01", "--rounds", "1000").startswith("noise 0.6159")
 
 
 def noisy(
@@ -104,10 +104,8 @@ def noisy(
     # In units of 2 x 0.5 over 6 parties: one noise for all, one of each, or shares of which 4 are enough.
     [("central", 1.0), ("local", 6**0.5), ("distributed", (6 / 4) ** 0.5)],
 )
-def test_the_noise_that_is_added_is_the_noise_that_was_asked_for(
-    where: str, expected: float, tmp_path: Path
-) -> None:
-    """An audit from outside: parties that learn next to nothing, and the model that moves all the same."""
+def test_a_run_adds_the_configured_noise(where: str, expected: float, tmp_path: Path) -> None:
+    """The parties learn almost nothing, so the model's change is the noise."""
     changes = noisy(where, rounds=1, model={"name": "mlp", "hidden": [400]})
     changes["training"] = {"steps": 1, "batch_size": 1, "executor": "loop", "optimizer": {"lr": 1e-9}}
 
@@ -141,8 +139,8 @@ def test_a_budget_ends_the_run_and_is_not_renewed(tmp_path: Path) -> None:
     assert run(solo(), tmp_path / "run", resume=True, **changes).federation.round == 0
 
 
-def test_neighbours_may_be_alone_in_a_round(tmp_path: Path) -> None:
-    """Who is drawn is a chance of each; a round without anybody has the noise all the same."""
+def test_poisson_rounds_get_noise_even_when_empty(tmp_path: Path) -> None:
+    """Parties are drawn independently, and an empty round gets its noise too."""
     cohort = Poisson(1000, 0.1, 3)
     sizes = [len(cohort(round_)) for round_ in range(300)]
     assert np.mean(sizes) == pytest.approx(100, abs=2)
@@ -155,7 +153,7 @@ def test_neighbours_may_be_alone_in_a_round(tmp_path: Path) -> None:
     assert records[-1]["epsilon"] < Release(2.0).epsilon(12, 1e-5) / 2
 
 
-def test_the_norm_finds_the_middle_of_the_updates() -> None:
+def test_adaptive_clipping_converges_to_the_median_norm() -> None:
     lengths = torch.linspace(1, 9, 50)
 
     def add_up(number: float, deviation: float) -> float:
@@ -177,13 +175,13 @@ def test_the_norm_finds_the_middle_of_the_updates() -> None:
 
 
 @pytest.mark.parametrize("where", ["central", "distributed"])
-def test_an_adapted_norm_is_the_same_everywhere(where: str, tmp_path: Path) -> None:
+def test_the_adapted_norm_is_equal_on_all_ranks(where: str, tmp_path: Path) -> None:
     changes = noisy(where, 0.1, "adaptive_clip")
     found = run_ranks(3, lambda transport: params_of(run(transport, tmp_path / "run", **changes)))
     assert all(torch.equal(one, found[0]) for one in found)
 
 
-def test_all_at_once(tmp_path: Path) -> None:
+def test_secure_sparse_noisy_aggregation_survives_a_dropout(tmp_path: Path) -> None:
     """Secure, sparse, noisy, and a party that drops out."""
     changes = noisy("distributed", 0.01, simulate={"attack": "nan"}, rounds=3, parties=6)
     changes["exchange"] |= {"codec": {"name": "randomk", "ratio": 0.3}}
@@ -213,12 +211,12 @@ def test_all_at_once(tmp_path: Path) -> None:
         ({"student": {"model": "logistic"}}, "learns from the parties' samples without noise"),
     ],
 )
-def test_noise_that_protects_nobody_is_refused(changes: dict[str, Any], said: str) -> None:
+def test_noise_without_a_valid_guarantee_is_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         config(**noisy("central", **changes))
 
 
-def test_what_has_no_noise_has_no_budget(tmp_path: Path) -> None:
+def test_a_budget_without_noise_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="so no epsilon holds"):
         config(privacy={"epsilon": 1})
     with pytest.raises(ConfigError, match="the first round alone comes to"):
@@ -229,8 +227,8 @@ def test_what_has_no_noise_has_no_budget(tmp_path: Path) -> None:
         run(solo(), tmp_path / "norm", **changes)
 
 
-def test_steps_hide_samples_and_count_what_they_say(tmp_path: Path) -> None:
-    """Without noise to speak of, and a bound that nothing reaches, they are plain steps."""
+def test_dp_sgd_reduces_to_sgd_and_reports_an_epsilon(tmp_path: Path) -> None:
+    """With negligible noise and a norm that no gradient reaches, DP-SGD equals plain SGD."""
     training = {"epochs": 2, "batch_size": 8, "executor": "loop"}
     plain = params_of(run(solo(), tmp_path / "plain", training=training))
     tiny = training | {"dp": {"norm": 1e3, "multiplier": 1e-12}}
@@ -258,6 +256,6 @@ def test_steps_hide_samples_and_count_what_they_say(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_samples_that_are_seen_elsewhere_are_not_hidden(changes: dict[str, Any], said: str) -> None:
+def test_options_that_bypass_dp_sgd_are_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         config(**{"training": {"dp": {"multiplier": 1.0}}, **changes})

@@ -1,4 +1,4 @@
-"""Secure sums: whoever drops out when, the sum is right, and nothing that travels says more."""
+"""Secure aggregation: the sum is exact despite dropouts, and no message reveals more than the sum."""
 
 from collections.abc import Set
 from pathlib import Path
@@ -32,11 +32,11 @@ def put_on(numbers: Any, masks: Any) -> None:
 
 
 def summed(rng: Any, ranks: int, needed: int) -> tuple[Any, Any]:
-    """One sum whose members drop out at every step of it, and what it should be."""
+    """Run one secure sum with dropouts at every step, and return its result and the expected one."""
     members = {i: Member(i, needed, X25519PrivateKey.generate()) for i in range(ranks)}
 
     def stay(there: Set[int]) -> set[int]:
-        """Some of them, but not fewer than are needed."""
+        """Return a random subset that still reaches the threshold."""
         size = int(rng.integers(needed, len(there) + 1))
         return set(rng.choice(sorted(there), size, replace=False).tolist())
 
@@ -60,7 +60,7 @@ def summed(rng: Any, ranks: int, needed: int) -> tuple[Any, Any]:
 
 
 @pytest.mark.parametrize("first", range(0, 500, 100))
-def test_whoever_drops_out_when_the_sum_is_exact(first: int) -> None:
+def test_the_sum_is_exact_for_dropouts_at_any_step(first: int) -> None:
     for seed in range(first, first + 100):
         rng = np.random.default_rng(seed)
         ranks = int(rng.integers(2, 9))
@@ -68,7 +68,7 @@ def test_whoever_drops_out_when_the_sum_is_exact(first: int) -> None:
         np.testing.assert_array_equal(found, want, err_msg=str(seed))
 
 
-def test_fewer_than_are_needed_learn_nothing() -> None:
+def test_fewer_members_than_the_threshold_cannot_unmask() -> None:
     secret = bytes(range(32))
     shares = split(secret, 3, 5)
     for places in ((0, 1, 2), (4, 0, 3)):
@@ -76,12 +76,12 @@ def test_fewer_than_are_needed_learn_nothing() -> None:
     assert join({i: shares[i] for i in (0, 1)}, weights_at((0, 1))) != secret
     members = [Member(i, 3, X25519PrivateKey.generate()) for i in range(3)]
     publics = {i: member.public for i, member in enumerate(members)}
-    with pytest.raises(PrivacyError, match="2 members are there, and 3"):
+    with pytest.raises(PrivacyError, match="2 members sent keys, but 3"):
         members[0].share({0: publics[0], 1: publics[1]})
     sealed = [member.share(publics) for member in members]
     for i, member in enumerate(members):
         member.take({j: sealed[j][i] for j in range(3) if j != i})
-    with pytest.raises(PrivacyError, match="of 2 members; 3 are needed"):
+    with pytest.raises(PrivacyError, match="2 members contributed, but 3 are needed"):
         members[0].open({0, 1})
     opened = members[0].open({0, 1, 2})
     assert len(opened) == 3
@@ -117,7 +117,7 @@ def test_the_ciphers_are_those_of_the_standards() -> None:
     assert KeyStream(bytes(32)).words(0, 4).tobytes().hex() == "dc95c078a2408989ad48a21492842087"
 
 
-def test_a_stream_is_the_same_from_wherever_it_is_read() -> None:
+def test_the_key_stream_has_random_access() -> None:
     stream = KeyStream(b"k" * 32)
     whole = np.concatenate([stream.words(start, 1000).copy() for start in range(0, 5000, 1000)])
     for first in (1, 2, 3, 1003, 4900):
@@ -151,7 +151,7 @@ def test_ranks_get_the_sum_of_integers(ranks: int, n: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
-def test_short_integers_are_right_on_average(bits: int) -> None:
+def test_stochastic_rounding_is_unbiased(bits: int) -> None:
     x = torch.linspace(-1, 1, 600)
 
     def rank(transport: Transport) -> torch.Tensor:
@@ -167,8 +167,8 @@ def test_short_integers_are_right_on_average(bits: int) -> None:
     torch.testing.assert_close(run_ranks(3, rank)[0], 3 * x, rtol=0, atol=0.2 * step)
 
 
-def test_what_travels_looks_like_noise_and_never_the_same() -> None:
-    """Of buffers of zeros, whose plain messages would be one number again and again."""
+def test_masked_messages_are_uniform_and_never_repeat() -> None:
+    """The buffers are zeros, whose unmasked messages would be constant."""
     sent: list[Any] = []
 
     def rank(transport: Transport) -> None:
@@ -207,7 +207,7 @@ SECURE: dict[str, Any] = {"secure": {}}
     ],
     ids=str,
 )
-def test_a_run_is_the_one_without_masks(changes: dict[str, Any], tmp_path: Path) -> None:
+def test_a_masked_run_equals_the_plain_run(changes: dict[str, Any], tmp_path: Path) -> None:
     def rank(transport: Transport) -> list[torch.Tensor]:
         return [
             params_of(run(transport, tmp_path / name, exchange=exchange, **changes))
@@ -223,7 +223,7 @@ def test_a_run_is_the_one_without_masks(changes: dict[str, Any], tmp_path: Path)
 
 
 @pytest.mark.parametrize("elements", ["random", "norms"])
-def test_common_elements_go_on_where_a_run_stopped(elements: str, tmp_path: Path) -> None:
+def test_shared_indices_resume_exactly(elements: str, tmp_path: Path) -> None:
     exchange = {"codec": {"name": "randomk", "ratio": 0.2}, "secure": {"elements": elements, "bits": 8}}
 
     def rank(transport: Transport) -> list[torch.Tensor]:
@@ -239,7 +239,7 @@ def test_common_elements_go_on_where_a_run_stopped(elements: str, tmp_path: Path
     assert sum(sparse["allreduce"]) < 0.5 * dense
 
 
-def test_a_round_of_too_few_changes_nothing(tmp_path: Path) -> None:
+def test_a_round_with_too_few_parties_leaves_the_model_unchanged(tmp_path: Path) -> None:
     """One party of three diverges; the sum of two is not made."""
     session = run(
         solo(), tmp_path / "run", parties=3, exchange=SECURE, simulate={"attack": "nan"},
@@ -249,7 +249,7 @@ def test_a_round_of_too_few_changes_nothing(tmp_path: Path) -> None:
     assert record["weight"] == 0
     assert record["left_out"] == [0]
     events = (tmp_path / "run" / "events.jsonl").read_text()
-    assert "parties that came: 2" in events
+    assert "2 parties on " in events
     assert params_of(session).isfinite().all()
 
 
@@ -265,13 +265,15 @@ def test_a_round_of_too_few_changes_nothing(tmp_path: Path) -> None:
         ({"exchange": {"secure": {"threshold": 0.4}}}, "exchange.secure.threshold"),
     ],
 )
-def test_what_masks_cannot_do_is_refused(changes: dict[str, Any], said: str) -> None:
+def test_options_incompatible_with_secure_aggregation_are_rejected(
+    changes: dict[str, Any], said: str
+) -> None:
     with pytest.raises(ConfigError, match=said):
         config(**{**changes, "exchange": SECURE | changes.get("exchange", {})})
 
 
-def test_sites_are_counted_once_they_have_met(tmp_path: Path) -> None:
-    """Under data.local nobody knows before how many parties there will be."""
+def test_the_number_of_local_parties_is_checked_at_the_start(tmp_path: Path) -> None:
+    """Under data.local, the number of parties is known only after the ranks have met."""
     rng = np.random.default_rng(0)
     for site in range(2):
         rows = np.column_stack([rng.normal(size=(20, 2)), np.arange(20) % 2])
