@@ -1,4 +1,4 @@
-"""Parties that know other things about the same people: the rows that all have, and each one's columns."""
+"""Aligns the tables of a vertical run, whose sites hold different columns about the same people."""
 
 from __future__ import annotations
 
@@ -18,16 +18,24 @@ from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import require_packages
 
-_FEW: Final = 0.5
-"""Of the rows of the smallest table: fewer common ones are odd."""
+_LOW_OVERLAP: Final = 0.5
+"""A warning is given if less than this share of the smallest table's rows are common to all sites."""
 
 
 @dataclass(frozen=True)
 class AlignedTables:
-    """``names`` of all parties, of whom a rank has one or none, and by number the ``ranks`` that have them
-    and the ``columns`` that are theirs in a whole sample. ``judge``: the rank with the targets. ``own``:
-    None on a rank without a table; ``asked``: the ids of its rows that have no target anywhere. ``notes``:
-    of all sites.
+    """The tables of all sites, restricted to their common ids. A rank holds at most one table.
+
+    Attributes:
+        names: The parties' names, by id.
+        ranks: Each party's rank.
+        columns: The positions of each party's features in a whole sample.
+        judge: The label owner's rank.
+        samples: The number of training samples.
+        classes: The number of classes, or None for regression.
+        own: This rank's preprocessed rows, or None if it has no table.
+        asked: The ids of the common rows that have no target, and are scored after training.
+        notes: The notices of all sites.
     """
 
     names: list[str]
@@ -42,30 +50,40 @@ class AlignedTables:
 
 
 def align_tables(made: object, transport: Transport, before: ResumeInfo) -> AlignedTables:
-    """The rows that all sites have, in one order for all. Every rank must call it. Raises DataError where no
-    row is at all sites, or the target not at exactly one.
+    """Find the ids that all sites have by private set intersection, and order the rows alike everywhere.
+
+    Every rank must call this.
+
+    Args:
+        made: This rank's data, as read from the configuration.
+        transport: All ranks of the run.
+        before: Holds the preprocessing with which a resumed run began.
+
+    Raises:
+        ConfigError: If the data are not tables with an id column.
+        DataError: If too few ids are common, or the target is not at exactly one site.
     """
     table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
-    brings = isinstance(made, data.Dataset) or (isinstance(made, data.LocalData) and made.parties)
-    if brings or not isinstance(table, data.LinkedTable | None):
+    has_samples = isinstance(made, data.Dataset) or (isinstance(made, data.LocalData) and made.parties)
+    if has_samples or not isinstance(table, data.LinkedTable | None):
         raise ConfigError(
             "partition: vertical with data.local needs data.name=files and, as data.id, the column that "
-            "tells the rows apart"
+            "identifies each row"
         )
-    # A rank that only leads sees no ids, hidden or not.
-    having = transport.split(int(table is None))
-    own, asked, mine = None, list[str](), dict[str, Any]()
+    # A rank without a table sees no ids, not even blinded ones.
+    with_tables = transport.split(int(table is None))
+    own, asked, metadata = None, list[str](), dict[str, Any]()
     if table is not None:
-        rows, sides = _common(table, having)
+        rows, sides = _common_rows(table, with_tables)
         own = table.made(rows, sides, before.own(table.name))
         asked = [table.ids[row] for row in rows[sides == ASKED]]
-        said = [f"{table.name}: {len(rows)} of {len(table.ids)} rows are at all sites", *own.notes]
+        own_notes = [f"{table.name}: {len(rows)} of {len(table.ids)} rows are at all sites", *own.notes]
         if table.target is not None and asked:
-            said.append(
+            own_notes.append(
                 f"{table.name}: {len(asked)} of them have no {table.wanted!r}, and get a score at the end"
             )
         classifies = own.recipe.task == "classification"
-        mine = {
+        metadata = {
             "name": table.name,
             "features": own.x[TRAINED].shape[1],
             "samples": len(own.x[TRAINED]),
@@ -73,9 +91,9 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
             "common": len(rows),
             "judges": table.target is not None,
             "classes": len(own.recipe.target.words) if classifies else None,
-            "notes": said,
+            "notes": own_notes,
         }
-    sites = allgather_json(transport, mine)
+    sites = allgather_json(transport, metadata)
     ranks = sorted(
         (rank for rank, site in enumerate(sites) if site), key=lambda rank: (sites[rank]["name"], rank)
     )
@@ -84,49 +102,51 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
     ends = np.cumsum([sites[rank]["features"] for rank in ranks])
     notes = [note for rank in ranks for note in sites[rank]["notes"]]
     common, least = sites[ranks[0]]["common"], min(sites[rank]["rows"] for rank in ranks)
-    if common < _FEW * least:
+    if common < _LOW_OVERLAP * least:
         notes.insert(
-            0, f"warning: only {common} rows are at all sites, and each has {least} or more: are ids alike?"
+            0,
+            f"warning: only {common} rows are at all sites, and each has {least} or more. Check that the "
+            "sites write their ids in the same format.",
         )
-    judge = next(rank for rank in ranks if sites[rank]["judges"])
+    label_owner = next(rank for rank in ranks if sites[rank]["judges"])
     return AlignedTables(
         [sites[rank]["name"] for rank in ranks],
         ranks,
         np.split(np.arange(ends[-1]), ends[:-1]),
-        judge,
-        sites[judge]["samples"],
-        sites[judge]["classes"],
+        label_owner,
+        sites[label_owner]["samples"],
+        sites[label_owner]["classes"],
         own,
         asked,
         tuple(dict.fromkeys(notes)),
     )
 
 
-def _common(table: data.LinkedTable, transport: Transport) -> tuple[Int64Array, Any]:
-    """This site's rows that all have, in one order for all, and on which side each is."""
+def _common_rows(table: data.LinkedTable, transport: Transport) -> tuple[Int64Array, Any]:
+    """Return this site's rows whose ids all sites have, in a common order, and their train/test split."""
     require_packages()
     from hpc_fl.privacy.psi import intersect
 
     ids = [alike(one) for one in table.ids]
-    facts = {"name": table.name, "rows": len(ids), "target": table.target is not None}
-    sites = allgather_json(transport, facts)
-    having = [rank for rank, site in enumerate(sites) if site["target"]]
-    if len(having) != 1:
-        names = few([sites[rank]["name"] for rank in having]) or "none"
+    metadata = {"name": table.name, "rows": len(ids), "target": table.target is not None}
+    sites = allgather_json(transport, metadata)
+    label_owners = [rank for rank, site in enumerate(sites) if site["target"]]
+    if len(label_owners) != 1:
+        names = few([sites[rank]["name"] for rank in label_owners]) or "none"
         raise DataError(f"expected the target {table.wanted!r} at one site; those that have it: {names}")
-    shared = np.flatnonzero(intersect(transport, ids, having[0]))
-    rows = shared[np.argsort(np.array([_place(ids[int(row)]) for row in shared]))]
+    shared = np.flatnonzero(intersect(transport, ids, label_owners[0]))
+    rows = shared[np.argsort(np.array([_sort_key(ids[int(row)]) for row in shared]))]
     sides = table.sides(rows)
-    transport.broadcast(sides, having[0])  # who has the target decides
+    transport.broadcast(sides, label_owners[0])  # The label owner decides.
     if min((sides == TRAINED).sum(), (sides == HELD_OUT).sum()) < 1:
         counts = few([f"{site['name']} {site['rows']}" for site in sites])
         raise DataError(
-            f"{len(rows)} ids are at all sites (rows: {counts}), too few to learn from some and to measure "
-            "by others: are they written alike, and is data.id the right column?"
+            f"{len(rows)} ids are at all sites (rows: {counts}), too few for a train/test split. Check that "
+            "data.id names the right column, and that the sites write their ids in the same format."
         )
     return rows, sides
 
 
-def _place(one: str) -> bytes:
-    """An order that all sites find by themselves, which is that of no table."""
+def _sort_key(one: str) -> bytes:
+    """Return an id's sort key: a hash, which all sites compute alike and which reveals no table's order."""
     return blake2b(one.encode(), digest_size=16, person=b"hpc_fl order").digest()

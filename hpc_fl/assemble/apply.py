@@ -1,4 +1,4 @@
-"""A run's model on a new table: its rows -> scores, by the same recipe as the training's."""
+"""Applies a run's model to a new table, with the preprocessing that it was trained with."""
 
 from __future__ import annotations
 
@@ -21,15 +21,20 @@ from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.resilience.model_file import find_checkpoint, read_model
 from hpc_fl.rundir import GIVEN, RunDir
 
-_AT_ONCE: Final = 8192
-_FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
+_BATCH_SIZE: Final = 8192
+_FORMULA_PREFIXES: Final = ("=", "+", "-", "@", "\t", "\r")
 
 
 @dataclass(frozen=True)
 class Predictions:
-    """``values`` (n, names) of each row: of the ``classes`` their chances, of a regression, which has none,
-    the value; NaN for a row without a single cell. ``remarks``: what was assumed to read the table.
-    ``ids``: of the rows, where a column has them.
+    """A model's predictions for the rows of a table.
+
+    Attributes:
+        names: The names of the columns of ``values``.
+        values: The class probabilities or regression values (rows, columns). An empty row gets NaN.
+        classes: The names of the classes. Empty for regression and for several targets.
+        remarks: The assumptions that were made to read the table.
+        ids: The rows' ids, if an id column was named.
     """
 
     names: tuple[str, ...]
@@ -40,16 +45,24 @@ class Predictions:
 
 
 def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None = None) -> Predictions:
-    """What the model of a run says of a new table. ``round_``: see :func:`find_checkpoint`; ``id_``: the
-    column that tells its rows apart. Raises :class:`ConfigError` for a run that learned from something else
-    than tables, :class:`DataError` for a table that lacks a column.
+    """Predict the target for every row of a table with a stored run's model.
+
+    Args:
+        run: The run's folder.
+        table: The file to score.
+        round_: The checkpoint to use; see :func:`find_checkpoint`.
+        id_: The column that identifies each row, if any.
+
+    Raises:
+        ConfigError: If the folder holds no run, or a vertical one, or one that was not trained on tables.
+        DataError: If the table lacks a column.
     """
     if not run.holds_run():
         raise ConfigError(f"{run.path} holds no run")
     if run.kept_config().data.options().get("id") is not None:
         raise ConfigError(
             f"{run.path}: no site has all columns that the model takes. Add the new rows, without a target, "
-            "to the sites' tables and go on with the run by --resume: it writes their scores"
+            "to the sites' tables and resume the run with --resume, which writes their scores."
         )
     if not run.recipe.exists() or run.facts()[GIVEN]:
         raise ConfigError(
@@ -75,14 +88,14 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
     model.module.load_state_dict(state)
     model.module.eval()
     with torch.no_grad():
-        parts = [model.module(part) for part in torch.split(torch.from_numpy(x), _AT_ONCE)]
+        parts = [model.module(part) for part in torch.split(torch.from_numpy(x), _BATCH_SIZE)]
     found = scores_of(torch.cat(parts), recipe)
     found.values[np.all([column.gaps for column in raw.features], 0)] = np.nan
     return replace(found, remarks=(*raw.remarks, *recipe.strange(raw)), ids=ids)
 
 
 def scores_of(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
-    """What outputs (n, ...) say of the target."""
+    """Convert a model's outputs (n, ...) to class probabilities, or to values in the target's units."""
     targets, outputs = recipe.targets, outputs.double()
     if recipe.task == "regression":
         mean, deviation = (
@@ -100,28 +113,41 @@ def scores_of(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
 
 
 def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> None:
-    """A line for each row of the table, in its order, as CSV: of classes also the likeliest. Rows have their
-    numbers from 1, or ids under the name ``id_``.
+    """Write one CSV line per row, with the most probable class if there are classes.
+
+    Args:
+        scores: The predictions.
+        output: The file to write.
+        id_: The name of the first column. It holds the rows' ids, or their numbers from 1 if they have none.
+
+    Raises:
+        DataError: If the file cannot be written.
     """
     classes = scores.classes
     try:
         with output.open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file)
             writer.writerow(
-                [_text(id_ or "row"), *(["prediction"] if classes else []), *map(_text, scores.names)]
+                [
+                    _escape_formula(id_ or "row"),
+                    *(["prediction"] if classes else []),
+                    *map(_escape_formula, scores.names),
+                ]
             )
-            names = [*map(_text, scores.ids or map(str, range(1, len(scores.values) + 1)))]
+            names = [*map(_escape_formula, scores.ids or map(str, range(1, len(scores.values) + 1)))]
             for row, values in zip(names, scores.values, strict=True):
                 empty = np.isnan(values[0])
-                likeliest = ["" if empty else _text(classes[int(values.argmax())])] if classes else []
+                likeliest = (
+                    ["" if empty else _escape_formula(classes[int(values.argmax())])] if classes else []
+                )
                 writer.writerow([row, *likeliest, *("" if empty else f"{value:.6g}" for value in values)])
     except OSError as error:
         raise DataError(f"{output}: {error.strerror}") from error
 
 
-def _text(word: str) -> str:
-    """Text that a spreadsheet leaves text: no formula of somebody else's."""
-    return f"'{word}" if word.startswith(_FORMULAS) and not _is_number(word) else word
+def _escape_formula(word: str) -> str:
+    """Escape text that a spreadsheet would run as a formula."""
+    return f"'{word}" if word.startswith(_FORMULA_PREFIXES) and not _is_number(word) else word
 
 
 def _is_number(word: str) -> bool:

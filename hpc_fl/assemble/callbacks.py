@@ -67,7 +67,7 @@ def make_loop_callbacks(
     if config.data.online is not None:
         yield OnlineData(online, online.resumed, rounds.renew)
     if (limit := config.max_failed_rounds) is not None:
-        if config.keeps_pace != "synchronous":  # give every party that many chances
+        if config.keeps_pace != "synchronous":  # Give every party that many attempts.
             limit *= ceil(config.parties / rounds.cohort.expected())
         yield FailedRoundLimit(limit)
     if config.comm.balance and shared_folder:

@@ -1,4 +1,4 @@
-"""Saving and restoring a run's tensors, and handing out its module, however the model is split."""
+"""Saves and restores a run's tensors, and returns its module, however the model is split."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Checkpointer:
     """Moves tensors between a run and its checkpoints in chunks. Every rank must make the same calls.
 
     Args:
-        site: The run's objects on this rank.
+        context: The run's objects on this rank.
         rounds: The owner of the run's state.
         store: Where the checkpoints go.
 
@@ -38,31 +38,31 @@ class Checkpointer:
         module: The trained module, once :meth:`finish` has returned.
     """
 
-    def __init__(self, site: RunContext, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
-        self._site, self._rounds, self._store = site, rounds, store
-        self.module = site.model.module
-        config = site.config
+    def __init__(self, context: RunContext, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
+        self._context, self._rounds, self._store = context, rounds, store
+        self.module = context.model.module
+        config = context.config
         fragmenter = (
             partial(cut, fragments=config.strategy.options()["fragments"]) if config.streams else None
         )
-        self._split = SplitState(site.model, site.party, fragmenter)
-        self._writes_parties = _writes_parties(site, store)
-        spread = site.party is not None or len(site.model.devices) > 1
-        self._spread = site.stages is not None and any(allgather_json(site.world, spread))
+        self._split = SplitState(context.model, context.party, fragmenter)
+        self._writes_parties = _writes_parties(context, store)
+        spread = context.party is not None or len(context.model.devices) > 1
+        self._spread = context.stages is not None and any(allgather_json(context.world, spread))
         self._model_file: Path | None = None
         self._host_tensors: dict[str, Tensor] = {}
 
     def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
         """Write the checkpoint of a round with the given metadata, and return its folder."""
-        remote = RemoteTensors(self._site.party)
+        remote = RemoteTensors(self._context.party)
         snapshot = self._lazy_snapshot(round_, meta, remote)
-        folder = self._store.write(snapshot, self._site.world, best=best, turn=remote.turn)
+        folder = self._store.write(snapshot, self._context.world, best=best, turn=remote.turn)
         self._model_file = folder / MODEL if self._spread else None
         return folder
 
     def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
         """Return what :meth:`write` would write, with the other ranks' tensors copied to this one."""
-        remote = RemoteTensors(self._site.party)
+        remote = RemoteTensors(self._context.party)
         snapshot = self._lazy_snapshot(round_, meta, remote)
         with remote.turn():
             return snapshot.materialized()
@@ -74,32 +74,32 @@ class Checkpointer:
         meta = meta | self._split.meta() | {"aliases": aliases}
         shared = self._split.join(state.shared, remote)
         parties = self._split.join_parties(state.parties, remote)
-        model = whole_state(module, self._site.model.share, remote) if self._rounds.whole else {}
+        model = whole_state(module, self._context.model.share, remote) if self._rounds.whole else {}
         if not self._writes_parties:
             return Snapshot(round_, shared, meta=meta, model=model)
-        return Snapshot(round_, shared, parties, meta, self._site.parties.store.party_ids, model)
+        return Snapshot(round_, shared, parties, meta, self._context.parties.store.party_ids, model)
 
     def _global_module(self, params: Tensor) -> nn.Module:
         """Return the module with ``params`` and the mean of the parties' local buffers."""
-        self._site.model.load(params)
-        self._site.buffers.enter_mean(self._site.transport)
-        self._site.model.share.gather()
+        self._context.model.load(params)
+        self._context.buffers.enter_mean(self._context.transport)
+        self._context.model.share.gather()
         return self._rounds.module()
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:
         """Read this rank's slices of ``snapshot``, and ``warn`` of what a change of the split affects."""
         lost, same_cuts = set[str](), True
-        if self._site.party is not None and "owners" not in snapshot.meta:
+        if self._context.party is not None and "owners" not in snapshot.meta:
             fits = all(map(self._split.may_fit, snapshot.parties.values()))
-            same_cuts = all(allgather_json(self._site.world, fits))
+            same_cuts = all(allgather_json(self._context.world, fits))
         select = partial(self._split.select, meta=snapshot.meta, lost=lost, same_cuts=same_cuts)
         shared = select(snapshot.tensors)
         parties = {party: select(state) for party, state in snapshot.parties.items()}
         self._rounds.restore(RoundState(shared, parties))
-        if self._site.party is None and snapshot.meta.get("party_ranks", 1) == 1:
+        if self._context.party is None and snapshot.meta.get("party_ranks", 1) == 1:
             return
         early = EARLY in shared and len(shared[EARLY]) > 0
-        reports = allgather_json(self._site.world, (sorted(lost), early))
+        reports = allgather_json(self._context.world, (sorted(lost), early))
         changed = "the model is split over ranks differently than in the checkpoint"
         if names := sorted({name for of_rank, _ in reports for name in of_rank}):
             warn(f"{changed}, so this state is reset: {listed(names)}. parallel.cuts pins the split.")
@@ -108,13 +108,13 @@ class Checkpointer:
 
     def finish(self, round_: int, meta: dict[str, Any]) -> None:
         """Make :attr:`module` the whole trained model; other ranks' layers are mapped from the checkpoint."""
-        site = self._site
+        context = self._context
         if self._spread and self._model_file is None:  # a resumed run had no rounds left
             self._find_model_file(round_, meta)
         self.module = module = self._global_module(self._rounds.params)
         if self._model_file is not None:
             self._host_tensors = host_tensors(
-                module, site.model.share, self._model_file, site.world, site.party
+                module, context.model.share, self._model_file, context.world, context.party
             )
             absent = [name for name, tensor in named_tensors(module).items() if tensor.is_meta]
             replace_tensors(module, {name: self._host_tensors[name] for name in absent})
@@ -122,7 +122,7 @@ class Checkpointer:
     def _find_model_file(self, round_: int, meta: dict[str, Any]) -> None:
         """Use the stored model if it is intact. Writing it again would also replace the stored state."""
         self._model_file = self._store.model_file(round_)
-        if not all(allgather_json(self._site.world, self._model_file is not None)):
+        if not all(allgather_json(self._context.world, self._model_file is not None)):
             self.write(round_, meta)
 
     def write_model(self, path: Path) -> None:
@@ -135,14 +135,14 @@ class Checkpointer:
         """Detach :attr:`module` from the run. A module that was split is then on the CPU."""
         if self._host_tensors:
             replace_tensors(self.module, self._host_tensors)
-        self._site.model.release()
+        self._context.model.release()
 
 
-def _writes_parties(site: RunContext, store: CheckpointStore | SeparateStores) -> bool:
+def _writes_parties(context: RunContext, store: CheckpointStore | SeparateStores) -> bool:
     """Return whether this is its party's first rank on its file system, and so writes the party's state."""
-    if site.party is None:
+    if context.party is None:
         return True
-    earlier = set(allgather_json(site.party, site.world.rank)[: site.party.rank])
+    earlier = set(allgather_json(context.party, context.world.rank)[: context.party.rank])
     if isinstance(store, SeparateStores):
-        earlier &= set(store.neighbours(site.world))
+        earlier &= set(store.neighbours(context.world))
     return not earlier

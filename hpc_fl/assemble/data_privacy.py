@@ -1,4 +1,4 @@
-"""What differential privacy requires of the steps that come before training.
+"""The requirements of differential privacy on the steps that come before training.
 
 The accountant assumes that neighbouring inputs give training sets that differ in one sample, or in one
 party's table, and in nothing else. This module chooses the train/test split for which that holds, lists the

@@ -117,6 +117,7 @@ def with_calibrated_noise(
 
 
 def _calls(earlier: Mapping[Event, int], event: Event, count: int, multiplier: float) -> Counter[Event]:
+    """Return the earlier calls plus ``count`` calls of ``event`` with the given noise multiplier."""
     return Counter(earlier) + Counter({replace(event, multiplier=multiplier): count})
 
 

@@ -30,7 +30,7 @@ from hpc_fl.strategies import Strategy
 
 @dataclass(frozen=True)
 class _Request:
-    """What an exchange is built for."""
+    """The context, strategy and parameters for which an exchange is built."""
 
     context: ExchangeContext
     strategy: Strategy

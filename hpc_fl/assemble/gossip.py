@@ -39,7 +39,7 @@ def make_gossip_exchange(
     if strategy.pairwise and any(len(ids) != 1 for ids in placement):
         raise ConfigError(
             f"strategy.name: got {config.strategy.name!r} with {config.parties} parties on {len(placement)} "
-            f"ranks, which needs one a rank; expected parties={len(placement)}, or -n {config.parties}"
+            f"ranks, but needs one per rank. Use parties={len(placement)}, or -n {config.parties}"
         )
     if config.exchange.gossip.radius is not None:
         _check_clipping(context, strategy, schedule)

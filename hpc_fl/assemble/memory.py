@@ -57,6 +57,7 @@ class Peak:
 
     @property
     def total(self) -> int:
+        """The whole peak in bytes."""
         return self.model + self.other
 
 

@@ -38,10 +38,10 @@ CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {
     "bfloat16": nn.Module.bfloat16,
     "float16": nn.Module.half,
 }
-"""By ``training.dtype``; all leave complex and integer tensors as they are."""
+"""The cast for each ``training.dtype``. None of them changes complex or integer tensors."""
 
-_ONE_AT_A_TIME: Final = Lock()
-"""Ranks that are threads share torch's random numbers."""
+_BUILD_LOCK: Final = Lock()
+"""Serialises the building of models, because ranks that are threads share torch's random generator."""
 
 
 @dataclass(frozen=True)
@@ -105,17 +105,26 @@ def make_module(
     deferred: bool = False,
     sharded: bool = False,
 ) -> BuiltModule:
-    """Build and check this rank's module.
+    """Build this rank's module from the seed, and check it with a trial forward pass.
 
-    If ``deferred``, its weights take no memory until they are placed. If they are also to be ``sharded``, the
-    module is on its :func:`planning_device`.
+    Args:
+        config: The run's configuration.
+        dataset: The data, which give the input shape and the number of classes.
+        device: The device of the module.
+        user: A model factory to use instead of ``config.model``.
+        deferred: Whether the weights take no memory until they are placed on their devices.
+        sharded: Whether deferred weights are for tensor parallelism. The module is then on its
+            :func:`planning_device`.
+
+    Raises:
+        ModelError: If the module cannot take the data, or has nothing to train or to share.
     """
     if isinstance(user, nn.Module):
         raise ModelError(
             f"model: got a {type(user).__name__} itself; expected a function that makes one, for "
             "every rank to call: model=lambda: MyModel(...)"
         )
-    with _ONE_AT_A_TIME:
+    with _BUILD_LOCK:
         torch.manual_seed(key(config.seed, Stream.MODEL))
         factory, dtype = partial(_call_factory, config, dataset, user), config.training.dtype
         if deferred:
@@ -126,11 +135,11 @@ def make_module(
         x = read_samples(dataset.train, np.arange(2) % len(dataset.train), device)[0]
         trial = try_out(module, x)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
-        matrices = frozenset[str]() if config.training.rest is None else _hidden(config, module, x)
+        matrices = frozenset[str]() if config.training.rest is None else _muon_parameters(config, module, x)
     if config.training.rest is not None and not matrices:
         raise ModelError(
-            f"training.optimizer: {config.training.optimizer.name} moves hidden matrices, and the model has "
-            "none between its inputs and its last layer; expected another, AdamW say"
+            f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
+            "has none between its inputs and its last layer. Use another optimiser, such as AdamW."
         )
     patterns = personal_of(config)
     personal = personal_names(patterns, module)
@@ -141,7 +150,7 @@ def make_module(
     if not shapes and patterns == config.training.personal:
         raise ModelError(
             f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
-            "learn nothing from each other; expected patterns of some"
+            "learn nothing from each other. Leave at least one parameter shared."
         )
     return BuiltModule(module, trial, matrices, shapes, fallback)
 
@@ -182,8 +191,11 @@ def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) 
         yield received.view(tensor.dtype).view(tensor.shape) if transport.rank else tensor
 
 
-def _hidden(config: Config, module: nn.Module, x: torch.Tensor) -> frozenset[str]:
-    """What Muon moves: of a model of matrices alone all, unless an optimiser for the rest is named."""
+def _muon_parameters(config: Config, module: nn.Module, x: torch.Tensor) -> frozenset[str]:
+    """Return the names of the parameters that Muon updates.
+
+    These are the hidden matrices, or all parameters if all are matrices and no second optimiser is named.
+    """
     trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
     alone = config.training.optimizer_rest is None and all(p.dim() == 2 for p in trained.values())
     return frozenset(trained) if alone else hidden_matrices(module, x)
@@ -199,7 +211,7 @@ def _call_factory(config: Config, dataset: data.Dataset, user: Callable[[], nn.M
         except TypeError as error:
             raise ConfigError(
                 f"model: {config.model.name} cannot be called ({error}): it gets no arguments "
-                "but those of model.args, and has to know itself what samples and classes there are"
+                "but those of model.args. Pass the input shape and the number of classes there."
             ) from error
         module = make()
     else:

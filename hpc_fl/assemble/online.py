@@ -32,7 +32,7 @@ class Online:
         transport: The ranks that host parties.
         device: The device of the samples.
         cohort_for: Returns the cohort rule for new numbers of samples. Under noise its draws must be secret.
-        record: Is told if a later reading voids the run's epsilon.
+        record: The privacy record, which notes if a later reading voids the run's epsilon.
     """
 
     config: Config
@@ -66,7 +66,7 @@ class Online:
         parties, made = self.parties, self.read(round_)
         before = ResumeInfo(parties.recipe, legacy_split=parties.legacy_split)
         found = make_parties(self.config, made, self.transport, self.device, parties.placement, before)
-        facts = [
+        layouts = [
             (
                 one.store.names or len(one.sizes),
                 [tuple(ids) for ids in one.placement],
@@ -74,7 +74,7 @@ class Online:
             )
             for one in (parties, found)
         ]
-        if facts[0] != facts[1] or (found.dataset.classes or 0) > (parties.dataset.classes or 0):
+        if layouts[0] != layouts[1] or (found.dataset.classes or 0) > (parties.dataset.classes or 0):
             raise DataError(
                 f"{found.dataset.name}: the data read before round {round_ + 1} (data.online) have other "
                 "parties, columns or classes than at the start; the model cannot take them: begin a new run"

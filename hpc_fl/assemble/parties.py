@@ -38,10 +38,10 @@ from hpc_fl.training.losses import IGNORED
 from hpc_fl.training.seeding import Stream
 
 _MOST_NAMED: Final = 16
-_SMALL: Final = 256 << 20
-"""Bytes of all parties' samples that ranks keep in memory whatever the cohort is."""
-_SELDOM: Final = 20
-"""Where a round needs less than one party in so many, larger data are read when parties train."""
+_IN_MEMORY_BYTES: Final = 256 << 20
+"""Samples of up to this many bytes in total stay in memory, whatever the cohort."""
+_LAZY_COHORT_RATIO: Final = 20
+"""Larger data are read on demand if a round needs less than one party in this many."""
 _AS_READ, _TO_FIT, _DECLARED = range(3)
 """The preprocessing that a rank's data need: none, one that all ranks fit, or a declared one."""
 _log = logging.getLogger(__name__)
@@ -137,7 +137,7 @@ def make_parties(
     """
     if made.classes == 1 and is_private(config) and not before.legacy_split:
         made = replace(made, classes=2)  # The model's width must not reveal whether any label is 1.
-    parties = _with_privacy(config, _as_made(config, made, transport, device, placement, before), before)
+    parties = _with_privacy(config, _load_parties(config, made, transport, device, placement, before), before)
     if config.attack is not None and config.attack.name == "label_flip":
         classes = parties.dataset.classes
         if classes is None or not parties.store.whole:
@@ -171,7 +171,7 @@ def _with_privacy(config: Config, parties: Parties, before: ResumeInfo) -> Parti
     )
 
 
-def _as_made(
+def _load_parties(
     config: Config,
     made: data.Dataset | data.LocalData,
     transport: Transport,
@@ -179,11 +179,14 @@ def _as_made(
     placement: tuple[Sequence[int], ...] | None,
     before: ResumeInfo,
 ) -> Parties:
+    """Preprocess, partition and place the data, before attacks and augmentation are applied."""
     if config.data.local and config.mode is Mode.VERTICAL:
-        return _linked(align_tables(made, transport, before), made.name, transport, device)
-    made, recipe = _prepared(config, made, transport, before.recipe)
+        return _vertical_parties(align_tables(made, transport, before), made.name, transport, device)
+    made, recipe = _preprocess(config, made, transport, before.recipe)
     if config.data.local:
-        found = _gathered(data.as_local(made), transport, device, before, private=is_private(config))
+        found = _gather_local_parties(
+            data.as_local(made), transport, device, before, private=is_private(config)
+        )
         return replace(found, recipe=recipe)
     dataset = data.as_dataset(made)
     _check_same(dataset, transport)
@@ -195,7 +198,7 @@ def _as_made(
     if 2 * servers > transport.size:
         raise ConfigError(f"comm.servers: got {servers}, expected at most half of {transport.size} ranks")
     placement = placement or data.place(partition.sizes, transport.size - servers) + ((),) * servers
-    load, hosted = _store(config, dataset.train, partition), placement[transport.rank]
+    load, hosted = _store_loader(config, dataset.train, partition), placement[transport.rank]
     store = judged = load(dataset.train, partition, hosted, device)
     if tested is not None:
         judged = load(*tested, hosted, device)
@@ -227,7 +230,7 @@ def _with_party_tests(
     return partition, None if own is None else (source, own)
 
 
-def _declared(made: data.Dataset | data.LocalData, transport: Transport) -> data.Preprocessor:
+def _declared_preprocessing(made: data.Dataset | data.LocalData, transport: Transport) -> data.Preprocessor:
     """Return the declared preprocessing, which every site with data must share (collective)."""
     recipe = made.recipe if isinstance(made, data.LocalData) else None
     brings = isinstance(made, data.Dataset) or bool(made.parties) or made.waits
@@ -241,7 +244,7 @@ def _declared(made: data.Dataset | data.LocalData, transport: Transport) -> data
     return data.Preprocessor.loads(first)
 
 
-def _prepared(
+def _preprocess(
     config: Config,
     made: data.Dataset | data.LocalData,
     transport: Transport,
@@ -259,14 +262,14 @@ def _prepared(
         if need == _AS_READ:
             return made, None
     if need == _DECLARED:
-        declared = _declared(made, transport) if config.data.local else declared
+        declared = _declared_preprocessing(made, transport) if config.data.local else declared
         if recipe not in (None, declared):
             raise DataError("data.ranges, data.categories: the run began with others; restore them to resume")
         return made, declared
-    return _fitted(config, made, transport, recipe, waits=waits)
+    return _preprocess_fitted(config, made, transport, recipe, waits=waits)
 
 
-def _fitted(
+def _preprocess_fitted(
     config: Config,
     made: data.Dataset | data.LocalData,
     transport: Transport,
@@ -280,7 +283,8 @@ def _fitted(
             return made, None
         if isinstance(made, data.Dataset) or made.parties:
             raise DataError(
-                "data.prepare: other sites have tables with text, dates or gaps, and this has none"
+                "data.prepare: other sites have tables that need preprocessing, but this site's data are not "
+                "tables. Give all sites data of the same kind."
             )
         tables = data.Unprepared(made.name, {}, task=config.data.options().get("task", "classification"))
     elif not waits and not config.data.local:
@@ -307,9 +311,9 @@ def _masked_sum(sums: NDArray[np.float64], transport: Transport) -> NDArray[np.f
     from hpc_fl.privacy.fixed_point import BLOCK
     from hpc_fl.privacy.secure_sum import SecureSum
 
-    apart = np.zeros((sums.size, BLOCK), np.float32)
-    apart[:, 0] = sums.ravel()
-    total = torch.from_numpy(apart.ravel())
+    one_per_block = np.zeros((sums.size, BLOCK), np.float32)
+    one_per_block[:, 0] = sums.ravel()
+    total = torch.from_numpy(one_per_block.ravel())
     SecureSum(transport, Ledger(), threshold=1.0).allreduce(total)
     return total.view(-1, BLOCK)[:, 0].double().numpy().reshape(sums.shape)
 
@@ -324,11 +328,13 @@ def _tokens_per_byte(sizes: Sequence[Sequence[int]]) -> float | None:
     return tokens / text_bytes if text_bytes else None
 
 
-def _store(config: Config, train: data.Source, partition: data.Partition) -> Callable[..., data.PartyStore]:
+def _store_loader(
+    config: Config, train: data.Source, partition: data.Partition
+) -> Callable[..., data.PartyStore]:
     """Choose whether samples stay in memory, or are read in each round because a round needs few of them."""
     x, y = train.rows(np.zeros(1, np.int64))
-    seldom = _SELDOM * make_cohort(config, partition.sizes).expected() < config.parties
-    large = int(partition.sizes.sum()) * (x.nbytes + y.nbytes) > _SMALL
+    seldom = _LAZY_COHORT_RATIO * make_cohort(config, partition.sizes).expected() < config.parties
+    large = int(partition.sizes.sum()) * (x.nbytes + y.nbytes) > _IN_MEMORY_BYTES
     return data.PartyStore.unread if seldom and large else data.PartyStore.load
 
 
@@ -343,7 +349,7 @@ def _check_same(dataset: data.Dataset, transport: Transport) -> None:
         )
 
 
-def _gathered(
+def _gather_local_parties(
     mine: data.LocalData, transport: Transport, device: torch.device, before: ResumeInfo, *, private: bool
 ) -> Parties:
     """Collect the parties of all ranks, each hosted where its data are.
@@ -355,17 +361,19 @@ def _gathered(
     silent = private and transport.rank > 0  # Rank 0's notes go to its own run folder.
     for note in mine.notes if silent else ():
         _log.warning(note)
-    facts = {
-        "parties": _facts(mine, transport.rank, private=private),
-        "test": _shared(mine.test),
+    metadata = {
+        "parties": _party_metadata(mine, transport.rank, private=private),
+        "test": _test_set_metadata(mine.test),
         "notes": () if private else mine.notes,
         "provenance": asdict(mine.provenance) if mine.parties else None,
     }
-    found = allgather_json(transport, facts)
-    parties = _numbered([party for facts in found for party in facts["parties"]])
-    _check(mine.name, parties, {f"rank {rank}": facts["test"] for rank, facts in enumerate(found)})
-    there = {party["name"]: party for party in parties}
-    names = [*before.parties, *(name for name in there if name not in before.parties)]
+    found = allgather_json(transport, metadata)
+    parties = _in_id_order([party for metadata in found for party in metadata["parties"]])
+    _check_local_parties(
+        mine.name, parties, {f"rank {rank}": metadata["test"] for rank, metadata in enumerate(found)}
+    )
+    present = {party["name"]: party for party in parties}
+    names = [*before.parties, *(name for name in present if name not in before.parties)]
     classes = max(before.classes, *(party["classes"] for party in parties))
     if before.parties and classes > before.classes > 0:
         raise DataError(
@@ -373,16 +381,18 @@ def _gathered(
             "of its own has to be there at the start"
         )
     placement = tuple(
-        tuple(number for number, name in enumerate(names) if name in there and there[name]["rank"] == rank)
+        tuple(
+            number for number, name in enumerate(names) if name in present and present[name]["rank"] == rank
+        )
         for rank in range(transport.size)
     )
     hosted = placement[transport.rank]
-    agreed = parties[0]["layout"]
+    shapes = parties[0]["layout"]
     sample = data.ArraySource(
-        *(np.zeros((1, *agreed[f"shape of {part}"]), agreed[f"type of {part}"]) for part in "xy")
+        *(np.zeros((1, *shapes[f"shape of {part}"]), shapes[f"type of {part}"]) for part in "xy")
     )
     brought = list(mine.parties.values())
-    own = [brought[there[names[number]]["place"]] for number in hosted]
+    own = [brought[present[names[number]]["place"]] for number in hosted]
 
     def store(sources: Sequence[data.Source | None], *, held_out: bool = False) -> data.PartyStore:
         counts = [0 if source is None else len(source) for source in sources]
@@ -391,11 +401,11 @@ def _gathered(
         return data.PartyStore(x, y, hosted, counts, names, held_out=held_out)
 
     train = store([party.train for party in own])
-    away = [f"{few([name for name in names if name not in there])} away: the others go on"]
+    absent_note = [f"{few([name for name in names if name not in present])} away: the others continue"]
     provenance = Provenance.combined(Provenance(**one["provenance"]) for one in found if one["provenance"])
     return Parties(
         dataset=data.Dataset(mine.name, sample, sample, classes or None, provenance=provenance),
-        sizes=np.array([there[name]["samples"] if name in there else 0 for name in names], np.int64),
+        sizes=np.array([present[name]["samples"] if name in present else 0 for name in names], np.int64),
         placement=placement,
         store=train,
         judged=store([party.held_out for party in own], held_out=True)
@@ -403,9 +413,9 @@ def _gathered(
         else train,
         test=mine.test,
         notes=(
-            *(away if len(there) < len(names) else []),
+            *(absent_note if len(present) < len(names) else []),
             *(mine.notes if private and not silent else ()),
-            *(_lookalikes(parties) if private else ()),
+            *(_duplicate_warnings(parties) if private else ()),
             *dict.fromkeys(note for theirs in found for note in theirs["notes"]),
             *data.coded_apart({party["name"]: party["labels"] for party in parties}),
         ),
@@ -415,7 +425,7 @@ def _gathered(
     )
 
 
-def _linked(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
+def _vertical_parties(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
     """Build parties that have different features of the same samples, at most one on each rank."""
     width, regression = sum(map(len, found.columns)), found.classes is None
     kind = np.float32 if regression else np.int64
@@ -426,7 +436,7 @@ def _linked(found: AlignedTables, name: str, transport: Transport, device: torch
     if found.own is not None:
         x, rest, _ = found.own.x
         y, of_rest = found.own.y
-        if transport.rank != found.judge:  # which alone knows the targets
+        if transport.rank != found.judge:  # Only the label owner knows the targets.
             y, of_rest = np.full(len(x), IGNORED, kind), np.zeros(len(rest), kind)
         held_out = data.ArraySource(rest, of_rest)
     samples = torch.from_numpy(x).to(device), torch.from_numpy(y[:, None] if regression else y).to(device)
@@ -446,7 +456,7 @@ def _linked(found: AlignedTables, name: str, transport: Transport, device: torch
     )
 
 
-def _facts(mine: data.LocalData, rank: int, *, private: bool) -> list[dict[str, Any]]:
+def _party_metadata(mine: data.LocalData, rank: int, *, private: bool) -> list[dict[str, Any]]:
     """Return all the metadata that other ranks get about this rank's parties."""
     return [
         {
@@ -467,7 +477,7 @@ def _facts(mine: data.LocalData, rank: int, *, private: bool) -> list[dict[str, 
     ]
 
 
-def _lookalikes(parties: Sequence[Mapping[str, Any]]) -> list[str]:
+def _duplicate_warnings(parties: Sequence[Mapping[str, Any]]) -> list[str]:
     """Warn of parties that may have the same data, where their training samples must not be compared."""
     names: dict[tuple[int, str], list[str]] = {}
     for party in parties:
@@ -481,19 +491,21 @@ def _lookalikes(parties: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def _shared(test: data.Source | None) -> Facts:
+def _test_set_metadata(test: data.Source | None) -> Facts:
+    """Return the metadata by which the ranks check that they have the same shared test set."""
     samples = {"held-out samples for all": 0 if test is None else len(test)}
     return samples if test is None else {**samples, **layout(test), **content(test, "held-out")}
 
 
-def _numbered(parties: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _in_id_order(parties: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the parties in the order of their ids, with unique names."""
     if len({party["name"] for party in parties}) == len(parties):
         return sorted(parties, key=lambda party: str(party["name"]))
     return [{**party, "name": f"{party['name']} of rank {party['rank']}"} for party in parties]
 
 
-def _check(name: str, parties: Sequence[Mapping[str, Any]], tests: Mapping[str, Facts]) -> None:
+def _check_local_parties(name: str, parties: Sequence[Mapping[str, Any]], tests: Mapping[str, Facts]) -> None:
+    """Raise DataError if the sites' columns, shapes or test sets differ, or two parties have equal data."""
     if not parties:
         raise DataError(f"{name}: data.local is set, but no rank brings data")
     data.check_columns({party["name"]: party["columns"] for party in parties})

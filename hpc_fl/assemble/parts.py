@@ -40,13 +40,20 @@ COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
     ),
     "fixed": lambda section, _, __: Listed(section.rounds),
 }
-_TOLD: Final = ("round_", "columns")
-"""The number of rounds that are done; the features of each party, where each has its own."""
+"""The builder of each cohort rule, which takes its section, the configuration and the parties' sizes."""
+_RUN_ARGUMENTS: Final = ("round_", "columns")
+"""The arguments that a user's function may ask for: the finished rounds, and each party's feature columns."""
 
 
 def find(name: str, key_path: str) -> Callable[..., Any]:
-    """The user's ``package.module:function``, looked up from the working directory too. Raises
-    :class:`ConfigError`.
+    """Import a user's function by its name, ``package.module:function``, also from the working directory.
+
+    Args:
+        name: The function's name.
+        key_path: The configuration key, for error messages.
+
+    Raises:
+        ConfigError: If the name cannot be imported or is not callable.
     """
     if "" not in sys.path and str(Path.cwd()) not in sys.path:
         sys.path.insert(0, str(Path.cwd()))
@@ -60,22 +67,27 @@ def find(name: str, key_path: str) -> Callable[..., Any]:
 
 
 def takes(function: Callable[..., Any], name: str) -> bool:
-    """Whether a user's function has this argument, by which it wants to know something of the run."""
+    """Return whether ``function`` has a parameter called ``name``."""
     try:
         return name in signature(function).parameters
-    except ValueError:  # one written in C
+    except ValueError:  # A function written in C may have no signature.
         return False
 
 
 def component(section: Named, key_path: str, home: ModuleType | None = None, **run: Any) -> partial[Any]:
-    """What makes the component that the section names, with its options: the user's own code, the section's
-    class, or the function of that name in ``home``. ``run``: what else some of ours want to know of a run,
-    and of it a user's function what is in ``_TOLD``.
+    """Return the factory of the component that a configuration section names, with its options bound.
+
+    Args:
+        section: Names the user's own function, a class of this package, or a function of ``home``.
+        key_path: The section's configuration key, for error messages.
+        home: The module of the built-in functions, if the section names no class.
+        **run: Values of the run, each passed only to a factory that has a parameter of that name. A user's
+            function can get only ``round_`` and ``columns``.
     """
     if isinstance(section, Custom):
-        own = find(section.name, f"{key_path}.name")
-        told = {name: run[name] for name in _TOLD if name in run and takes(own, name)}
-        return partial(own, **told | section.args)
+        function = find(section.name, f"{key_path}.name")
+        passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and takes(function, name)}
+        return partial(function, **passed | section.args)
     made_by = resolve_name(f"hpc_fl.{section.made_by}") if section.made_by else getattr(home, section.name)
     known = signature(made_by).parameters
     return partial(made_by, **{name: run[name] for name in run.keys() & known.keys()} | section.options())
@@ -84,7 +96,17 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
 def read_data(
     config: Config, round_: int = 0, *, legacy_split: bool = False
 ) -> data.Dataset | data.LocalData:
-    """The configured data, as this rank finds them then; rows are read when they are asked for."""
+    """Open the configured data on this rank. Rows are read only when they are needed.
+
+    Args:
+        config: The run's configuration.
+        round_: The number of finished rounds, for data that change under ``data.online``.
+        legacy_split: Whether to keep the stratified train/test split of an older run under differential
+            privacy.
+
+    Returns:
+        One data set for all parties, or this rank's own parties.
+    """
     made = component(
         config.data,
         "data",
@@ -98,39 +120,49 @@ def read_data(
 
 
 def no_rows(dataset: data.Dataset) -> tuple[data.source.Array, data.source.Array]:
-    """x and y of no sample, (0, *shape) and (0, *target): their dtypes, and the shape of one sample."""
+    """Return empty inputs (0, *shape) and targets (0, *target), which show the data's shapes and dtypes."""
     return dataset.train.rows(np.empty(0, np.int64))
 
 
 def make_dataset(config: Config) -> data.Dataset:
-    """The configured data as one data set, to be divided over parties."""
+    """Return the configured data as one data set that can be partitioned over the parties."""
     return data.as_dataset(read_data(config))
 
 
 def make_strategy(config: Config) -> strategies.Strategy:
-    """The configured algorithm. Raises :class:`ConfigError` where the user's own is another thing."""
+    """Build the configured strategy of a run with a global model.
+
+    Raises:
+        ConfigError: If the user's own strategy is not a :class:`Strategy`.
+    """
     optimizer = config.training.optimizer.name
     strategy: strategies.Strategy = component(config.strategy, "strategy", optimizer=optimizer)()
-    _require(strategy, strategies.Strategy, config.strategy, "exchange.topology, which it is for")
+    _require_strategy_type(
+        strategy, strategies.Strategy, config.strategy, "exchange.topology, which it is for"
+    )
     return strategy
 
 
 def personal_of(config: Config) -> tuple[str, ...]:
-    """Patterns of the parameters of which each party keeps its own."""
+    """Return the name patterns of the personal parameters, which each party keeps for itself."""
     of_strategy = () if config.exchange.topology is not None else make_strategy(config).personal
     return of_strategy or config.training.personal
 
 
 def make_decentralised(config: Config) -> strategies.Decentralised:
-    """The same for parties that keep models of their own."""
+    """Build the configured strategy of a gossip run. ``fedavg`` becomes D-PSGD.
+
+    Raises:
+        ConfigError: If the user's own strategy is not a :class:`Decentralised`.
+    """
     if config.strategy.name not in DECENTRALISED and not isinstance(config.strategy, Custom):
-        return strategies.DPSGD()  # the configuration admits fedavg as it is only
+        return strategies.DPSGD()  # The configuration allows only plain fedavg here.
     strategy: strategies.Decentralised = component(config.strategy, "strategy")()
-    _require(strategy, strategies.Decentralised, config.strategy, "no exchange.topology")
+    _require_strategy_type(strategy, strategies.Decentralised, config.strategy, "no exchange.topology")
     return strategy
 
 
-def _require(strategy: object, kind: type, section: Named, instead: str) -> None:
+def _require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
     if isinstance(section, Custom) and not isinstance(strategy, kind):
         other = isinstance(strategy, strategies.Strategy | strategies.Decentralised)
         raise ConfigError(
@@ -152,13 +184,22 @@ def _by_size(config: Config, size: int, sizes: Int64Array) -> Drawn:
 
 
 def make_cohort(config: Config, sizes: Int64Array) -> Cohort:
-    """The configured rule for the parties of a round; ``sizes``: samples of every party."""
+    """Build the configured rule that draws each round's parties, given every party's number of samples."""
     return COHORTS[config.cohort.name](config.cohort, config, sizes)
 
 
 def pick_device(name: str, local_rank: int) -> torch.device:
-    """The device of this rank: "auto" takes GPU local_rank modulo the number of GPUs, or the CPU. Raises
-    :class:`ConfigError`.
+    """Resolve a device name for this rank, and make a GPU the current device.
+
+    Args:
+        name: ``cpu``, ``cuda``, ``cuda:N`` or ``auto``, which takes a GPU if there is one.
+        local_rank: The rank within its host. Modulo the number of GPUs, it selects a GPU that has no number.
+
+    Returns:
+        The device.
+
+    Raises:
+        ConfigError: If the named GPU does not exist.
     """
     gpus = torch.cuda.device_count()
     if name == "cpu" or (name == "auto" and not gpus):
@@ -175,8 +216,15 @@ def pick_device(name: str, local_rank: int) -> torch.device:
 
 
 def make_schedule(config: Config, transport: Transport, placement: Placement) -> topology.Schedule | None:
-    """The mixing matrices of all rounds, over the parties; None where all parties agree on one model. Every
-    rank must call it. Raises :class:`ConfigError` for a topology that cannot serve.
+    """Build the gossip mixing matrices, or return None without a topology. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        transport: The ranks that host parties.
+        placement: Each rank's party ids.
+
+    Raises:
+        ConfigError: If the topology does not suit the parties or the strategy.
     """
     if config.exchange.topology is None:
         return None
@@ -222,4 +270,4 @@ GROUPS: Final[dict[str, Callable[[Transport, Placement], Sequence[Sequence[int]]
     "machine": _by_machine,
     "rank": lambda _, placement: placement,
 }
-"""The parties that average first, in a hierarchical topology. Every rank must call it."""
+"""The ways to group parties in a hierarchical topology. Every rank must call the chosen function."""

@@ -1,4 +1,4 @@
-"""What a resumed run keeps from its beginning."""
+"""Reads the preprocessing, parties and train/test split with which a resumed run began."""
 
 from __future__ import annotations
 

@@ -47,6 +47,12 @@ E = TypeVar("E", bound=Evaluator)
 def make_rounds(site: RunContext) -> Rounds:
     """Build the rounds of the configured mode. Every rank must call this.
 
+    Args:
+        site: The run's context on this rank, from :func:`make_context`.
+
+    Returns:
+        The rounds of a global model, or of a gossip, streaming or vertical run.
+
     Raises:
         ConfigError: If the configuration does not fit the model, the data or the ranks.
     """
@@ -61,83 +67,84 @@ def make_rounds(site: RunContext) -> Rounds:
     return _global_model(site, strategy)
 
 
-def _common_arguments(site: RunContext) -> dict[str, Any]:
+def _common_arguments(context: RunContext) -> dict[str, Any]:
     """Return the arguments of :class:`Rounds`."""
     return {
-        "model": site.model,
-        "hosted": site.parties.store.party_ids,
-        "cohort": site.cohort,
-        "executor": site.executor,
-        "buffers": site.buffers,
-        "spans": site.spans,
+        "model": context.model,
+        "hosted": context.parties.store.party_ids,
+        "cohort": context.cohort,
+        "executor": context.executor,
+        "buffers": context.buffers,
+        "spans": context.spans,
     }
 
 
-def _global_model(site: RunContext, strategy: Strategy) -> GlobalModelRounds:
-    config, model, parties = site.config, site.model, site.parties
-    exchange = make_exchange(site.exchange_context(), strategy)
+def _global_model(context: RunContext, strategy: Strategy) -> GlobalModelRounds:
+    config, model, parties = context.config, context.model, context.parties
+    exchange = make_exchange(context.exchange_context(), strategy)
     scheduler, cohort, executor = make_scheduler(
-        site.executors, site.cohort, site.executor, model, site.work, site.buffers
+        context.executors, context.cohort, context.executor, model, context.work, context.buffers
     )
-    arguments = _common_arguments(site) | {"cohort": cohort, "executor": executor}
+    arguments = _common_arguments(context) | {"cohort": cohort, "executor": executor}
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
         arguments["local_models"] = exchange.encoders["update"]
     if strategy.whole_gradient:
-        work = standing(site.work)
+        work = standing(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
-        extra_pass = make_executor(site.executors, model, work, LocalBuffers(model))
+        extra_pass = make_executor(context.executors, model, work, LocalBuffers(model))
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
     first, within = (
         (config.cohort.first, config.cohort.within) if config.mode is Mode.DEADLINE else (None, None)
     )
-    measure = Measure(model, site.work.loss, site.transport, site.ledger)
+    measure = Measure(model, context.work.loss, context.transport, context.ledger)
     return GlobalModelRounds(
         samples=parties.sizes,
-        work=site.work,
-        deadline=RoundDeadline(site.transport, first=first, within=within, seed=config.seed),
+        work=context.work,
+        deadline=RoundDeadline(context.transport, first=first, within=within, seed=config.seed),
         strategy=strategy,
         exchange=exchange,
-        evaluator=_global_evaluator(site, strategy),
+        evaluator=_global_evaluator(context, strategy),
         scheduler=scheduler,
-        selection=make_selection(config, strategy, parties, model, site.buffers, measure),
-        callbacks=CallbackGroup(_model_callbacks(site, strategy)),
+        selection=make_selection(config, strategy, parties, model, context.buffers, measure),
+        callbacks=CallbackGroup(_model_callbacks(context, strategy)),
         # The dual methods scale by the cohort's share themselves.
-        additive=isinstance(site.executor, Cocoa) or (scheduler.additive and not isinstance(strategy, Dual)),
+        additive=isinstance(context.executor, Cocoa)
+        or (scheduler.additive and not isinstance(strategy, Dual)),
         tokens=_tokens_per_sample(strategy, parties.dataset),
         **arguments,
     )
 
 
-def _model_callbacks(site: RunContext, strategy: Strategy) -> Iterator[Callback]:
+def _model_callbacks(context: RunContext, strategy: Strategy) -> Iterator[Callback]:
     """Yield the callbacks that act on the global model, in the order in which they act."""
-    config, model = site.config, site.model
+    config, model = context.config, context.model
     if isinstance(strategy, Distil):
         yield make_distillation(
-            strategy, model, site.work, site.parties, site.transport, site.ledger, site.spans
+            strategy, model, context.work, context.parties, context.transport, context.ledger, context.spans
         )
     if config.training.prune is not None:
         yield make_pruning(config.training.prune, model, stale_starts=config.mode.trains_in_background)
-    if isinstance(site.executor, Cocoa):
-        yield DualityGap(site.executor)
+    if isinstance(context.executor, Cocoa):
+        yield DualityGap(context.executor)
 
 
-def _gossip(site: RunContext) -> GossipRounds:
-    assert site.schedule is not None
-    strategy, context = make_decentralised(site.config), site.exchange_context()
-    consensus = RobustConsensusEvaluator if is_robust(site.config) else ConsensusEvaluator
+def _gossip(context: RunContext) -> GossipRounds:
+    assert context.schedule is not None
+    strategy, exchange_context = make_decentralised(context.config), context.exchange_context()
+    consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
     return GossipRounds(
-        samples=site.parties.sizes,
-        work=site.work,
+        samples=context.parties.sizes,
+        work=context.work,
         strategy=strategy,
-        exchange=make_gossip_exchange(context, strategy, site.schedule),
-        evaluator=_evaluator(consensus, site, parties=site.config.parties),
-        transforms=make_transforms(context, site.model.shared_segments),
-        **_common_arguments(site),
+        exchange=make_gossip_exchange(exchange_context, strategy, context.schedule),
+        evaluator=_evaluator(consensus, context, parties=context.config.parties),
+        transforms=make_transforms(exchange_context, context.model.shared_segments),
+        **_common_arguments(context),
     )
 
 
-def _streaming(site: RunContext, strategy: DiLoCo) -> StreamingRounds:
-    model, steps = site.model, site.work.steps.steps
+def _streaming(context: RunContext, strategy: DiLoCo) -> StreamingRounds:
+    model, steps = context.model, context.work.steps.steps
     if model.n != model.shared:
         raise ConfigError(
             "strategy.fragments, strategy.delay: the model has averaged buffers (BatchNorm) or personal "
@@ -145,20 +152,22 @@ def _streaming(site: RunContext, strategy: DiLoCo) -> StreamingRounds:
         )
     assert steps is not None
     fragments = [
-        Fragment(slice(part[0].start, part[-1].stop), make_exchange(site.exchange_context(), strategy, part))
+        Fragment(
+            slice(part[0].start, part[-1].stop), make_exchange(context.exchange_context(), strategy, part)
+        )
         for part in cut(model.shared_segments, strategy.fragments)
     ]
-    local = site.config.exchange.error_feedback.local
+    local = context.config.exchange.error_feedback.local
     return StreamingRounds(
-        transport=site.transport,
-        samples=site.parties.sizes,
-        work=site.work,
+        transport=context.transport,
+        samples=context.parties.sizes,
+        work=context.work,
         streams=Streams(strategy, steps, model.values.clone(), fragments, local=local),
-        evaluator=_evaluator(Evaluator, site),
-        ledger=site.ledger,
-        last=site.config.rounds,
-        tokens=_tokens_per_sample(strategy, site.parties.dataset),
-        **_common_arguments(site),
+        evaluator=_evaluator(Evaluator, context),
+        ledger=context.ledger,
+        last=context.config.rounds,
+        tokens=_tokens_per_sample(strategy, context.parties.dataset),
+        **_common_arguments(context),
     )
 
 
@@ -174,36 +183,46 @@ def _tokens_per_sample(strategy: Strategy, dataset: data.Dataset) -> int:
     return prod(shape)
 
 
-def _evaluator(kind: type[E], site: RunContext, **options: Any) -> E:
-    config, parties = site.config, site.parties
-    loss = getattr(site.work.loss, "plain", site.work.loss)
+def _evaluator(kind: type[E], context: RunContext, **options: Any) -> E:
+    config, parties = context.config, context.parties
+    loss = getattr(context.work.loss, "plain", context.work.loss)
     options |= {
         "spread": config.evaluate.parties and parties.judged.whole,
         "fits": config.training.batch_size or 1,
     }
     return kind(
-        site.model, loss, parties.test, parties.judged, site.buffers, site.transport, site.ledger, **options
+        context.model,
+        loss,
+        parties.test,
+        parties.judged,
+        context.buffers,
+        context.transport,
+        context.ledger,
+        **options,
     )
 
 
-def _global_evaluator(site: RunContext, strategy: Strategy) -> Evaluator:
-    targets = targets_of(site.parties.recipe, site.work.loss)
+def _global_evaluator(context: RunContext, strategy: Strategy) -> Evaluator:
+    targets = targets_of(context.parties.recipe, context.work.loss)
     if not isinstance(strategy, Ensemble):
-        return _evaluator(Evaluator, site, targets=targets)
-    if site.parties.test is None:
+        return _evaluator(Evaluator, context, targets=targets)
+    if context.parties.test is None:
         raise ConfigError(
             "strategy: ensemble is measured on held-out samples that all ranks have: set data.test"
         )
-    if strategy.combine == "vote" and site.work.loss is not LOSSES["cross_entropy"]:
+    if strategy.combine == "vote" and context.work.loss is not LOSSES["cross_entropy"]:
         raise ConfigError(
             "strategy.combine: got 'vote', which needs cross-entropy over classes; expected mean"
         )
-    ranks, memory = site.world.local_size, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    needed = 4 * site.model.n * site.config.parties * ranks
+    ranks, memory = context.world.local_size, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    needed = 4 * context.model.n * context.config.parties * ranks
     if needed > memory:
         raise ConfigError(
-            f"strategy: ensemble has {site.config.parties} models on each rank, {format_bytes(needed)} for "
-            f"{ranks} ranks on a machine with {format_bytes(memory)}: take fewer parties, or strategy: distil"
+            f"strategy: ensemble has {context.config.parties} models on each rank, {format_bytes(needed)} "
+            f"for {ranks} ranks on a machine with {format_bytes(memory)}: take fewer parties, or strategy: "
+            "distil"
         )
-    placement = site.parties.placement
-    return _evaluator(EnsembleEvaluator, site, placement=placement, combine=strategy.combine, targets=targets)
+    placement = context.parties.placement
+    return _evaluator(
+        EnsembleEvaluator, context, placement=placement, combine=strategy.combine, targets=targets
+    )

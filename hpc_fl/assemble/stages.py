@@ -37,7 +37,11 @@ _MOST_UNSHARDED: Final = 0.2
 
 
 def divide_ranks(config: Config, world: Transport) -> tuple[Transport, Transport | None]:
-    """Return the ranks with this rank's stages, and those of its party (None if it is alone; collective)."""
+    """Split the ranks for pipeline parallelism across ranks. Every rank must call this.
+
+    Returns:
+        The ranks that hold the same stages as this one, and the ranks of its party, or None if it is alone.
+    """
     size = config.parallel.party_ranks
     if size == 1:
         return world, None
@@ -172,8 +176,16 @@ def _options(config: Config, workers: Workers) -> Options:
 
 
 def require_apart(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
-    """Raises :class:`ConfigError` where a sample's outputs or loss depend on the others of its batch, which a
-    micro-batch does not have.
+    """Check that micro-batches give the same outputs and losses as a whole batch.
+
+    Args:
+        config: The run's configuration. Nothing is checked without pipeline micro-batches.
+        model: The model, which is tried on two samples in evaluation mode.
+        loss: The training loss.
+        dataset: The data.
+
+    Raises:
+        ConfigError: If a sample's outputs or loss depend on the other samples of its batch.
     """
     if config.parallel.total == 1 or config.parallel.microbatches == 1:
         return
@@ -195,12 +207,12 @@ def require_apart(config: Config, model: FlatModel, loss: Loss, dataset: Dataset
 
 
 def backward_of(model: FlatModel, stages: Split, work: LocalWork) -> Backward:
-    """What the executor calls for each batch."""
+    """Return the function that runs a batch forward and backward through the pipeline stages."""
     return partial(_backward, model, stages, work.loss, work.steps.smallest)
 
 
 def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Tensor, y: Tensor) -> Tensor:
-    """The loss is that of the whole batch: each micro-batch adds what its samples do."""
+    """Accumulate the gradients of a batch over its micro-batches, and return the loss of the whole batch."""
     count = max(1, min(stages.plan.options.microbatches, len(y) // smallest))
     y = y.to(stages.loss_device)
     targets, weight = torch.tensor_split(y, count), batch_weight(loss, y)
@@ -214,12 +226,12 @@ def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Ten
 
 
 def require_same_rows(parties: Parties, party: Transport) -> None:
-    """Raises :class:`DataError` where ranks of one party have different data: each micro-batch goes through
-    all of them. Every rank of the party must call it.
-    """
+    """Raise DataError if the ranks of one party have different data. All of them must call this."""
     store = parties.store
-    facts = np.array([*store.party_ids, len(store.x), *(float(t.double().sum()) for t in (store.x, store.y))])
-    low, high = facts.copy(), facts
+    checksums = np.array(
+        [*store.party_ids, len(store.x), *(float(t.double().sum()) for t in (store.x, store.y))]
+    )
+    low, high = checksums.copy(), checksums
     party.allreduce(low, "min")
     party.allreduce(high, "max")
     if not np.allclose(low, high, rtol=1e-6, equal_nan=True):

@@ -28,17 +28,17 @@ _BATCH: Final = 256
 class Student:
     """The student ``model`` of a run. Every rank must create one."""
 
-    site: RunContext
+    context: RunContext
     section: StudentSection
     model: FlatModel
 
     @classmethod
-    def of(cls, site: RunContext, section: StudentSection) -> Student:
+    def of(cls, context: RunContext, section: StudentSection) -> Student:
         """Build the student, or raise :class:`ModelError` if its module cannot take the data."""
-        config, dataset = site.config.model_copy(update={"model": section.model}), site.parties.dataset
-        model, trial = make_model(config, dataset, site.world, site.model.device, None)
-        check_outputs(trial.outputs.float(), site.work.loss, dataset)
-        return cls(site, section, model)
+        config, dataset = context.config.model_copy(update={"model": section.model}), context.parties.dataset
+        model, trial = make_model(config, dataset, context.world, context.model.device, None)
+        check_outputs(trial.outputs.float(), context.work.loss, dataset)
+        return cls(context, section, model)
 
     def learn(self, teacher: nn.Module) -> Scores:
         """Distil ``teacher`` on the parties' samples, which stay on their ranks. Every rank must call it.
@@ -46,26 +46,28 @@ class Student:
         Returns:
             The student's scores on the held-out samples.
         """
-        site, model = self.site, self.model
-        measure = Measure(model, site.work.loss, site.transport, site.ledger)
-        samples = samples_of_parties(site.parties.store, site.parties.sizes)
-        forward = DeviceDispatcher(teacher.eval()) if len(site.model.devices) > 1 else teacher.eval()
+        context, model = self.context, self.model
+        measure = Measure(model, context.work.loss, context.transport, context.ledger)
+        samples = samples_of_parties(context.parties.store, context.parties.sizes)
+        forward = DeviceDispatcher(teacher.eval()) if len(context.model.devices) > 1 else teacher.eval()
         with torch.no_grad():
             batches = torch.split(samples.x, _BATCH) if len(samples.x) else ()
             answers = [forward(fitting_input(teacher, x)).float() for x in batches]
         trainer = StudentTrainer(
             model=model,
-            work=site.work,
+            work=context.work,
             measure=measure,
             steps=self.section.steps,
             temperature=self.section.temperature,
-            robust_over=site.transport if is_robust(site.config) else None,
+            robust_over=context.transport if is_robust(context.config) else None,
         )
         trainer.learn(samples, torch.cat(answers) if answers else samples.x, 0)
         model.collect_buffers()
         statistics = model.values[model.trainable :].clone()
         measure.reduce(statistics, "allreduce")
-        model.values[model.trainable :] = statistics / site.transport.size
+        model.values[model.trainable :] = statistics / context.transport.size
         model.publish()
-        held_out = site.parties.test, site.parties.judged, LocalBuffers(model)
-        return Evaluator(model, site.work.loss, *held_out, site.transport, site.ledger, spread=False)()
+        held_out = context.parties.test, context.parties.judged, LocalBuffers(model)
+        return Evaluator(
+            model, context.work.loss, *held_out, context.transport, context.ledger, spread=False
+        )()

@@ -34,31 +34,31 @@ _NO_BOUND: Final = (
 )
 
 
-def make_vertical(site: RunContext, shared: dict[str, Any]) -> VerticalRounds:
-    """``shared``: the arguments of all kinds of rounds."""
-    parties, section = site.parties, site.config.exchange
+def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds:
+    """Build the rounds of a vertical run. ``shared`` holds the arguments of :class:`Rounds`."""
+    parties, section = context.parties, context.config.exchange
     columns, linked = parties.dataset.columns, parties.linked
     assert columns is not None
     assert parties.test is not None
     first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
     recipe = None if linked is None or linked.own is None else linked.own.recipe
     dense = section.codec.name == "identity"
-    transforms, mechanism = _protection(site.exchange_context())
+    transforms, mechanism = _protection(context.exchange_context())
     return VerticalRounds(
-        parties=site.config.parties,
+        parties=context.config.parties,
         columns=[columns[party] for party in parties.store.party_ids],
         store=parties.store,
-        work=site.work,
-        transport=site.transport,
-        ledger=site.ledger,
+        work=context.work,
+        transport=context.transport,
+        ledger=context.ledger,
         test=parties.test,
         judge=first if linked is None else linked.judge,
-        codec=None if dense else section.codec.make(CODECS, (1,), seed=site.config.seed),
+        codec=None if dense else section.codec.make(CODECS, (1,), seed=context.config.seed),
         transforms=transforms,
         mechanism=mechanism,
-        targets=targets_of(recipe, site.work.loss),
-        measured_by=getattr(site.work.loss, "plain", None),
-        apart=None if linked is None else _apart(site, linked),
+        targets=targets_of(recipe, context.work.loss),
+        measured_by=getattr(context.work.loss, "plain", None),
+        apart=None if linked is None else _local_columns(context, linked),
         **shared,
     )
 
@@ -79,14 +79,17 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
     )
 
 
-def _apart(site: RunContext, linked: AlignedTables) -> LocalColumns:
+def _local_columns(context: RunContext, linked: AlignedTables) -> LocalColumns:
+    """Return this site's features of the rows without a target, and the function that writes their scores."""
     asked = torch.zeros(0, 0) if linked.own is None else torch.from_numpy(linked.own.x[ASKED])
     return LocalColumns(
-        asked.to(site.model.device), partial(_answer, linked, site.config.data.options()["id"])
+        asked.to(context.model.device),
+        partial(_write_unlabelled_scores, linked, context.config.data.options()["id"]),
     )
 
 
-def _answer(linked: AlignedTables, id_: str, outputs: Tensor, folder: Path) -> str:
+def _write_unlabelled_scores(linked: AlignedTables, id_: str, outputs: Tensor, folder: Path) -> str:
+    """Write the scores of the rows without a target into ``folder``, and return a line that says so."""
     assert linked.own is not None
     found = replace(scores_of(outputs.cpu(), linked.own.recipe), ids=tuple(linked.asked))
     write_scores(found, folder / SCORES, id_)

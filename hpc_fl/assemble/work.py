@@ -93,7 +93,7 @@ def make_work(config: Config, trial: Trial, parties: Parties, transport: Transpo
 
 
 def targets_of(recipe: data.Preprocessor | None, loss: Loss) -> tuple[Target, ...]:
-    """Return the targets for which the record has more scores than loss and accuracy."""
+    """Return the table's targets that get further metrics: binary ones, and those of an MSE regression."""
     if (
         recipe is None
         or (recipe.classes or 2) > 2
@@ -122,7 +122,7 @@ def optimizer_of(section: Training) -> OptimizerSpec:
 
 
 def steps_of_each(section: Training) -> tuple[int, ...] | None:
-    """Return each party's local steps if they follow known speeds, else None."""
+    """Return each party's number of local steps in proportion to its speed, or None without known speeds."""
     if section.speeds is None or section.steps is None:
         return None
     fastest = max(section.speeds)

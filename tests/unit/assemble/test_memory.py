@@ -1,4 +1,4 @@
-"""What ``hpc-fl plan`` says of a rank's memory is what a run then has."""
+"""The buffers that ``hpc-fl plan`` predicts for a rank are those that a run allocates."""
 
 import gc
 import warnings
@@ -66,7 +66,7 @@ def test_a_rank_has_the_buffers_that_the_plan_names(tmp_path: Path, changes: dic
     assert found == pytest.approx(planned, abs=0.2)
 
 
-def test_the_plan_says_it() -> None:
+def test_the_plan_command_prints_the_buffer_table() -> None:
     done = CliRunner().invoke(app, ["plan", "parties=4", "strategy=diloco"])
     assert done.exit_code == 0
     assert "in all" in done.stdout

@@ -1,4 +1,4 @@
-"""What a run is made of: the configuration leaves nothing open, and what may surprise its user is said."""
+"""A run's context resolves every automatic setting, and gives notices about surprising ones."""
 
 from pathlib import Path
 
@@ -19,19 +19,21 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
 
-def test_what_was_left_open_is_decided_and_kept(tmp_path: Path) -> None:
+def test_automatic_settings_are_resolved_and_stored(tmp_path: Path) -> None:
     asked = config(exchange={"codec": "auto"}, training={"executor": "auto"})
-    site = make_context(asked, solo(), Spans())
-    assert site.config.training.executor == site.executor_choice.name != "auto"
-    assert site.config.exchange.codec.name != "auto"
-    assert site.facts()["codec"] == f"{site.config.exchange.codec.name} ({site.why_codec})"
-    write_beginning(RunDir(tmp_path / "law-20260101-000000"), site, ())
-    assert newest_run(tmp_path, "law").kept_config() == site.config
+    context = make_context(asked, solo(), Spans())
+    assert context.config.training.executor == context.executor_choice.name != "auto"
+    assert context.config.exchange.codec.name != "auto"
+    assert context.facts()["codec"] == f"{context.config.exchange.codec.name} ({context.why_codec})"
+    write_beginning(RunDir(tmp_path / "law-20260101-000000"), context, ())
+    assert newest_run(tmp_path, "law").kept_config() == context.config
 
 
-def test_what_may_surprise_is_said() -> None:
-    site = make_context(config(exchange={"codec": "onebit"}, training={"dtype": "bfloat16"}), solo(), Spans())
-    dtype, alone = site.remarks()
+def test_notices_name_the_dtype_and_an_idle_codec() -> None:
+    context = make_context(
+        config(exchange={"codec": "onebit"}, training={"dtype": "bfloat16"}), solo(), Spans()
+    )
+    dtype, alone = context.remarks()
     assert "the model's parameters are bfloat16" in dtype
     assert "onebit encodes nothing" in alone
 

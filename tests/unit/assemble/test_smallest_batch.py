@@ -20,7 +20,7 @@ def normed() -> nn.Module:
 
 
 def run(folder: Path, groups: list[int], **training: Any) -> hpc_fl.Result:
-    """Parties of so many samples each."""
+    """Train parties with the given numbers of samples."""
     rng = np.random.default_rng(0)
     x = rng.standard_normal((sum(groups), 5)).astype(np.float32)
     y = rng.integers(3, size=len(x))
@@ -48,7 +48,7 @@ def test_parties_of_one_sample_are_named_before_the_start(tmp_path: Path) -> Non
         run(tmp_path / "again", [9, 5], batch_size=1)
 
 
-def test_only_models_that_need_two_samples_are_said_to() -> None:
+def test_the_smallest_batch_is_two_only_for_models_that_need_it() -> None:
     for module, like, expected in (
         (normed(), torch.zeros(2, 5), 2),
         (nn.Linear(5, 3), torch.zeros(2, 5), 1),

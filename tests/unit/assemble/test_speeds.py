@@ -30,7 +30,7 @@ def test_slow_parties_take_fewer_steps(strategy: str, executor: str, tmp_path: P
     assert [found[party] for party in range(6)] == [4, 2, 1, 4, 1, 8]
 
 
-def test_both_executors_do_the_same(tmp_path: Path) -> None:
+def test_both_executors_agree_on_uneven_steps(tmp_path: Path) -> None:
     made = []
     for executor in ("loop", "vmap"):
         training = {"steps": 8, "batch_size": 8, "steps_by": "speed", "speeds": SPEEDS, "executor": executor}
@@ -66,7 +66,7 @@ def test_speeds_are_measured_once_and_kept(tmp_path: Path) -> None:
         ({"speeds": [1.0] * 10}, "with training.steps_by: speed"),
     ],
 )
-def test_what_is_missing_is_named(training: dict[str, Any], line: str) -> None:
+def test_incomplete_speed_settings_are_rejected(training: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError) as error:
         make_config({"training": training})
     assert line in str(error.value)

@@ -1,4 +1,4 @@
-"""A run whose parties have their model in stages: its plan, its report, and what cannot be."""
+"""Runs with pipeline parallelism: the plan, the report, and the configurations that are rejected."""
 
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
 
 
-def test_a_plan_has_a_row_a_stage_and_says_whether_it_pays() -> None:
+def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
     plan, whole = plan_stages(config(**SMALL, parallel={"stages": 2, "microbatches": 3}))
     assert sum(sum(cost.parameters for cost in stage) for stage in plan.stages) == 5 * 9 + 9 + 80 + 63 + 24
     assert [plan.memory(stage) > 0 for stage in range(2)] == [True, True]
@@ -51,7 +51,7 @@ def test_the_report_shows_the_step_as_planned_and_as_measured(tmp_path: Path) ->
     assert "device, measured" in page
 
 
-def test_stages_calculate_as_the_whole_does_under_autocast(tmp_path: Path) -> None:
+def test_stages_match_the_unsplit_model_under_autocast(tmp_path: Path) -> None:
     training = config(**SMALL).training.model_dump() | {"autocast": "bfloat16"}
     settings: dict[str, Any] = {**SMALL, "rounds": 1, "training": training}
     whole = run(solo(), tmp_path / "whole", **settings)
@@ -60,7 +60,7 @@ def test_stages_calculate_as_the_whole_does_under_autocast(tmp_path: Path) -> No
 
 
 class _Centred(nn.Module):
-    """Takes the mean of the batch away."""
+    """Subtracts the mean of the batch."""
 
     def forward(self, x: Tensor) -> Tensor:
         return x - x.mean(0)
@@ -78,7 +78,7 @@ def contrast(outputs: Tensor, targets: Tensor) -> Tensor:
         ("training.loss", {"training": {**SMALL["training"], "loss": "unit.assemble.test_stages:contrast"}}),
     ],
 )
-def test_what_compares_samples_is_refused_in_microbatches(
+def test_micro_batches_reject_models_and_losses_that_mix_samples(
     what: str, changes: dict[str, Any], tmp_path: Path
 ) -> None:
     def make() -> nn.Module:
@@ -109,7 +109,7 @@ def test_what_compares_samples_is_refused_in_microbatches(
         ({"partition": "vertical", "model": "logistic"}, "parallel.stages: got 2 with partition: vertical"),
     ],
 )
-def test_what_does_not_go_together_is_refused(changes: dict[str, Any], says: str) -> None:
+def test_options_incompatible_with_stages_are_rejected(changes: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         make_config({"parallel": {"stages": 2}, **changes})
 

@@ -88,7 +88,7 @@ LIES = {"far": 1e30, "near": 3.0, "opposite": -2.0}
 
 
 def attacked(lie: float, parties: int, wrong: int, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Updates of which the last ``wrong`` are lies, and the right ones."""
+    """Return updates of which the last ``wrong`` are forged, and the honest updates."""
     rows = torch.randn(parties, 40, generator=torch.Generator().manual_seed(seed)) / 10 + 1
     rows[parties - wrong :] = lie * (1 + torch.arange(wrong)[:, None] / 100)
     return rows, rows[: parties - wrong].clone()
