@@ -1,6 +1,6 @@
-"""Errors that hpc_fl raises on purpose, what their texts share, and the exit codes of its command line.
+"""The exceptions of hpc_fl, helpers for their messages, and the exit codes of the command line.
 
-Each error message is one line that says what was found and what to do about it.
+Each error message is one line that says what is wrong and what to do about it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -11,27 +11,25 @@ EXIT_FAILURE: Final = 1
 EXIT_CONFIG: Final = 2
 """The configuration or the command line cannot be used; no rank was started."""
 EXIT_RESUME: Final = 75
-"""EX_TEMPFAIL of sysexits.h: the run was stopped by a signal after writing a checkpoint; start it again with
---resume.
-"""
+"""EX_TEMPFAIL of sysexits.h: a signal stopped the run after a checkpoint. Restart it with --resume."""
 
 
 def listed(items: Iterable[object], most: int = 8) -> str:
-    """The first of `items`, and how many others there are, for a line: "3, 5, 7 and 2 more"."""
+    """Join the first ``most`` items with commas and count the rest, as in "3, 5, 7 and 2 more"."""
     texts = list(map(str, items))
     return ", ".join(texts[:most]) + (f" and {len(texts) - most} more" if len(texts) > most else "")
 
 
 class HpcFlError(Exception):
-    """Base of every error raised on purpose; printed as one line, without a traceback."""
+    """Base class of hpc_fl's errors. The command line prints them as one line, without a traceback."""
 
 
 class ConfigError(HpcFlError):
-    """The configuration cannot be used: names the key, the value and what is allowed."""
+    """The configuration is invalid. The message names the key, its value and the allowed values."""
 
 
 class DataError(HpcFlError):
-    """A data set or a partition cannot be made as asked."""
+    """A data set cannot be read, or cannot be partitioned as requested."""
 
 
 class ModelError(HpcFlError):
@@ -47,9 +45,10 @@ class TransportTimeout(TransportError):  # noqa: N818 - reads as the event, like
 
 
 class DeadRanksError(TransportError):
-    """A rank that was needed has died, or another rank has revoked the transport because of that.
+    """A required rank has died, or another rank has revoked the transport for that reason.
 
-    `ranks`: those known to be dead, as the transport at hand numbers them. See `Transport.revoke`.
+    Attributes:
+        ranks: The ranks known to be dead, numbered as in the transport that raised the error.
     """
 
     def __init__(self, message: str, ranks: Sequence[int]) -> None:
@@ -66,11 +65,11 @@ class CodecError(HpcFlError):
 
 
 class NotFiniteError(CodecError):
-    """An update, or what error feedback kept back, holds a NaN or an infinity; what was kept is as it was."""
+    """An update or its error-feedback residual contains NaN or infinity. The residual is left unchanged."""
 
 
 class PrivacyError(HpcFlError):
-    """What was asked for would say more about a party than it has agreed to."""
+    """An operation would reveal more about a party than its privacy settings allow."""
 
 
 class WireError(HpcFlError):
@@ -78,10 +77,10 @@ class WireError(HpcFlError):
 
 
 class TopologyError(HpcFlError):
-    """A graph or its weights cannot serve for gossip: names the nodes, and says what to change."""
+    """A graph or its mixing weights cannot be used for gossip. The message names the nodes and the fix."""
 
 
 def few(things: Sequence[object], most: int = 8) -> str:
-    """The first of ``things``, with commas, and how many more there are."""
+    """Join the first ``most`` items of a sequence with commas and count the rest, as in "3, 5 and 2 more"."""
     more = f" and {len(things) - most} more" if len(things) > most else ""
     return ", ".join(map(str, things[:most])) + more

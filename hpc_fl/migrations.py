@@ -1,13 +1,13 @@
-"""Run folders of earlier releases, turned into what this one writes.
+"""Migrations that upgrade the configuration and checkpoints of older run folders to the current format.
 
-config.yaml says its ``format``, and a checkpoint's manifest.json its ``run_format``: the same numbers. A
-release gets a class at the end of the steps below, and of :data:`STEPS`, when
+config.yaml records its ``format``, and a checkpoint's manifest.json records the same number as
+``run_format``. Add a :class:`Migration` to the end of :data:`STEPS` when
 
-- the configuration has a new key, or an old one means something else: runs from before need the value that
-  means "as it was", which may not be today's default;
-- checkpoints hold other tensors.
+- the configuration gains a key, or a key changes its meaning: older runs need the value that keeps their
+  behaviour, which may differ from the new default;
+- checkpoints hold different tensors.
 
-The folders in tests/released then need one of the release before.
+Then add a run folder of the previous release to tests/released.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Tree = dict[str, Any]
 
 
 class MigratableSnapshot(Protocol):
-    """What steps may change of a :class:`hpc_fl.resilience.Snapshot`."""
+    """The fields of a :class:`hpc_fl.resilience.Snapshot` that a migration may modify."""
 
     format: int
     tensors: dict[str, Tensor]
@@ -37,15 +37,15 @@ class MigratableSnapshot(Protocol):
 
 
 class Migration:
-    """From one format to the next: both functions change what they are given."""
+    """An upgrade from one format to the next. ``config`` and ``checkpoint`` work in place."""
 
     @staticmethod
     def config(tree: Tree) -> None:
-        """Adds what this format lacks. Parts of ``tree`` may be missing or damaged, and stay so."""
+        """Add the keys that this format lacks. Missing or damaged sections are left as they are."""
 
     @staticmethod
     def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
-        """``model``: that of the run."""
+        """Convert the snapshot's tensors to the next format, given the run's ``model``."""
 
     @staticmethod
     def missing_noise(config: Any) -> str | None:  # noqa: ARG004
@@ -54,8 +54,9 @@ class Migration:
 
 
 class From1(Migration):
-    """Without deadlines, transforms and divided models. A model's averaged buffers, and those that nobody
-    changes, travelled in one row with its parameters.
+    """Upgrade from format 1, which had no deadlines, update transforms or model parallelism.
+
+    Its flat vector held the averaged and the constant buffers after the parameters.
     """
 
     @staticmethod
@@ -65,12 +66,12 @@ class From1(Migration):
             "schedule": "1f1b", "checkpointing": "never", "balance": "time", "cuts": [],
             "deferred_batchnorm": True,
         }  # fmt: skip
-        _add(tree, max_failed_rounds=None, parallel=parallel)
-        _add(tree.get("data"), local=False)
-        _add(tree.get("training"), drop_last=False)
-        _add(tree.get("cohort"), first=None, within=None)
+        _add_missing(tree, max_failed_rounds=None, parallel=parallel)
+        _add_missing(tree.get("data"), local=False)
+        _add_missing(tree.get("training"), drop_last=False)
+        _add_missing(tree.get("cohort"), first=None, within=None)
         exchange = tree.get("exchange")
-        _add(exchange, transforms=[], aggregator={"name": "mean"})
+        _add_missing(exchange, transforms=[], aggregator={"name": "mean"})
         if isinstance(exchange, dict) and exchange.get("topology") is not None:
             gossip = exchange.get("gossip")
             if isinstance(gossip, dict) and gossip.get("step", 0) is None:
@@ -78,50 +79,56 @@ class From1(Migration):
 
     @staticmethod
     def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
-        import torch  # takes a second, and reading a configuration does without
+        import torch  # slow to import, and not needed to read a configuration
 
-        end = sum(parameter.numel() for parameter in model.module.parameters() if parameter.requires_grad)
-        before = snapshot.tensors["params"].shape
-        if before.numel() == end:
+        n_parameters = sum(
+            parameter.numel() for parameter in model.module.parameters() if parameter.requires_grad
+        )
+        old_shape = snapshot.tensors["params"].shape
+        if old_shape.numel() == n_parameters:
             return
         local, constant = model.local_state(), model.frozen()
         averaged = {segment.name for segment in model.buffer_segments}
-        travelled = {
+        buffer_sizes = {
             name: buffer.numel()
             for name, buffer in model.module.named_buffers()
             if name in averaged or (buffer.is_floating_point() and name not in local)
         }
 
         def statistics(row: Tensor) -> Tensor:
-            parts = zip(travelled, torch.split(row[end:], list(travelled.values())), strict=True)
+            parts = zip(
+                buffer_sizes, torch.split(row[n_parameters:], list(buffer_sizes.values())), strict=True
+            )
             return torch.cat([row[:0], *(part for name, part in parts if name not in constant)])
 
         shared = snapshot.tensors["params"]
-        snapshot.tensors["params"] = torch.cat([shared[:end], statistics(shared)])
+        snapshot.tensors["params"] = torch.cat([shared[:n_parameters], statistics(shared)])
         for state in snapshot.parties.values():
             if "own.model" in state and len(kept := statistics(state["own.model"])):
                 state["own.statistics"] = kept
             for name, tensor in state.items():
-                if tensor.shape == before:
-                    state[name] = tensor[:end]
+                if tensor.shape == old_shape:
+                    state[name] = tensor[:n_parameters]
                 elif name.endswith(".server"):  # of a reduction in shards
                     start = int(state[name.replace(".server", ".place")][0])
-                    state[name] = tensor[: max(0, end - start)]
+                    state[name] = tensor[: max(0, n_parameters - start)]
 
 
-_SELECTS: Final = ("topk", "threshold", "ternary", "chain")
+_SPARSE_CODECS: Final = ("topk", "threshold", "ternary", "chain")
 
 
 class From2(Migration):
-    """Tables had a point before decimals, and all their columns were features; runs went to their last round,
-    and folders did not say their format.
+    """Upgrade from format 2, whose folders did not record their format.
+
+    Its tables always had a decimal point and used every column as a feature, and its runs had no early
+    stopping.
     """
 
     @staticmethod
     def config(tree: Tree) -> None:
         budget = {"epsilon": None, "delta": 1e-5}
-        _add(tree, stop=None, student=None, pace=None, simulate=None, privacy=budget)
-        _add(
+        _add_missing(tree, stop=None, student=None, pace=None, simulate=None, privacy=budget)
+        _add_missing(
             tree.get("training"),
             optimizer_rest=None,
             keep_optimizer=False,
@@ -137,31 +144,31 @@ class From2(Migration):
             balance_classes=False,
         )
         training = tree.get("training")
-        _add(training.get("schedule") if isinstance(training, dict) else None, per="round")
-        _add(tree.get("telemetry"), mlflow=False, wandb=False, audit=None)
+        _add_missing(training.get("schedule") if isinstance(training, dict) else None, per="round")
+        _add_missing(tree.get("telemetry"), mlflow=False, wandb=False, audit=None)
         exchange = tree.get("exchange")
-        _add(exchange, overlap=False, secure=None)
+        _add_missing(exchange, overlap=False, secure=None)
         if isinstance(exchange, dict):
-            _add(exchange.get("error_feedback"), decay=1.0, local=False)
-            _add(exchange.get("gossip"), radius=None)
+            _add_missing(exchange.get("error_feedback"), decay=1.0, local=False)
+            _add_missing(exchange.get("gossip"), radius=None)
             rule = exchange.get("aggregator")
             if isinstance(rule, dict) and rule.get("name") in ("median", "trimmed_mean"):
-                _add(rule, bucket=1)
-        _add(tree.get("comm"), servers=0, balance=False, key=None)
+                _add_missing(rule, bucket=1)
+        _add_missing(tree.get("comm"), servers=0, balance=False, key=None)
         codec = exchange.get("codec") if isinstance(exchange, dict) else None
         for section in (codec, codec.get("sparsifier") if isinstance(codec, dict) else None):
-            if isinstance(section, dict) and section.get("name") in _SELECTS:
-                _add(section, personal=False)
-        _add(tree.get("cohort"), late="drop")
+            if isinstance(section, dict) and section.get("name") in _SPARSE_CODECS:
+                _add_missing(section, personal=False)
+        _add_missing(tree.get("cohort"), late="drop")
         data = tree.get("data")
-        _add(data, online=None, augment=None)
+        _add_missing(data, online=None, augment=None)
         if isinstance(data, dict) and data.get("name") == "files":
-            _add(data, decimal=".", prepare="none", least=5, id=None)
+            _add_missing(data, decimal=".", prepare="none", least=5, id=None)
             data["features"] = data.get("features") or ["*"]
 
     @staticmethod
     def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:  # noqa: ARG004
-        """Of features apart, the bias was everybody's; now the first party keeps it beside its weights."""
+        """Move the shared bias of a vertical run into the first party's state, and rename the weights."""
         if (bias := snapshot.tensors.pop("bias", None)) is None:
             return
         for party, kept in snapshot.parties.items():
@@ -178,10 +185,10 @@ class From3(Migration):
     @staticmethod
     def config(tree: Tree) -> None:
         if isinstance(data := tree.get("data"), dict) and data.get("name") == "files":
-            _add(data, classes=None, ranges={}, categories={})
-        _add(tree.get("evaluate"), holdout=None)
+            _add_missing(data, classes=None, ranges={}, categories={})
+        _add_missing(tree.get("evaluate"), holdout=None)
         if isinstance(training := tree.get("training"), dict):
-            _add(training.get("dp"), sampling="shuffle")
+            _add_missing(training.get("dp"), sampling="shuffle")
 
     @staticmethod
     def missing_noise(config: Any) -> str | None:
@@ -201,21 +208,28 @@ class From3(Migration):
 
 STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3)
 FORMAT: Final = len(STEPS) + 1
-"""That of the folders which this release writes."""
+"""The format of the run folders that this release writes."""
 
 MEANT_BY_NULL: Final[Mapping[tuple[str, ...], Any]] = {
     ("training", "dtype"): "float32", ("exchange", "gossip", "step"): "codec", ("data", "decimal"): ".",
     ("data", "features"): ["*"], ("data", "prepare"): "none",
 }  # fmt: skip
-"""What null, or an empty list, stood for in earlier formats, as it still does in the files that their runs
-were started with.
+"""The values that null or an empty list meant in older formats, by key path.
+
+The YAML files with which those runs were started keep that meaning on resume.
 """
 
 
 def config_of_today(tree: Mapping[str, Any], source: object = "format", since: int = FORMAT) -> Tree:
-    """A configuration as this release would have written it, without its ``format``. ``source``: its file,
-    for errors; ``since``: the format of one that does not say it. Raises :class:`ConfigError` for a later
-    format.
+    """Return a copy of a stored configuration, upgraded to the current format and without its ``format`` key.
+
+    Args:
+        tree: The stored configuration.
+        source: Its file, for error messages.
+        since: The format to assume if ``tree`` does not record one.
+
+    Raises:
+        ConfigError: If the format is invalid or newer than this release.
     """
     found = deepcopy(dict(tree))
     number = found.pop("format", since)
@@ -226,7 +240,7 @@ def config_of_today(tree: Mapping[str, Any], source: object = "format", since: i
 
 
 def checkpoint_of_today(snapshot: MigratableSnapshot, model: FlatModel) -> None:
-    """Turns a snapshot of an earlier format into one of today's. ``model``: that of the run."""
+    """Upgrade a checkpoint snapshot to the current format in place, given the run's ``model``."""
     for step in STEPS[snapshot.format - 1 :]:
         step.checkpoint(snapshot, model)
     snapshot.format = FORMAT
@@ -238,12 +252,12 @@ def missing_noise(config: Any, first_format: int) -> str | None:
 
 
 def unsaid_format(versions: Mapping[str, Any]) -> int:
-    """The format of a run whose config.yaml does not say it, by its versions.json."""
+    """Infer the format from versions.json, for a run whose config.yaml does not record it."""
     return 2 if "data" in versions else 1
 
 
 def require_known(source: object, number: Any) -> None:
-    """Raises :class:`ConfigError` where ``number`` is no format that this release can read."""
+    """Raise :class:`ConfigError`, naming ``source``, unless this release can read the format ``number``."""
     if not isinstance(number, int) or number < 1:
         raise ConfigError(f"{source}: it says format {number!r}, expected a number from 1 to {FORMAT}")
     if number > FORMAT:
@@ -252,7 +266,7 @@ def require_known(source: object, number: Any) -> None:
         )
 
 
-def _add(section: Any, **keys: Any) -> None:
-    """Gives ``section`` the keys that it lacks, where it is one."""
+def _add_missing(section: Any, **keys: Any) -> None:
+    """Add the ``keys`` that ``section`` lacks. Do nothing if it is not a dictionary."""
     if isinstance(section, dict):
         section.update({key: value for key, value in keys.items() if key not in section})

@@ -1,4 +1,4 @@
-"""The folder that a run leaves behind.
+"""The run folder: its files, and the checks for creating it and resuming from it.
 
 ::
 
@@ -32,23 +32,23 @@ from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.migrations import FORMAT, MEANT_BY_NULL, missing_noise, require_known, unsaid_format
 from hpc_fl.versions import versions
 
-_FREE: Final = (
+_CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
     "runs", "name", "parallel",
 )  # fmt: skip
 """Keys that a resumed run may change; the others decide what is computed."""
 
 GIVEN: Final = "given"
-"""Where versions.json names the objects that a run was given from Python."""
+"""The key in versions.json that lists the objects ("model", "data") passed to the run from Python."""
 DATA: Final = "data"
-"""Where versions.json has the fingerprint of the data; null where each party brings its own."""
+"""The key in versions.json of the data's fingerprint, which is null for local or online data."""
 
-_NAME: Final = re.compile(r"-\d{8}-\d{6}(-\d+)?$")
-"""The ending that :func:`new_folder` gives to the name of a run."""
+_TIMESTAMP_SUFFIX: Final = re.compile(r"-\d{8}-\d{6}(-\d+)?$")
+"""The timestamp suffix that :func:`new_folder` appends to a run's name."""
 
 
 class RunDir:
-    """The files of one run."""
+    """The paths of the files in one run folder, and access to its stored configuration and metadata."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -62,48 +62,51 @@ class RunDir:
         self.tensorboard = path / "tensorboard"
 
     def trace(self, rank: int | None = None) -> Path:
-        """The trace of one rank, or of all."""
+        """Return the path of one rank's trace file, or of the merged trace if ``rank`` is None."""
         return self.path / ("trace.json" if rank is None else f"trace-{rank:04d}.json")
 
     @property
     def recipe(self) -> Path:
-        """How features were made of tables."""
+        """The path of the fitted or declared preprocessing for tabular data."""
         return self.path / "preparation.json"
 
     def recipe_of(self, party: str) -> Path:
-        """The same of the columns that only this party has."""
+        """Return the path of the preprocessing for one party's own columns in vertical training."""
         return self.path / f"preparation-{quote(party, safe=' ')}.json"
 
     @property
     def releases(self) -> Path:
-        """The number of noisy rounds that have begun, in all sessions."""
+        """The path of the file that counts the noisy rounds started so far, across resumes."""
         return self.path / "releases.txt"
 
     @property
     def privacy(self) -> Path:
-        """The privacy account: the calls of the noise mechanism in all sessions."""
+        """The path of the privacy account, which records every call of the noise mechanism across resumes."""
         return self.path / "privacy.json"
 
     def sent(self, rank: int) -> Path:
-        """What a rank says that it has sent."""
+        """Return the path of a rank's audit log of the bytes that it sent."""
         return self.path / "sent" / f"{rank:04d}.jsonl"
 
     def output(self, name: str) -> Path:
-        """Where to write a file about the run: into its folder, or, where that is read-only, into the present
-        one, named after the run.
+        """Return the path for a derived file, such as the report.
+
+        The path is in the run folder. If that is read-only, it is in the working directory, prefixed with the
+        run's name.
         """
         # Root may write everywhere, but a folder that nobody else may write to is a copy to be left alone.
         writable = os.access(self.path, os.W_OK) and self.path.stat().st_mode & 0o222
         return self.path / name if writable else Path(f"{self.path.resolve().name}-{name}")
 
     def holds_run(self) -> bool:
-        """Whether there is a run to go on with, whole or damaged."""
+        """Return whether the folder contains a run, intact or damaged."""
         return any(file.exists() for file in (self.config, self.metrics, self.checkpoints))
 
     def kept_config(self) -> Config:
-        """The configuration that the run was started with, every key of it: a default is no answer here.
+        """Load the run's stored configuration, which must set every key: defaults are not filled in.
 
-        Raises :class:`ConfigError` where the file is missing, damaged or cut short.
+        Raises:
+            ConfigError: If config.yaml is missing, damaged or truncated.
         """
         try:
             tree = read_yaml(self.config)
@@ -111,18 +114,23 @@ class RunDir:
             config = make_config(upgrade_config(tree, self.config, since))
         except ConfigError as error:
             reasons = "; ".join(str(error).splitlines())
-            raise ConfigError(f"the run in {self.path} cannot go on: {reasons}") from error
+            raise ConfigError(f"the run in {self.path} cannot be resumed: {reasons}") from error
         whole = self.config.read_text().endswith("\n")
-        if missing := ", ".join(_unset(config)) or ("" if whole else "the end of its last line"):
+        if missing := ", ".join(_unset_keys(config)) or ("" if whole else "the end of its last line"):
             raise ConfigError(
-                f"{self.config}: it lacks {missing}, and a run goes on only as it began; restore the file "
+                f"{self.config}: it lacks {missing}, and resuming needs every stored key; restore the file "
                 "from a copy, write into it what is missing, or start a new run"
             )
         return config
 
     def facts(self) -> dict[str, Any]:
-        """What versions.json says; under ``GIVEN`` which objects ("model", "data") the run was given from
-        Python, in place of its configuration's. Raises :class:`ConfigError` where it is missing or damaged.
+        """Load the run's metadata from versions.json.
+
+        The key :data:`GIVEN` lists the objects ("model", "data") that were passed from Python instead of
+        being built from the configuration.
+
+        Raises:
+            ConfigError: If the file is missing or damaged.
         """
         try:
             facts = json.loads(self.versions.read_text())
@@ -165,7 +173,7 @@ class RunDir:
         Raises:
             HpcFlError: If the folder cannot be written, or the run began with other data.
         """
-        from hpc_fl.resilience.files import replace_durably  # with torch, which the launcher does without
+        from hpc_fl.resilience.files import replace_durably  # imports torch, which the launcher avoids
 
         found = versions() | facts | {"format": FORMAT}
         if self.versions.exists():
@@ -174,7 +182,7 @@ class RunDir:
             found = first | {"resumed": [*first.get("resumed", []), found]}
         try:
             self.path.mkdir(parents=True, exist_ok=True)
-            # The configuration last: where it is, the rest is too, whenever the run is killed.
+            # Write config.yaml last, so that its presence implies versions.json even after a kill.
             replace_durably(self.versions, json.dumps(found, indent=2).encode())
             replace_durably(self.config, f"format: {FORMAT}\n{dump_config(config)}".encode())
         except OSError as error:
@@ -182,24 +190,28 @@ class RunDir:
 
 
 def _unwritable(path: Path, error: OSError) -> HpcFlError:
-    """The error for people when a run folder cannot be made or written."""
+    """Build the error for a run folder that cannot be created or written."""
     return HpcFlError(f"{path}: cannot be written ({error.strerror}); choose another folder with --run-dir")
 
 
-def _unset(section: BaseModel, prefix: str = "") -> list[str]:
-    """The keys that have their default because nobody set them."""
+def _unset_keys(section: BaseModel, prefix: str = "") -> list[str]:
+    """Return the dotted keys of a configuration section that were not set explicitly."""
     found = []
     for key in type(section).model_fields:
         value = getattr(section, key)
         if key not in section.model_fields_set:
             found.append(f"{prefix}{key}")
         elif isinstance(value, BaseModel):
-            found += _unset(value, f"{prefix}{key}.")
+            found += _unset_keys(value, f"{prefix}{key}.")
     return found
 
 
 def new_folder(config: Config) -> RunDir:
-    """Makes runs/NAME-DATE-TIME, with a number behind it where that exists. Raises :class:`HpcFlError`."""
+    """Create the folder ``runs/NAME-DATE-TIME``, with a numeric suffix if that name is taken.
+
+    Raises:
+        HpcFlError: If the folder cannot be created.
+    """
     stem = config.runs / f"{config.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     candidate, number = stem, 2
     while True:
@@ -214,11 +226,15 @@ def new_folder(config: Config) -> RunDir:
 
 
 def newest_run(runs: Path, name: str | None = None) -> RunDir:
-    """The most recent run under ``runs`` (of that name, if one is given). Raises :class:`ConfigError`."""
+    """Return the most recently modified run under ``runs``, optionally only among those called ``name``.
+
+    Raises:
+        ConfigError: If there is no such run.
+    """
     found = [
         path
         for path in runs.glob("*")
-        if RunDir(path).holds_run() and (name is None or _NAME.sub("", path.name) == name)
+        if RunDir(path).holds_run() and (name is None or _TIMESTAMP_SUFFIX.sub("", path.name) == name)
     ]
     if not found:
         which = "run" if name is None else f"run named {name!r}"
@@ -227,63 +243,74 @@ def newest_run(runs: Path, name: str | None = None) -> RunDir:
 
 
 def continued(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
-    """``config`` for going on with the run in ``folder``: an automatic choice stays what it was, to the bit.
+    """Return the configuration with which to resume the run in ``folder``.
 
-    ``given``: see :meth:`RunDir.facts`, now. Raises :class:`ConfigError` where ``config`` or the objects
-    would compute something else than that run, and where nobody can know, as its files are damaged.
+    Automatic choices, such as the executor or the codec, keep their stored values, so that the result is
+    bitwise identical to an uninterrupted run.
+
+    Args:
+        folder: The run folder. If it holds no run, ``config`` is returned unchanged.
+        config: The requested configuration.
+        given: The objects ("model", "data") that are passed from Python this time.
+
+    Raises:
+        ConfigError: If ``config`` or ``given`` would change what the run computes, or its files are damaged.
     """
     if not folder.holds_run():
         return config
-    if (had := tuple(folder.facts()[GIVEN])) != tuple(given):
+    if (stored_given := tuple(folder.facts()[GIVEN])) != tuple(given):
         raise ConfigError(
-            f"--resume: the run in {folder.path} was given {_named(had)} from Python, now {_named(given)}; "
-            "go on with it as it began: hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
+            f"--resume: the run in {folder.path} was given {_describe_given(stored_given)} from Python, "
+            f"now {_describe_given(given)}; "
+            "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
-    before, now = folder.kept_config().model_dump(mode="json"), config.model_dump(mode="json")
-    for path, meant in MEANT_BY_NULL.items():
-        was, new = (reduce(getitem, path[:-1], tree) for tree in (before, now))
-        if new.get(path[-1], meant) in (None, []) and was.get(path[-1]) == meant:
-            new[path[-1]] = meant
+    stored, requested = folder.kept_config().model_dump(mode="json"), config.model_dump(mode="json")
+    for path, legacy_value in MEANT_BY_NULL.items():
+        was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))
+        if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
+            new[path[-1]] = legacy_value
     if config.training.executor == "auto":
-        now["training"]["executor"] = before["training"]["executor"]
-        now["comm"]["threads"] = now["comm"]["threads"] or before["comm"]["threads"]
+        requested["training"]["executor"] = stored["training"]["executor"]
+        requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
     if config.training.speeds is None:  # measured at the beginning, if at all
-        now["training"]["speeds"] = before["training"]["speeds"]
-    if config.training.dp is not None and config.training.dp.multiplier is None and before["training"]["dp"]:
-        now["training"]["dp"]["multiplier"] = before["training"]["dp"]["multiplier"]  # calibrated once
+        requested["training"]["speeds"] = stored["training"]["speeds"]
+    if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
+        requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
     if config.exchange.codec.name == "auto":
-        now["exchange"] = before["exchange"]
-    if config.data.local:  # parties are counted, not asked for, and a file may have another name
-        now["parties"] = before["parties"]
-        now["data"] |= {key: before["data"][key] for key in ("train", "test") if key in before["data"]}
-    partitions = before["partition"]["name"], now["partition"]["name"]
+        requested["exchange"] = stored["exchange"]
+    if config.data.local:  # the data determine the number of parties, and files may be renamed
+        requested["parties"] = stored["parties"]
+        requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
+    partitions = stored["partition"]["name"], requested["partition"]["name"]
     if (
         config.training.dp is not None
         and folder.predates_account()
         and partitions == ("dirichlet", "shuffle")
     ):
-        now["partition"] = before["partition"]  # Older releases defaulted to dirichlet under DP-SGD too.
-    fixed = {key: (before[key], now[key]) for key in now if key not in _FREE}
-    fixed["evaluate.holdout"] = before["evaluate"].get("holdout"), now["evaluate"].get("holdout")
+        requested["partition"] = stored[
+            "partition"
+        ]  # Older releases defaulted to dirichlet under DP-SGD too.
+    fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
+    fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
     for key, values in fixed.items():
         if values[0] != values[1]:
-            where, was, new = _difference(key, *values)
+            where, was, new = _first_difference(key, *values)
             raise ConfigError(
                 f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
                 "change it"
             )
-    return make_config(now)
+    return make_config(requested)
 
 
-def _difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
-    """The first key below ``path`` that differs, and both values."""
+def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
+    """Return the first dotted key below ``path`` whose values differ, and the old and the new value."""
     if isinstance(was, dict) and isinstance(new, dict) and was.get("name") == new.get("name"):
         key = next(key for key in was | new if was.get(key) != new.get(key))
-        return _difference(f"{path}.{key}", was.get(key), new.get(key))
+        return _first_difference(f"{path}.{key}", was.get(key), new.get(key))
     return path, was, new
 
 
-def _named(given: Sequence[str]) -> str:
+def _describe_given(given: Sequence[str]) -> str:
     return " and ".join(f"its own {name}" for name in given) or "neither model nor data"
 
 
@@ -295,8 +322,9 @@ def agree_on_folder(
     given: Sequence[str],
     held: ExitStack | None,
 ) -> tuple[RunDir, Config]:
-    """Rank 0's choice of folder, and the configuration to run there, on every rank. Every rank must call it;
-    see :class:`hpc_fl.session.Session` for the arguments.
+    """Choose the run folder and the final configuration on rank 0, and broadcast both.
+
+    Every rank must call this. See :class:`hpc_fl.session.Session` for the arguments.
     """
     answer, config = None, with_private_partition(config, own_data="data" in given)
     if transport.rank == 0:
@@ -305,7 +333,7 @@ def agree_on_folder(
         answer = json.dumps([str(folder.path.absolute()), chosen.model_dump(mode="json")]).encode()
     path, tree = json.loads(broadcast_bytes(transport, answer))
     tree["runs"] = str(config.runs)
-    if tree["data"]["local"]:  # each rank has data of its own, and perhaps its own way to them
+    if tree["data"]["local"]:  # each rank keeps its own data section, with its own paths
         tree["data"] = config.data.model_dump(mode="json") | {"local": True}
     return RunDir(Path(path)), make_config(tree)
 
@@ -313,7 +341,7 @@ def agree_on_folder(
 def _choose_folder(
     config: Config, run_dir: Path | str | None, resume: bool, held: ExitStack | None
 ) -> RunDir:
-    """The folder that was asked for, that of the run to resume, or a new one; held until ``held`` closes."""
+    """Return the requested folder, the run to resume, or a new folder, locked until ``held`` is closed."""
     if run_dir is not None:
         folder = RunDir(Path(run_dir))
     else:
@@ -327,14 +355,15 @@ def _choose_folder(
             raise _unwritable(folder.path, error) from error
     if folder.holds_run() and not resume:
         raise ConfigError(
-            f"--run-dir: {folder.path} holds a run; add --resume to go on with it, or choose another"
+            f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another folder"
         )
     return folder
 
 
 def how_to_go_on(config: Config, run_dir: Path | None, ranks: int, began: float) -> str:
-    """After a failure: the command that goes on from the newest checkpoint of this run, as a line; empty
-    where it has none. ``began``: when the run did.
+    """Return a line with the command that resumes a failed run, or "" if the run has no checkpoint.
+
+    ``began`` is the run's start as Unix time. Folders whose configuration is older belong to other runs.
     """
     from hpc_fl.resilience.layout import rounds  # with torch
 
@@ -346,21 +375,19 @@ def how_to_go_on(config: Config, run_dir: Path | None, ranks: int, began: float)
     if not ours or not (found := rounds(folder.checkpoints)):
         return ""
     command = f"hpc-fl train -n {ranks} --run-dir {folder.path} --resume"
-    return f"hpc-fl: to go on from round {found[-1]}, once the cause is gone: {command}\n"
+    return f"hpc-fl: to resume from round {found[-1]}, once the cause is fixed: {command}\n"
 
 
 def _require_same_data(versions: Path, before: Any, now: Mapping[str, Any] | None) -> None:
-    """Raises :class:`ConfigError` where a run would go on with other data than those it began with, of which
-    ``versions`` says what ``before`` is.
-    """
-    from hpc_fl.data.fingerprint import disagreement  # with numpy, which the launcher does without
+    """Raise :class:`ConfigError` if the fingerprint stored in ``versions`` differs from ``now``."""
+    from hpc_fl.data.fingerprint import disagreement  # imports numpy, which the launcher avoids
 
     try:
         difference = disagreement({"the beginning": before, "present": now}) if before and now else ""
     except (TypeError, ValueError, KeyError, AttributeError) as error:
-        difference = f"what it says of them is damaged ({error!r})"
+        difference = f"the stored fingerprint is damaged ({error!r})"
     if difference:
         raise ConfigError(
-            f"{versions}: the run began with other data: {difference}; give it the former ones, or start a "
+            f"{versions}: the run began with other data: {difference}; use the original data, or start a "
             "new run"
         )

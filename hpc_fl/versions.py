@@ -1,4 +1,4 @@
-"""What the numbers of a run or a benchmark depend on: packages, Python, commit, machine."""
+"""Metadata for reproducing a run or a benchmark: Python and package versions, git commit and machine."""
 
 import platform
 import subprocess
@@ -15,7 +15,7 @@ _PACKAGES: Final = (
 
 
 def versions() -> dict[str, Any]:
-    """As a record of JSON types; the version of a package that is not installed is None."""
+    """Return the versions, commit, host, command line and time as JSON types. Missing packages are None."""
     return {
         "python": platform.python_version(),
         "packages": {name: version_of(name) for name in _PACKAGES},
@@ -37,7 +37,7 @@ def version_of(package: str) -> str | None:
 
 
 def _commit() -> str | None:
-    """The commit that hpc_fl runs from, with "+changes" where files differ; None outside a git checkout."""
+    """Return hpc_fl's git commit, with "+changes" if files are modified, or None outside a checkout."""
     command = ["git", "describe", "--always", "--abbrev=40", "--exclude=*", "--dirty=+changes"]
     try:
         found = subprocess.run(

@@ -1,4 +1,4 @@
-"""A finished or running run as one page to read: `write_report`."""
+"""HTML reports of finished or running runs, and comparisons between runs."""
 
 from contextlib import suppress
 from importlib import import_module
@@ -11,12 +11,25 @@ __all__ = ["write_report"]
 
 
 def write_report(run_dir: Path) -> Path:
-    """Write report.html and curves.png into `run_dir`, or, where that is read-only, into the present folder,
-    and return the path of the page.
+    """Write a run's report.html and curves.png.
 
-    Works on a run in progress and on any number of rounds from one up. One process calls it. Raises
-    HpcFlError when metrics.jsonl is missing, empty or damaged, when topology.json is damaged, when matplotlib
-    is not installed, or when the folder cannot be written.
+    The files go into the run folder, or into the working directory if that folder is read-only. The run may
+    still be in progress, but must have finished one round. Call this from one process only.
+
+    Args:
+        run_dir: The run folder.
+
+    Returns:
+        The path of the HTML page.
+
+    Raises:
+        HpcFlError: If metrics.jsonl is missing or empty, a file of the run is damaged, matplotlib is not
+            installed, or the output cannot be written.
+
+    Example:
+        ```python
+        page = write_report(Path("runs/digits-20261121-093000"))
+        ```
     """
     from hpc_fl.report.html import write  # with matplotlib, which takes half a second
 
@@ -24,7 +37,7 @@ def write_report(run_dir: Path) -> Path:
 
 
 def import_plots() -> None:
-    """Import what a report needs in a thread, so that the end of a run does not wait for it."""
+    """Import matplotlib in a background thread, so that the final report need not wait for it."""
 
     def load() -> None:
         with suppress(HpcFlError):  # write_report says what is missing

@@ -1,4 +1,4 @@
-"""What the plots share: colours, axes, legends, means over many rounds, and writing SVG or PNG."""
+"""Shared plotting helpers: colours, axes, legends, downsampling, and SVG or PNG output."""
 
 import io
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ try:
     from matplotlib.figure import Figure as Figure  # noqa: PLC0414
     from matplotlib.ticker import MaxNLocator
 except ImportError as error:
-    raise HpcFlError('pictures need the package matplotlib: pip install "hpc_fl[report]"') from error
+    raise HpcFlError('plots need the package matplotlib: pip install "hpc_fl[report]"') from error
 
 # Okabe and Ito's palette, told apart by colour-blind readers; its yellow is too pale on white.
 BLUE: Final = "#0072B2"
@@ -24,7 +24,7 @@ VERMILION: Final = "#D55E00"
 GREY: Final = "#9AA0A6"
 INK: Final = "#1F2328"
 STACK: Final = (BLUE, "#E69F00", "#009E73", "#CC79A7", VERMILION, "#56B4E9", GREY)
-"""Dark and light take turns, so that neighbours in a stack differ in print as well."""
+"""Colours for stacked parts. Dark and light alternate, so that neighbours differ in greyscale too."""
 
 _STYLE: Final[dict[Any, Any]] = {
     "font.family": "sans-serif",
@@ -51,7 +51,7 @@ _STYLE: Final[dict[Any, Any]] = {
 }
 
 WIDTH: Final = 11.3
-"""Inches of a figure that fills the page."""
+"""The width of a full-page figure, in inches."""
 _DPI: Final = 192
 """Twice the resolution of a common screen."""
 _MOST_BARS: Final = 120
@@ -60,7 +60,7 @@ _FEW_POINTS: Final = 45
 
 
 def plotting() -> AbstractContextManager[None]:
-    """Set the style of all plots made and written in this block."""
+    """Return a context manager that applies the report's matplotlib style."""
     return rc_context(_STYLE)
 
 
@@ -83,24 +83,24 @@ def whole_rounds(axis: Axes) -> None:
 
 
 def legend(axis: Axes) -> None:
-    """Name the lines inside the axes, where there is most room; a single line is named by its axis."""
+    """Add a legend inside the axes, unless there is only one labelled line."""
     if len(axis.get_legend_handles_labels()[1]) > 1:
         axis.legend(loc="best")
 
 
 def legend_beside(axis: Axes) -> None:
-    """Name the parts of a stack to the right of the axes, in the order in which they are stacked."""
+    """Add a legend to the right of the axes, in stacking order."""
     axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), reverse=True)
 
 
-def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", **look: Any) -> None:
-    """Draw a line, with dots while they can be told apart: a single point would be invisible without one."""
+def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", **style: Any) -> None:
+    """Plot a downsampled line, with markers if it has few points, so that a single point is visible."""
     x, y = thinned(x, y)
-    axis.plot(x, y, line, **{"marker": "o" if len(x) <= _FEW_POINTS else "", "markersize": 3.5, **look})
+    axis.plot(x, y, line, **{"marker": "o" if len(x) <= _FEW_POINTS else "", "markersize": 3.5, **style})
 
 
 def bins(count: int, most: int = _MOST_BARS) -> list[tuple[int, int]]:
-    """Cut `count` places into at most `most` equal ranges [begin, end)."""
+    """Split ``range(count)`` into at most ``most`` ranges [begin, end), equal in size except for the last."""
     size = -(-count // most)
     return [(begin, min(begin + size, count)) for begin in range(0, count, size)]
 
@@ -111,13 +111,13 @@ def means(values: Sequence[float], ranges: Sequence[tuple[int, int]]) -> list[fl
 
 
 def thinned(*columns: Sequence[float]) -> list[list[float]]:
-    """Return columns of one length; where they have too many points to be seen, means of several each."""
+    """Downsample columns of equal length to at most 500 points each, by averaging consecutive values."""
     ranges = bins(len(columns[0]), _MOST_POINTS)
     return [means(column, ranges) for column in columns]
 
 
 def svg(figure: Figure, name: str) -> str:
-    """Return the figure as an <svg> element whose ids begin with `name`, unlike those of other figures."""
+    """Render the figure as an ``<svg>`` element whose ids are made unique by the prefix ``name``."""
     buffer = io.StringIO()
     with rc_context({"svg.hashsalt": name}):
         # Not figure.savefig, which draws twice where there is a layout to be found.
@@ -131,7 +131,7 @@ def svg(figure: Figure, name: str) -> str:
 
 
 def write_picture(figure: Figure, path: Path) -> None:
-    """Write the figure in the format of the suffix. Raises ConfigError where that cannot be."""
+    """Save the figure in the format of the path's suffix. Raise :class:`ConfigError` if that fails."""
     try:
         figure.savefig(path, dpi=_DPI)
     except (OSError, ValueError) as error:
@@ -139,7 +139,7 @@ def write_picture(figure: Figure, path: Path) -> None:
 
 
 def write_png(figure: Figure, path: Path) -> None:
-    """Write the figure as PNG, in half the time."""
+    """Save the figure as PNG with light compression, which is faster than :func:`write_picture`."""
     figure.dpi = _DPI
     # The usual level takes three times as long, for a fifth of the bytes.
     FigureCanvasAgg(figure).print_png(  # type: ignore[no-untyped-call]

@@ -1,4 +1,4 @@
-"""Groups of runs as a table, a file for other programs, a picture, and requirements that they meet or not."""
+"""The table, CSV file, plot and requirement checks with which ``hpc-fl compare`` compares runs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-_SIGNS: Final[dict[str, Callable[[float, float], bool]]] = {
+_COMPARISONS: Final[dict[str, Callable[[float, float], bool]]] = {
     ">=": operator.ge,
     "<=": operator.le,
     ">": operator.gt,
@@ -33,7 +33,7 @@ _REQUIREMENT: Final = re.compile(r"\s*(\w+)\s*(>=|<=|>|<)\s*(\S+)\s*")
 
 @dataclass(frozen=True)
 class Requirement:
-    """What the mean over the runs of each group must be."""
+    """A bound, such as ``accuracy >= 0.9``, that the mean over each group's runs must satisfy."""
 
     measure: str
     sign: str
@@ -41,7 +41,7 @@ class Requirement:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Of "accuracy>=0.9". Raises :class:`ConfigError`."""
+        """Parse text such as "accuracy>=0.9". Raise :class:`ConfigError` if it is malformed."""
         match = _REQUIREMENT.fullmatch(text)
         try:
             if match is None or match[1] not in MEASURES:
@@ -54,24 +54,25 @@ class Requirement:
             ) from None
 
     def failures(self, groups: Sequence[Group]) -> Iterator[str]:
-        """A line for each group that does not meet it; one without the measure does not."""
+        """Yield a message for each group that violates the bound or lacks the measure."""
         for group in groups:
             found = fmean(group.values(self.measure))
-            if isnan(found) or not _SIGNS[self.sign](found, self.value):
+            if isnan(found) or not _COMPARISONS[self.sign](found, self.value):
                 yield f"{group.name}: {self.measure} is {found:.6g}, required {self.sign} {self.value:.6g}"
 
 
 def near(baseline: Sequence[Group], tolerance: float) -> Requirement:
-    """An accuracy that is at most ``tolerance`` below that of ``baseline``, which must be one group."""
+    """Return the requirement that accuracy is at most ``tolerance`` below the single baseline group's."""
     if len(baseline) != 1 or isnan(value := fmean(baseline[0].values("accuracy"))):
         raise ConfigError("--baseline: expected runs that differ by their seed only, and have an accuracy")
     return Requirement("accuracy", ">=", value - tolerance)
 
 
 def table(groups: Sequence[Group], target: float | None, console: Console) -> Table:
-    """A row for each group: what it has otherwise than others, its scores, its cost, and, with a ``target``,
-    when its runs first had that accuracy. One column has all keys where the ``console`` has no room for
-    theirs.
+    """Build a table with one row per group: the settings that differ, the scores, bytes and time.
+
+    With a ``target``, a column gives the time to reach that accuracy. If the table is too wide for
+    ``console``, all settings share one column.
     """
     keys = list(dict.fromkeys(key for group in groups for key in group.settings))
     wide = _table(groups, target, {short(key, keys): [key] for key in keys})
@@ -82,48 +83,50 @@ def table(groups: Sequence[Group], target: float | None, console: Console) -> Ta
 
 
 def _table(groups: Sequence[Group], target: float | None, columns: Mapping[str, Sequence[str]]) -> Table:
-    """``columns``: the keys that stand in each, by title."""
+    """Build the comparison table. ``columns`` maps each settings column's title to the keys that it shows."""
     from rich import box
     from rich.table import Table
 
-    scores = [score for score in ("accuracy", "loss") if any(_has(group, score) for group in groups)]
-    if all(_has(group, "accuracy") for group in groups):
+    scores = [score for score in ("accuracy", "loss") if any(_has_score(group, score) for group in groups)]
+    if all(_has_score(group, "accuracy") for group in groups):
         scores = ["accuracy"]
-    scores += [more for more in ("auroc", "bits_per_byte") if any(_has(group, more) for group in groups)]
+    scores += [
+        more for more in ("auroc", "bits_per_byte") if any(_has_score(group, more) for group in groups)
+    ]
     reached = [] if target is None else [f"to {target:g}"]
-    found = Table(box=box.SIMPLE_HEAD)
+    result = Table(box=box.SIMPLE_HEAD)
     for title in columns:
-        found.add_column(title, overflow="fold")
+        result.add_column(title, overflow="fold")
     for title in ("runs", *scores, "sent", "time", *reached):
-        found.add_column(title, justify="right", no_wrap=True)
+        result.add_column(title, justify="right", no_wrap=True)
     for group in groups:
-        row = [_told(group, keys) for keys in columns.values()]
-        row += [str(len(group.runs)), *(_score(group, score) for score in scores)]
+        row = [_format_settings(group, keys) for keys in columns.values()]
+        row += [str(len(group.runs)), *(_format_score(group, score) for score in scores)]
         row += [format_bytes(fmean(group.values("bytes"))), format_seconds(fmean(group.values("seconds")))]
-        found.add_row(*row, *([] if target is None else [_when(group, target)]))
-    return found
+        result.add_row(*row, *([] if target is None else [_format_time_to_target(group, target)]))
+    return result
 
 
-def _has(group: Group, score: str) -> bool:
+def _has_score(group: Group, score: str) -> bool:
     return any(score in record for run in group.runs for record in run.records)
 
 
-def _told(group: Group, keys: Sequence[str]) -> str:
-    """The value of the only key, or each with its value."""
+def _format_settings(group: Group, keys: Sequence[str]) -> str:
+    """Format a group's settings for one cell: the bare value for one key, or ``key=value`` for several."""
     if len(keys) == 1:
         return group.settings.get(keys[0], "")
     return " ".join(f"{short(key, keys)}={group.settings[key]}" for key in keys if key in group.settings)
 
 
-def _score(group: Group, score: str) -> str:
-    if not _has(group, score):
+def _format_score(group: Group, score: str) -> str:
+    if not _has_score(group, score):
         return "-"
     mean, spread = mean_and_spread(group.values(score))
     return f"{mean:.4f}" + (f" ± {spread:.4f}" if len(group.runs) > 1 else "")
 
 
-def _when(group: Group, target: float) -> str:
-    """The mean time of those runs that came there, and how many did where not all."""
+def _format_time_to_target(group: Group, target: float) -> str:
+    """Format the mean time to reach the ``target`` accuracy, with a count if only some runs reached it."""
     places = [(run, first_reaching(run, target)) for run in group.runs]
     seconds = [run.elapsed[place] for run, place in places if place is not None]
     if not seconds:
@@ -134,9 +137,13 @@ def _when(group: Group, target: float) -> str:
 
 
 def write_csv(groups: Sequence[Group], target: float | None, path: Path) -> None:
-    """A line for each run: its folder, what its group has otherwise, the measures, and, with a ``target``,
-    the round, bytes and seconds at which it first had that accuracy (empty: never). Raises
-    :class:`ConfigError`.
+    """Write one CSV row per run, with its folder, its group's distinguishing settings and its measures.
+
+    With a ``target``, the row also has the round, bytes and seconds at which the run first reached that
+    accuracy, empty if it never did.
+
+    Raises:
+        ConfigError: If the file cannot be written.
     """
     keys = list(dict.fromkeys(key for group in groups for key in group.settings))
     costs = [] if target is None else ["rounds_to", "bytes_to", "seconds_to"]
@@ -159,9 +166,12 @@ def write_csv(groups: Sequence[Group], target: float | None, path: Path) -> None
 
 
 def draw(groups: Sequence[Group], path: Path) -> None:
-    """Accuracy against rounds, bytes and time, as a picture in the format of the suffix: means over a group's
-    runs, and from the worst to the best. Raises :class:`ConfigError` where there is nothing to draw, or the
-    file cannot be written.
+    """Plot each group's accuracy against rounds, bytes and time, and save the plot to ``path``.
+
+    A line is the mean over a group's runs, and its band spans the worst to the best run.
+
+    Raises:
+        ConfigError: If no run has an accuracy, or the file cannot be written.
     """
     from hpc_fl.report.canvas import STACK, curve, grid, plotting, whole_rounds, write_picture
 

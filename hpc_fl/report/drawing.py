@@ -1,6 +1,6 @@
-"""The drawing of a topology: nodes on a circle, coloured by rank, edges as thick as their weights.
+"""The plot of a gossip topology: nodes on a circle, coloured by rank, with edge widths by mixing weight.
 
-On a circle no edge passes through a third node. Node 0 is at the top, the others follow clockwise.
+On a circle, no edge passes through a third node. Node 0 is at the top, and the others follow clockwise.
 """
 
 import math
@@ -13,20 +13,20 @@ from hpc_fl.report.folder import DrawnGraph, Edge, RunRecords
 
 MOST_PANELS: Final = 8
 MOST_NAMED: Final = 64
-"""More nodes than that have neither names nor arrows: they could not be told apart."""
+"""The largest number of nodes that is drawn with labels and arrows."""
 MOST_ARROWS: Final = 1000
-"""More edges than that are lines, whether or not they are directed."""
+"""The largest number of directed edges that is drawn as arrows instead of lines."""
 _MOST_LINES: Final = 4000
-"""More lines than that are drawn as a picture: the page would be too heavy."""
+"""The number of edges above which they are rasterised, to keep the page small."""
 _MARGIN: Final = 24.0
-"""Points around the circle, for the names."""
-_NAME: Final = 13.0
-"""Points between two names."""
+"""The space around the circle for node labels, in points."""
+_LABEL_SPACING: Final = 13.0
+"""The minimum distance between node labels, in points."""
 _LARGEST_SIDE: Final = 5.4
 
 
 def topology(run: RunRecords) -> Figure | None:
-    """Who mixes with whom, one panel a step."""
+    """Plot the run's gossip graph, one panel per step of its schedule. Return None for a run without one."""
     graph = run.graph
     if graph is None:
         return None
@@ -50,7 +50,7 @@ def topology(run: RunRecords) -> Figure | None:
 
 
 def caption(run: RunRecords) -> str:
-    """The line below the drawing: the facts that it does not show."""
+    """Return the topology plot's caption: the graph's name, size, spectral gap and period."""
     graph = run.graph
     if graph is None:
         return ""
@@ -72,7 +72,7 @@ def caption(run: RunRecords) -> str:
 
 @dataclass(frozen=True)
 class _Circle:
-    """Where nodes are, in units of the circle's radius, and how large things are, in points."""
+    """A circular node layout. Positions are in units of the radius, and sizes are in points."""
 
     size: int
     radius: float
@@ -80,7 +80,7 @@ class _Circle:
 
     @classmethod
     def fitted(cls, size: int, side: float) -> Self:
-        """The circle in a panel of `side` inches."""
+        """Return the layout of ``size`` nodes that fits a square panel of ``side`` inches."""
         radius = 0.46 * 72 * side - _MARGIN
         return cls(size, radius, 2 * radius * math.sin(math.pi / max(size, 2)))
 
@@ -90,20 +90,20 @@ class _Circle:
         return min(max(0.5 * self.spacing, 1.5), 12.0)
 
     def at(self, node: int, beyond: float = 0.0) -> tuple[float, float]:
-        """The place of `node`, or `beyond` points outside it."""
+        """Return the (x, y) position of ``node``, moved outwards by ``beyond`` points."""
         angle, length = 2 * math.pi * node / self.size, 1 + beyond / self.radius
         return length * math.sin(angle), length * math.cos(angle)
 
     def named(self) -> list[int]:
-        """The nodes for whose names there is room: every one, or every so many."""
+        """Return the nodes to label: all of them, or every n-th if the labels would overlap."""
         if self.size > MOST_NAMED:
             return []
-        step = math.ceil(_NAME / self.spacing)
+        step = math.ceil(_LABEL_SPACING / self.spacing)
         return [node for node in range(0, self.size, step) if node == 0 or self.size - node >= step]
 
 
 def _draw(axis: Axes, graph: DrawnGraph, edges: Sequence[Edge], circle: _Circle) -> Any:
-    """Draw a step, and return its nodes."""
+    """Draw the edges and nodes of one step, and return the nodes' scatter plot for the legend."""
     from matplotlib.colors import ListedColormap
 
     edges = [edge for edge in edges if edge.source != edge.target]
@@ -126,7 +126,7 @@ def _draw(axis: Axes, graph: DrawnGraph, edges: Sequence[Edge], circle: _Circle)
 
 
 def _undirected(edges: Sequence[Edge]) -> list[Edge]:
-    """Each pair once, with the mean of its weights."""
+    """Merge the two directions of each edge into one edge with their mean weight."""
     pairs: dict[tuple[int, int], list[float]] = {}
     for j, i, weight in edges:
         pairs.setdefault((min(i, j), max(i, j)), []).append(weight)
@@ -137,19 +137,19 @@ def _draw_lines(axis: Axes, edges: Sequence[Edge], widths: list[float], circle: 
     from matplotlib.collections import LineCollection
 
     segments = [(circle.at(edge.source), circle.at(edge.target)) for edge in edges]
-    look: dict[str, Any] = {"colors": INK, "alpha": 0.55, "rasterized": len(edges) > _MOST_LINES}
-    axis.add_collection(LineCollection(segments, linewidths=widths, **look))
+    style: dict[str, Any] = {"colors": INK, "alpha": 0.55, "rasterized": len(edges) > _MOST_LINES}
+    axis.add_collection(LineCollection(segments, linewidths=widths, **style))
 
 
 def _draw_arrows(axis: Axes, edges: Sequence[Edge], widths: list[float], circle: _Circle) -> None:
-    """An arrow for each edge; two nodes that send to each other have two curves."""
+    """Draw each edge as an arrow, curved if the opposite edge exists too."""
     from matplotlib.patches import FancyArrowPatch
 
     pairs = {edge[:2] for edge in edges}
-    look: dict[str, Any] = {"arrowstyle": "-|>", "color": INK, "alpha": 0.55, "zorder": 2}
-    look |= {"mutation_scale": min(max(0.35 * circle.spacing, 3.0), 9.0)}
-    look |= {"shrinkA": circle.dot / 2, "shrinkB": circle.dot / 2}
+    style: dict[str, Any] = {"arrowstyle": "-|>", "color": INK, "alpha": 0.55, "zorder": 2}
+    style |= {"mutation_scale": min(max(0.35 * circle.spacing, 3.0), 9.0)}
+    style |= {"shrinkA": circle.dot / 2, "shrinkB": circle.dot / 2}
     for (source, target, _), width in zip(edges, widths, strict=True):
         curved = f"arc3,rad={0.14 if (target, source) in pairs else 0.0}"
         ends = circle.at(source), circle.at(target)
-        axis.add_patch(FancyArrowPatch(*ends, connectionstyle=curved, linewidth=width, **look))
+        axis.add_patch(FancyArrowPatch(*ends, connectionstyle=curved, linewidth=width, **style))

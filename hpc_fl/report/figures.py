@@ -18,17 +18,18 @@ _PANELS: Final[dict[str, dict[str, dict[str, Any]]]] = {
         "loss": {"label": "test", "color": BLUE},
     },
 }
-"""By the label of a panel, the keys of the records that it shows, and how each is drawn."""
+"""The record keys and line styles of each panel, by the panel's label."""
 
 _OWN_MODELS: Final = (("accuracy", "model_accuracy", "min"), ("loss", "model_loss", "max"))
-"""The consensus model's score, those of the parties' own models, and their worse end; shown is the first that
-a run has.
+"""Candidates for the gossip score panel, of which the first that a run has is plotted.
+
+Each is (the consensus model's key, the key of the parties' own models, the statistic that is worst).
 """
 _SPREAD: Final = ("min", "mean", "max", "std")
 
 
 def quality_against_cost(run: RunRecords) -> Figure | None:
-    """Accuracy and loss against rounds, bytes sent and wall time."""
+    """Plot accuracy and loss against rounds, bytes sent and wall time."""
     panels = _panels(run)
     if not panels:
         return None
@@ -52,7 +53,7 @@ def quality_against_cost(run: RunRecords) -> Figure | None:
 
 
 def curves(run: RunRecords) -> Figure | None:
-    """Accuracy and loss against rounds, side by side: the one picture of a run."""
+    """Plot accuracy and loss against rounds, side by side, for curves.png."""
     panels = _panels(run)
     if not panels:
         return None
@@ -66,19 +67,19 @@ def curves(run: RunRecords) -> Figure | None:
 
 
 def _panels(run: RunRecords) -> list[str]:
-    """The labels of the panels that have something to show."""
+    """Return the labels of the panels for which the run has data."""
     return [label for label, keys in _PANELS.items() if any(run.series(key)[1] for key in keys)]
 
 
 def _draw_panel(axis: Axes, run: RunRecords, label: str, x: Sequence[float]) -> None:
-    for key, look in _PANELS[label].items():
+    for key, style in _PANELS[label].items():
         at, values = run.series(key, x)
         if values:
-            curve(axis, at, values, **look)
+            curve(axis, at, values, **style)
 
 
 def party_spread(run: RunRecords) -> Figure | None:
-    """How far apart the parties' accuracies lie, over the rounds."""
+    """Plot the minimum, mean, maximum and standard deviation of per-party accuracy against rounds."""
     rows = _spreads(run, "party_accuracy")
     if not rows:
         return None
@@ -91,14 +92,14 @@ def party_spread(run: RunRecords) -> Figure | None:
 
 
 def consensus(run: RunRecords) -> Figure | None:
-    """The consensus distance against rounds, and beside it the scores of the parties' own models."""
+    """Plot the consensus distance against rounds, next to the scores of the parties' own models."""
     rounds, distances = run.series("consensus_distance")
     if not distances:
         return None
     shown = next((panel for panel in _OWN_MODELS if _spreads(run, panel[1])), None)
     figure, [[axis, *others]] = grid(1, 2 if shown else 1, height=3.4)
     curve(axis, rounds, distances, color=BLUE)
-    # Logarithmic, since it shrinks by a factor a round; distances of 0 have no place there.
+    # The distance decays geometrically, so use a log scale, which cannot show 0.
     if any(distance > 0 for distance in distances):
         axis.set_yscale("log", nonpositive="mask")
     axis.set(xlabel="round", ylabel="consensus distance")
@@ -114,7 +115,7 @@ def consensus(run: RunRecords) -> Figure | None:
 
 
 def _spreads(run: RunRecords, key: str) -> list[tuple[float, ...]]:
-    """Round, minimum, mean, maximum and deviation over the parties, where none is NaN or infinite."""
+    """Return (round, min, mean, max, std) of a per-party score, for each round in which all are finite."""
     found = ((record["round"], record.get(key) or {}) for record in run.records)
     return [
         (at, *(spread[name] for name in _SPREAD))
@@ -124,19 +125,21 @@ def _spreads(run: RunRecords, key: str) -> list[tuple[float, ...]]:
 
 
 def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: str) -> None:
-    """Draw the band of `rows`, at least one; `noun` is what differs, `worst` its worse end: min or max."""
+    """Plot the mean and bands of non-empty ``rows``, labelled with ``noun``. ``worst`` is "min" or "max"."""
     x, low, mean, high, deviation = canvas.thinned(*zip(*rows, strict=True))
     below = [max(a, b - c) for a, b, c in zip(low, mean, deviation, strict=True)]
     above = [min(a, b + c) for a, b, c in zip(high, mean, deviation, strict=True)]
     axis.fill_between(x, low, high, color=BLUE, alpha=0.13, linewidth=0, label=f"worst to best {noun}")
-    axis.fill_between(x, below, above, color=BLUE, alpha=0.27, linewidth=0, label="mean ± 1 deviation")
+    axis.fill_between(
+        x, below, above, color=BLUE, alpha=0.27, linewidth=0, label="mean ± 1 standard deviation"
+    )
     curve(axis, x, mean, color=BLUE, label="mean")
     end = low if worst == "min" else high
     curve(axis, x, end, "--", color=VERMILION, markersize=2.5, label=f"worst {noun}")
 
 
 def time_by_phase(run: RunRecords) -> Figure | None:
-    """Seconds of each round, stacked by phase."""
+    """Plot the time of each round as bars stacked by phase."""
     phases = [phase for phase, seconds in run.totals.phase_seconds.items() if seconds > 0]
     if not phases:
         return None
@@ -150,7 +153,7 @@ def time_by_phase(run: RunRecords) -> Figure | None:
         for phase in phases
     }
     figure, [[axis]] = grid(1, 1, height=3.2)
-    # A bar stands for its rounds: centred on them, as wide as they are many.
+    # Each bar is centred on the rounds that it averages, and spans them.
     x = [(run.rounds[begin] + run.rounds[end - 1]) / 2 for begin, end in ranges]
     marks: dict[str, Any] = {"linestyle": "", "marker": "_", "color": INK, "markeredgewidth": 1.5}
     axis.plot(x, [scale * value for value in whole], label="whole round", **marks)
@@ -161,7 +164,7 @@ def time_by_phase(run: RunRecords) -> Figure | None:
 
 
 def bytes_by_rank(run: RunRecords) -> Figure | None:
-    """Bytes that each rank sent in all rounds, stacked by kind of traffic."""
+    """Plot the total bytes sent by each rank as bars stacked by kind of traffic."""
     by_rank, by_kind = run.totals.bytes_by_rank, run.totals.bytes_sent
     if not any(by_rank):
         return None
@@ -179,7 +182,7 @@ def bytes_by_rank(run: RunRecords) -> Figure | None:
 
 
 def stages(run: RunRecords) -> Figure | None:
-    """The last step of a model in stages: what each device was to do when, and what it did."""
+    """Plot the planned and the measured timeline of the last pipeline-parallel step."""
     steps = run.events_of("StagesRan")
     if not steps:
         return None
@@ -196,20 +199,20 @@ _KINDS: Final = {"forward": BLUE, "backward": VERMILION, "inputs": VERMILION, "w
 
 
 def draw_step(axis: Axes, step: Sequence[tuple[int, str, int, float, float]]) -> None:
-    """A row for each device, a bar for each task with the number of its micro-batch."""
+    """Draw a pipeline timeline: one row per device, and one bar per task, labelled with its micro-batch."""
     for kind in dict.fromkeys(task[1] for task in step):
         tasks = [task for task in step if task[1] == kind]
         begins, lengths = [1e3 * t[3] for t in tasks], [1e3 * (t[4] - t[3]) for t in tasks]
-        look: dict[str, Any] = {"color": _KINDS[kind], "edgecolor": "white", "label": kind}
-        bars = axis.barh([t[0] for t in tasks], lengths, 0.8, begins, **look)
+        style: dict[str, Any] = {"color": _KINDS[kind], "edgecolor": "white", "label": kind}
+        bars = axis.barh([t[0] for t in tasks], lengths, 0.8, begins, **style)
         axis.bar_label(bars, [str(t[2]) for t in tasks], label_type="center", color="white", fontsize=7)
     axis.set_yticks(sorted({task[0] for task in step}))
     axis.invert_yaxis()
 
 
 def _stack(axis: Axes, x: Sequence[float], stacks: dict[str, list[float]], width: float) -> None:
-    """Colours repeat when there are more parts than colours."""
-    # A gap after each bar: so all of a colour are one object, which matplotlib draws much faster than many.
+    """Draw stacked bars at ``x``. Colours repeat if there are more parts than colours."""
+    # A NaN after each bar lets all bars of a colour be one artist, which matplotlib draws much faster.
     edges = np.add.outer(x, (-width / 2, width / 2, np.nan)).ravel()
     bottom = np.zeros(len(edges))
     for (name, heights), colour in zip(stacks.items(), cycle(canvas.STACK), strict=False):

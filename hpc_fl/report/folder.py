@@ -1,4 +1,4 @@
-"""A run folder, read for the report."""
+"""Reading and validating a run folder for reports and comparisons."""
 
 import json
 import math
@@ -21,7 +21,7 @@ _Spread: TypeAlias = dict[str, float | None] | None
 
 
 class _Record(BaseModel):
-    """What the report reads of a line of metrics.jsonl; null stands for NaN."""
+    """The schema of the metrics.jsonl fields that the report reads. Null stands for NaN."""
 
     round: int
     elapsed: float
@@ -65,17 +65,17 @@ class _Finished(BaseModel):
     reason: str
 
 
-_FORMS: Final[dict[str | None, TypeAdapter[Any]]] = {
+_SCHEMAS: Final[dict[str | None, TypeAdapter[Any]]] = {
     None: TypeAdapter(_Record),
     "RunStarted": TypeAdapter(_Started),
     "RunFinished": TypeAdapter(_Finished),
     **{kind.__name__: TypeAdapter(kind) for kind in (PartyLeftOut, CheckpointWritten, Notice, StagesRan)},
 }
-"""What a line must be, by its "event"; lines of metrics.jsonl have none."""
+"""The schema of each line by its "event" key, which is None for lines of metrics.jsonl."""
 
 
 class Edge(NamedTuple):
-    """`source` sends to `target`, which takes it with `weight`."""
+    """A gossip edge: ``target`` mixes in the model of ``source`` with ``weight``."""
 
     source: int
     target: int
@@ -83,11 +83,11 @@ class Edge(NamedTuple):
 
 
 class DrawnGraph(BaseModel):
-    """topology.json: who mixes with whom in a run with gossip.
+    """The contents of topology.json: the gossip graph of a run.
 
-    `steps`: the edges of each step of one period, or of its first steps; `ranks`: the rank of each node.
-    `gap` (spectral) and `rounds_to_consensus` are None where there is none; `period` in rounds, None where
-    the steps do not repeat.
+    ``steps`` holds the edges of each step of one period, or of its first steps, and ``ranks`` the rank of
+    each node. ``gap`` (the spectral gap) and ``rounds_to_consensus`` are None if undefined. ``period`` is in
+    rounds, or None if the steps do not repeat.
     """
 
     name: str
@@ -100,7 +100,7 @@ class DrawnGraph(BaseModel):
     ranks: list[NonNegativeInt]
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_nodes(self) -> Self:
         if len(self.ranks) != self.size:
             raise ValueError(f"{self.size} nodes, but the ranks of {len(self.ranks)}")
         if any(not 0 <= node < self.size for step in self.steps for edge in step for node in edge[:2]):
@@ -110,10 +110,10 @@ class DrawnGraph(BaseModel):
 
 @dataclass
 class RunRecords:
-    """The records of a run, in the order of rounds; at least one.
+    """The contents of a run folder, with at least one metrics record, in the order of rounds.
 
-    `config` and `versions` are the texts of config.yaml and versions.json; they and `graph` are None where
-    there is no such file.
+    ``config`` and ``versions`` are the texts of config.yaml and versions.json. They and ``graph`` are None if
+    the file is missing.
     """
 
     path: Path
@@ -125,7 +125,7 @@ class RunRecords:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """What versions.json says; nothing where it is missing or damaged."""
+        """The metadata in versions.json, empty if the file is missing or damaged."""
         try:
             return dict(json.loads(self.versions or "{}"))
         except (ValueError, TypeError):
@@ -133,7 +133,7 @@ class RunRecords:
 
     @property
     def given(self) -> list[str]:
-        """Which objects the run was given from Python, in place of its configuration's: "model", "data"."""
+        """The objects ("model", "data") that were passed from Python instead of being configured."""
         given = self.facts.get("given")
         return list(map(str, given)) if isinstance(given, list) else []
 
@@ -141,8 +141,8 @@ class RunRecords:
     def party_samples(self) -> str:
         """The samples on which parties were scored, as a label. Earlier releases did not record them."""
         kinds = {"train": "training samples", "test": "test samples"}
-        said = (record.get("party_scores_on") for record in reversed(self.records))
-        return kinds.get(next(filter(None, said), ""), "samples (may be training samples)")
+        recorded = (record.get("party_scores_on") for record in reversed(self.records))
+        return kinds.get(next(filter(None, recorded), ""), "samples (may be training samples)")
 
     @cached_property
     def totals(self) -> Totals:
@@ -159,36 +159,34 @@ class RunRecords:
 
     @cached_property
     def sent(self) -> list[float]:
-        """Bytes sent by all ranks from the beginning to the end of each round."""
+        """The cumulative bytes sent by all ranks, at the end of each round."""
         each = (sum(map(sum, record.get("bytes_sent", {}).values())) for record in self.records)
         return list(accumulate(map(float, each)))
 
     @cached_property
     def elapsed(self) -> list[float]:
-        """Seconds from the beginning of the run to the end of each round: virtual ones, where time was
-        simulated.
-        """
+        """The seconds since the run began, at the end of each round. Virtual if time was simulated."""
         return [float(record.get("virtual_seconds", record["elapsed"])) for record in self.records]
 
     def series(self, key: str, x: Sequence[float] | None = None) -> tuple[list[float], list[float]]:
-        """Return the finite values of `key`, after the values of `x` (the rounds) at the same records."""
+        """Return (x, y) lists for plotting the finite values of ``key``. ``x`` defaults to the rounds."""
         values = (record.get(key) for record in self.records)
         pairs = zip(self.rounds if x is None else x, values, strict=True)
         found = [(at, float(value)) for at, value in pairs if value is not None and math.isfinite(value)]
         return [at for at, _ in found], [value for _, value in found]
 
     def events_of(self, *kinds: str) -> list[dict[str, Any]]:
-        """Return the events of some classes, by their names."""
+        """Return the events whose class name is one of ``kinds``."""
         return [event for event in self.events if event.get("event") in kinds]
 
     @property
     def started(self) -> dict[str, Any]:
-        """The last event RunStarted; empty when there was none."""
+        """The latest RunStarted event, or an empty dictionary."""
         return next(reversed(self.events_of("RunStarted")), {})
 
     @property
     def state(self) -> str:
-        """Why the run ended; else, as a run that is killed cannot say so, that no end is known."""
+        """The reason why the run ended, or "in progress, or killed" if no end was recorded."""
         sessions = self.events_of("RunStarted", "RunFinished")
         ended = sessions and sessions[-1]["event"] == "RunFinished"
         reason = str(sessions[-1]["reason"]) if ended else "in progress, or killed"
@@ -204,7 +202,7 @@ class RunRecords:
 
     @property
     def finished(self) -> bool:
-        """Whether it has done the rounds it was last started for, or reached its goal, and has not failed."""
+        """Whether the run reached its stopping target, or completed its planned rounds without failing."""
         reached = self.state.startswith("completed: ")
         return reached or (self.state != "failed" and self.rounds[-1] >= self.started.get("rounds", 0))
 
@@ -221,38 +219,42 @@ def read_run(run_dir: Path) -> RunRecords:
     records = read_jsonl(metrics)
     if not records:
         raise HpcFlError(f"{metrics} holds no finished round yet; report again after the first round")
-    happened = read_jsonl(events) if events.is_file() else []
-    _check_forms(metrics, records)
-    _check_forms(events, happened)
-    config, versions = _text(folder.config), _text(folder.versions)
-    return RunRecords(run_dir, records, happened, config, versions, _read_graph(folder.topology))
+    event_records = read_jsonl(events) if events.is_file() else []
+    _validate_lines(metrics, records)
+    _validate_lines(events, event_records)
+    config, versions = _text_or_none(folder.config), _text_or_none(folder.versions)
+    return RunRecords(run_dir, records, event_records, config, versions, _read_graph(folder.topology))
 
 
-def _check_forms(path: Path, records: list[dict[str, Any]]) -> None:
+def _validate_lines(path: Path, records: list[dict[str, Any]]) -> None:
     for number, record in enumerate(records, start=1):
         try:
-            _FORMS[record.get("event")].validate_json(json.dumps(record), strict=True)
+            _SCHEMAS[record.get("event")].validate_json(json.dumps(record), strict=True)
         except (KeyError, TypeError) as error:
             raise HpcFlError(f"{path}, line {number}: unknown event ({error}); remove that line") from error
         except ValidationError as error:
-            raise HpcFlError(f"{path}, line {number}: {_first(error)}; mend or remove that line") from error
+            raise HpcFlError(
+                f"{path}, line {number}: {_first_problem(error)}; fix or remove that line"
+            ) from error
 
 
 def _read_graph(path: Path) -> DrawnGraph | None:
-    text = _text(path)
+    text = _text_or_none(path)
     try:
         return None if text is None else DrawnGraph.model_validate_json(text)
     except ValidationError as error:
         advice = "remove it to report without a drawing"
-        raise HpcFlError(f"{path} is no description of a topology ({_first(error)}); {advice}") from error
+        raise HpcFlError(
+            f"{path} is no description of a topology ({_first_problem(error)}); {advice}"
+        ) from error
 
 
-def _first(error: ValidationError) -> str:
-    """The first thing that is wrong, in a line."""
+def _first_problem(error: ValidationError) -> str:
+    """Format the first problem of a validation error as one line."""
     wrong = error.errors()[0]
     key = ".".join(map(str, wrong["loc"]))
     return f"{key}: {wrong['msg']}, got {wrong['input']!r}" if key else wrong["msg"]
 
 
-def _text(path: Path) -> str | None:
+def _text_or_none(path: Path) -> str | None:
     return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else None

@@ -1,4 +1,4 @@
-"""Runs side by side: those that differ by nothing but their seed are one group."""
+"""Grouping of runs for comparison. Runs whose configurations differ only by the seed form one group."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,14 +16,14 @@ from hpc_fl.migrations import config_of_today, unsaid_format
 from hpc_fl.report.folder import RunRecords, read_run
 from hpc_fl.rundir import RunDir
 
-_APART: Final = ("seed", "name", "runs", "telemetry", "trace", "checkpoint", "max_failed_rounds")
-"""Keys that make no other group: what a run is called, and what it leaves behind."""
+_IGNORED_KEYS: Final = ("seed", "name", "runs", "telemetry", "trace", "checkpoint", "max_failed_rounds")
+"""Keys that are ignored when grouping, because they concern only a run's seed, name or outputs."""
 CHOSEN: Final = ("comm.threads", "training.executor")
-"""Keys that hpc_fl chooses where they are left open, perhaps otherwise for another seed: they make none."""
+"""Keys that hpc_fl may choose automatically, differently from run to run. By default they split no group."""
 
 
 def _last(key: str, run: RunRecords) -> float:
-    """Of the last round that has it: NaN where it was not finite, which is null in files, or none has it."""
+    """Return the last recorded value of ``key``, or NaN if it is null or was never recorded."""
     values = [record[key] for record in run.records if key in record]
     return nan if not values or values[-1] is None else float(values[-1])
 
@@ -34,21 +34,23 @@ MEASURES: Final[Mapping[str, Callable[[RunRecords], float]]] = {
     "bytes": lambda run: run.sent[-1],
     "seconds": lambda run: run.elapsed[-1],
 }
-"""Of a whole run: scores on held-out samples at the end (NaN where it has none), and what it cost.
-``bytes``: by all ranks together.
-"""
+"""Functions that summarise a run: its final test scores (NaN if missing), rounds, total bytes and time."""
 
 
 def first_reaching(run: RunRecords, accuracy: float) -> int | None:
-    """The place of the first record with at least this accuracy; None where there is none."""
-    found = (place for place, record in enumerate(run.records) if (record.get("accuracy") or 0.0) >= accuracy)
+    """Return the index of the first record with at least this accuracy, or None."""
+    found = (index for index, record in enumerate(run.records) if (record.get("accuracy") or 0.0) >= accuracy)
     return next(found, None)
 
 
 @dataclass(frozen=True)
 class Group:
-    """Runs with the same configuration. ``settings``: by key, what other groups have otherwise; ``mixed``:
-    those of ``CHOSEN`` that its runs do not have alike.
+    """Runs with the same configuration.
+
+    Attributes:
+        settings: The keys and values that distinguish this group from the others.
+        runs: The runs.
+        mixed: The keys of :data:`CHOSEN` whose values differ among these runs.
     """
 
     settings: Mapping[str, str]
@@ -57,19 +59,17 @@ class Group:
 
     @property
     def name(self) -> str:
-        """For a legend or an error."""
+        """The group's distinguishing settings as a label, for legends and messages."""
         named = (f"{short(key, self.settings)}={value}" for key, value in self.settings.items())
         return ", ".join(named) or "all runs"
 
     def values(self, measure: str) -> list[float]:
-        """Of each run."""
+        """Return each run's value of ``measure``, a key of :data:`MEASURES`."""
         return [MEASURES[measure](run) for run in self.runs]
 
     @cached_property
     def curve(self) -> list[tuple[float, list[float], float, float]]:
-        """At each round after which every run was evaluated: the round, the runs' accuracies, and the mean of
-        their bytes and seconds until then.
-        """
+        """(round, each run's accuracy, mean bytes, mean seconds) for each round that all runs evaluated."""
         by_round = [
             {
                 record["round"]: (record["accuracy"], sent, seconds)
@@ -87,76 +87,85 @@ class Group:
 
 
 def short(key: str, keys: Iterable[str]) -> str:
-    """The last part of a dotted key, or all of it where another one of ``keys`` ends like it."""
+    """Return the last part of a dotted key, or the whole key if that part is ambiguous among ``keys``."""
     last = key.rpartition(".")[2]
     return last if sum(other.rpartition(".")[2] == last for other in keys) == 1 else key
 
 
 def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
-    """The mean, and the standard deviation of a sample: 0 for a single value. NaN where one is not finite."""
+    """Return the mean and the sample standard deviation (0 for one value); NaN unless all are finite."""
     if not all(map(isfinite, values)):
         return nan, nan
     return fmean(values), stdev(values) if len(values) > 1 else 0.0
 
 
 def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[Group]:
-    """The runs in ``folders``, each that of a run, or of a sweep with a folder for each run, in groups.
+    """Read runs and group them by configuration.
 
-    ``by``: those of ``CHOSEN`` that make other groups, too. Raises :class:`ConfigError` for a folder without
-    runs, :class:`HpcFlError` for a run that cannot be read.
+    Args:
+        folders: Run folders, or sweep folders that contain run folders.
+        by: Keys of :data:`CHOSEN` that also split groups.
+
+    Raises:
+        ConfigError: If a folder contains no run, or ``by`` has another key.
+        HpcFlError: If a run cannot be read.
     """
     if unknown := [key for key in by if key not in CHOSEN]:
         raise ConfigError(
             f"--by: got {unknown[0]!r}, expected {' or '.join(CHOSEN)}; rows differ by all others"
         )
-    found: dict[str, list[tuple[RunRecords, dict[str, str]]]] = {}
+    by_settings: dict[str, list[tuple[RunRecords, dict[str, str]]]] = {}
     for path in dict.fromkeys(path for folder in folders for path in _runs_in(folder)):
         run = read_run(path)
         settings = _settings(run)
-        told = {key: value for key, value in settings.items() if key not in CHOSEN or key in by}
-        found.setdefault(json.dumps(told, sort_keys=True), []).append((run, settings))
-    groups = [([run for run, _ in members], [one for _, one in members]) for members in found.values()]
-    # An option that only some components have, and all of these alike, says nothing beside their names.
-    keys = _several([settings[0] for _, settings in groups])
+        grouping_settings = {key: value for key, value in settings.items() if key not in CHOSEN or key in by}
+        by_settings.setdefault(json.dumps(grouping_settings, sort_keys=True), []).append((run, settings))
+    groups = [([run for run, _ in members], [one for _, one in members]) for members in by_settings.values()]
+    # An option is not listed if all groups that have it agree: the component's name already differs.
+    keys = _varying_keys([settings[0] for _, settings in groups])
     return [
         Group(
-            {key: settings[0][key] for key in keys if key in settings[0] and key not in _several(settings)},
+            {
+                key: settings[0][key]
+                for key in keys
+                if key in settings[0] and key not in _varying_keys(settings)
+            },
             runs,
-            _several(settings),
+            _varying_keys(settings),
         )
         for runs, settings in groups
     ]
 
 
-def _several(settings: Sequence[Mapping[str, str]]) -> list[str]:
-    """The keys that have several values."""
+def _varying_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
+    """Return the keys that have more than one value among ``settings``."""
     keys = dict.fromkeys(key for one in settings for key in one)
     return [key for key in keys if len({one[key] for one in settings if key in one}) > 1]
 
 
 def without_rounds(folders: Sequence[Path]) -> list[Path]:
-    """The runs of sweeps that have not finished a round: they are in no group."""
-    return [path for folder in folders for path in _members(folder) if not _has_rounds(path)]
+    """Return the runs in sweep folders that have not finished a round, and so belong to no group."""
+    return [path for folder in folders for path in _sweep_members(folder) if not _has_rounds(path)]
 
 
 def unfinished(groups: Sequence[Group]) -> list[str]:
-    """A line for each run that is not finished."""
+    """Return a message for each run that has not finished."""
     runs = (run for group in groups for run in group.runs if not run.finished)
     return [f"not finished: {run.path}, round {run.rounds[-1]:.0f}, {run.state}" for run in runs]
 
 
 def _runs_in(folder: Path) -> list[Path]:
-    """Raises :class:`ConfigError` for a folder without runs that have finished a round."""
+    """Return the runs in a run or sweep folder that finished a round, or raise :class:`ConfigError`."""
     if not folder.is_dir():
         raise ConfigError(f"{folder}: expected the folder of a run or of a sweep, there is none")
-    found = [path for path in (folder, *_members(folder)) if _has_rounds(path)]
+    found = [path for path in (folder, *_sweep_members(folder)) if _has_rounds(path)]
     if not found:
         raise ConfigError(f"{folder}: expected a run or a sweep, it holds no run that has finished a round")
     return found
 
 
-def _members(folder: Path) -> list[Path]:
-    """The runs of a sweep, none for a run."""
+def _sweep_members(folder: Path) -> list[Path]:
+    """Return the run folders inside a sweep folder, or an empty list if ``folder`` is itself a run."""
     if _has_rounds(folder):
         return []
     return sorted(path for path in folder.iterdir() if path.is_dir() and RunDir(path).holds_run())
@@ -168,9 +177,9 @@ def _has_rounds(path: Path) -> bool:
 
 
 def _settings(run: RunRecords) -> dict[str, str]:
-    """By dotted key; ``ranks`` among them, though no key of the configuration: those that it began on.
+    """Return a run's configuration by dotted key, plus ``ranks``, the number of ranks that it began with.
 
-    A run that is not finished has other ``rounds`` ("3 of 8"), and so is in no mean over those that are.
+    An unfinished run gets ``rounds`` such as "3 of 8", so that it is not averaged with finished runs.
     """
     try:
         tree = yaml.safe_load(run.config or "")
@@ -179,27 +188,29 @@ def _settings(run: RunRecords) -> dict[str, str]:
     if not isinstance(tree, dict):
         raise ConfigError(f"{run.path}: its config.yaml is missing or damaged, by which runs are compared")
     tree = config_of_today(tree, run.path, unsaid_format(run.facts))
-    flat = {**dict(_flat(tree)), "ranks": str(run.records[0].get("world_size", ""))}
+    flat = {**dict(_flatten(tree)), "ranks": str(run.records[0].get("world_size", ""))}
     if not run.finished:
         flat["rounds"] = f"{run.rounds[-1]:.0f} of {flat.get('rounds')}"
     for key in run.given:  # the configuration does not say what these were
-        told = f"{run.started.get('facts', {}).get(key)} from Python"
+        description = f"{run.started.get('facts', {}).get(key)} from Python"
         if key == "model":
-            told += f", {run.started.get('parameters', 0):,} parameters"
-        flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key} | {key: told}
+            description += f", {run.started.get('parameters', 0):,} parameters"
+        flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key} | {
+            key: description
+        }
     codec = str(run.started.get("facts", {}).get("codec"))
     if "encodes nothing" in codec:  # else the table would say that compression costs no accuracy
         flat["exchange.codec"] = codec
     if flat.get("training.dtype") == "float32" and ":" not in flat.get("model", ":"):
         flat["training.dtype"] = "null"  # hpc_fl's own models are made so
-    return {key: value for key, value in flat.items() if key.partition(".")[0] not in _APART}
+    return {key: value for key, value in flat.items() if key.partition(".")[0] not in _IGNORED_KEYS}
 
 
-def _flat(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
     for key, value in tree.items():
         if isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{key}.")
+            yield from _flatten(value, f"{prefix}{key}.")
         else:
-            # A component is told by its name: exchange.codec=topk, as on the command line.
+            # A component is identified by its name: exchange.codec=topk, as on the command line.
             named = prefix.removesuffix(".") if key == "name" and prefix else f"{prefix}{key}"
             yield named, value if isinstance(value, str) else json.dumps(value, default=str)

@@ -1,4 +1,4 @@
-"""report.html: the run on one self-contained page, and curves.png beside it."""
+"""Rendering of report.html, a self-contained page about one run, and of curves.png."""
 
 import json
 import shlex
@@ -34,13 +34,13 @@ _PLOTS: Final[dict[str, _Plot]] = {
         "The consensus model is that mean.",
     ),
     "Topology": (drawing.topology, drawing.caption),
-    "Who trained when": (pace.who_when, pace.advice),
-    "What the limit is": (roofline.roofline, roofline.advice),
+    "Training timeline and staleness": (pace.who_when, pace.advice),
+    "Bottleneck": (roofline.roofline, roofline.advice),
     "Where the time went": (
         figures.time_by_phase,
         "Each phase is its maximum over the ranks, so that phases may add up to more than the whole round.",
     ),
-    "A step of the model's stages": (
+    "Pipeline-parallel step": (
         figures.stages,
         "Each device's work on the micro-batches of the last batch, as planned and as measured.",
     ),
@@ -49,20 +49,20 @@ _PLOTS: Final[dict[str, _Plot]] = {
         "Ranks are numbered as in the world of each round.",
     ),
 }
-"""By title: what draws it, and what is said below the title."""
+"""The plotting function and the caption of each section, by its title."""
 
 
 def write(run_dir: Path) -> Path:
-    """See :func:`hpc_fl.report.write_report`."""
+    """Write the report's files and return the page's path. See :func:`hpc_fl.report.write_report`."""
     run = read_run(run_dir)
     folder = RunDir(run_dir)
     target = folder.output(REPORT_FILE)
     with plotting():
         page = render(run)
-        picture = figures.curves(run)
+        figure = figures.curves(run)
         try:
-            if picture is not None:
-                write_png(picture, folder.output(CURVES_FILE))
+            if figure is not None:
+                write_png(figure, folder.output(CURVES_FILE))
             target.write_text(page, encoding="utf-8")
         except OSError as error:
             raise HpcFlError(f"{target}: {error.strerror or error}; the report is written there") from error
@@ -70,7 +70,7 @@ def write(run_dir: Path) -> Path:
 
 
 def render(run: RunRecords) -> str:
-    """Return the page, which page.html beside this file describes; called within `plotting()`."""
+    """Render the run as HTML from the template page.html. Call this inside :func:`plotting`."""
     plots = []
     for place, (title, (draw, note)) in enumerate(_PLOTS.items()):
         figure = draw(run)
@@ -82,24 +82,24 @@ def render(run: RunRecords) -> str:
     pages.filters |= {
         "number": "{:,}".format, "bytes": format_bytes, "seconds": format_seconds, "listed": listed
     }  # fmt: skip
-    return pages.get_template("page.html").render(run=run, plots=plots, versions=_versions(run.versions))
+    return pages.get_template("page.html").render(run=run, plots=plots, versions=_version_rows(run.versions))
 
 
-def _versions(text: str | None) -> list[tuple[str, str]] | None:
-    """Rows for the facts of versions.json; None where it is no JSON object."""
+def _version_rows(text: str | None) -> list[tuple[str, str]] | None:
+    """Convert the text of versions.json to table rows, or return None if it is not a JSON object."""
     try:
         found = json.loads(text or "null")
     except ValueError:
         return None
     if not isinstance(found, dict):
         return None
-    return _facts("", {key: fact for key, fact in found.items() if key != DATA})
+    return _metadata_rows("", {key: fact for key, fact in found.items() if key != DATA})
 
 
-def _facts(key: str, value: object) -> list[tuple[str, str]]:
-    """Rows for a fact: one for each package and each later session, the command as it can be typed."""
+def _metadata_rows(key: str, value: object) -> list[tuple[str, str]]:
+    """Flatten one metadata entry to (label, text) rows, such as one per package or per resume."""
     if isinstance(value, dict):
-        return [row for inner, fact in value.items() for row in _facts(inner, fact)]
+        return [row for inner, fact in value.items() for row in _metadata_rows(inner, fact)]
     if key == "resumed" and isinstance(value, list):
         return [(key, f"{one.get('started')}, on {one.get('ranks')} ranks") for one in value]
     if isinstance(value, list):

@@ -1,7 +1,7 @@
-"""What limits a run: where the time of its rounds went, and how many rounds a second other bytes would allow.
+"""Bottleneck analysis: the breakdown of a round's time, and a roofline of rounds per second against bytes.
 
-Everything is measured in the run itself. A rank's time for the exchange includes its wait for the others.
-The rank that comes last hardly waits: its time is the exchange's, and what the others need longer is wait.
+All values are measured in the run itself. A rank's exchange time includes waiting for other ranks. The last
+rank to arrive hardly waits, so its time counts as the exchange, and the other ranks' extra time as waiting.
 """
 
 from collections.abc import Callable
@@ -17,8 +17,12 @@ _REST: Final = "the rest"
 
 @dataclass(frozen=True)
 class Limits:
-    """Mean seconds of a round by ``parts``; ``sent``: bytes that a rank sends in it, on average; ``dense``:
-    those of an exchange without codec or topology.
+    """The mean cost of a round.
+
+    Attributes:
+        parts: The seconds spent in each activity.
+        sent: The bytes that one rank sends.
+        dense: The bytes that one rank would send without a codec or a topology.
     """
 
     parts: dict[str, float]
@@ -27,7 +31,7 @@ class Limits:
 
     @classmethod
     def of(cls, run: RunRecords) -> Self | None:
-        """None for records without times."""
+        """Compute the mean cost of a round from a run's records, or return None if they have no timings."""
         whole = run.totals.round_seconds
         if not whole > 0:
             return None
@@ -52,22 +56,22 @@ class Limits:
 
     @property
     def round(self) -> float:
-        """Seconds."""
+        """The mean duration of a round, in seconds."""
         return sum(self.parts.values())
 
     def share(self, part: str) -> str:
-        """Of the time, for people."""
+        """Format one activity's share of the round's time as a percentage."""
         share = self.parts[part] / self.round
         return f"{share:.0%}" if share >= 0.01 else "less than 1%"
 
     @property
     def rate(self) -> float | None:
-        """Bytes that a rank sends in a second of exchange; None where nothing travels."""
+        """The bytes per second that a rank sends during the exchange, or None if nothing is sent."""
         exchange = self.parts["exchange"]
         return self.sent / exchange if self.sent > 0 and exchange > 0 else None
 
 
-def _network(limits: Limits) -> str:
+def _network_advice(limits: Limits) -> str:
     speed = "" if limits.rate is None else f", at {8e-9 * limits.rate:.3g} Gbit/s from each rank"
     fewer = "a codec (exchange.codec=auto measures which pays) or "
     return (
@@ -77,44 +81,45 @@ def _network(limits: Limits) -> str:
 
 
 _ADVICE: Final[dict[str, Callable[[Limits], str]]] = {
-    "training": lambda found: (
-        f"The cores are the limit: training takes {found.share('training')} of the time. More ranks, "
-        f"cores or a GPU shorten it; an exchange that took no time would save {found.share('exchange')}."
+    "training": lambda limits: (
+        f"The cores are the limit: training takes {limits.share('training')} of the time. More ranks, "
+        f"cores or a GPU shorten it; an exchange that took no time would save {limits.share('exchange')}."
     ),
-    "waiting": lambda found: (
-        f"The slowest rank is the limit: ranks wait for it {found.share('waiting')} of the time, on average. "
-        "Parties of more equal size help, or rounds that do not wait for all (cohort.first, cohort.within)."
+    "waiting": lambda limits: (
+        f"The slowest rank is the limit: ranks wait for it {limits.share('waiting')} of the time, "
+        "on average. Parties of more equal size help, or rounds that do not wait for all "
+        "(cohort.first, cohort.within)."
     ),
-    "exchange": _network,
-    "encoding": lambda found: (
-        f"Memory is the limit: encoding, adding up and decoding take {found.share('encoding')} of the "
-        f"time, the exchange {found.share('exchange')}. A simpler codec, or none, may be faster here "
+    "exchange": _network_advice,
+    "encoding": lambda limits: (
+        f"Memory is the limit: encoding, adding up and decoding take {limits.share('encoding')} of the "
+        f"time, the exchange {limits.share('exchange')}. A simpler codec, or none, may be faster here "
         "(exchange.codec=auto measures it)."
     ),
-    "evaluation": lambda found: (
-        f"Evaluation takes {found.share('evaluation')} of the time, more than anything else: "
+    "evaluation": lambda limits: (
+        f"Evaluation takes {limits.share('evaluation')} of the time, more than anything else: "
         "evaluate.every=10 does it less often, evaluate.parties=false leaves out the parties' own samples."
     ),
-    "checkpoints": lambda found: (
-        f"Checkpoints take {found.share('checkpoints')} of the time, more than anything else: "
+    "checkpoints": lambda limits: (
+        f"Checkpoints take {limits.share('checkpoints')} of the time, more than anything else: "
         "write them less often (checkpoint.every), or to a faster disk."
     ),
-    _REST: lambda found: (
-        f"Rounds are short ({format_seconds(found.round)}): {found.share(_REST)} of the time is in no phase, "
-        "such as the record of each round. More local work in a round makes that less."
+    _REST: lambda limits: (
+        f"Rounds are short ({format_seconds(limits.round)}): {limits.share(_REST)} of the time is in "
+        "no phase, such as the record of each round. More local work in a round makes that less."
     ),
 }
-"""What to say where this part takes the most time."""
+"""The advice for each activity, given if that activity takes the most time."""
 
 
 def advice(run: RunRecords) -> str:
-    """What the limit is, and what would change it."""
+    """Return a caption that names the run's bottleneck and how to reduce it, or "" without timings."""
     limits = Limits.of(run)
     return "" if limits is None else _ADVICE[max(limits.parts, key=limits.parts.__getitem__)](limits)
 
 
 def roofline(run: RunRecords) -> Figure | None:
-    """The parts of a round's time; where something travels, also rounds a second against bytes sent."""
+    """Plot the breakdown of a round's time and, if ranks communicate, rounds per second against bytes."""
     limits = Limits.of(run)
     if limits is None:
         return None

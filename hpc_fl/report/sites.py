@@ -1,4 +1,4 @@
-"""What each site has sent, by its own account and by rank 0's record."""
+"""Summaries of each site's audit log, checked against the bytes that rank 0 recorded."""
 
 from __future__ import annotations
 
@@ -15,52 +15,52 @@ from hpc_fl.telemetry.units import format_bytes
 
 
 def accounts(folders: list[Path]) -> dict[int, list[dict[str, Any]]]:
-    """By rank, the lines of the accounts in these run folders. Raises :class:`ConfigError` where there are
-    none.
+    """Read the audit logs in these run folders, as lists of records by rank.
+
+    Raises:
+        ConfigError: If there is no audit log, or one is damaged.
     """
     found = {
-        int(path.stem): _account(path)
+        int(path.stem): _read_audit_log(path)
         for folder in folders
         for path in sorted(RunDir(folder).sent(0).parent.glob("*.jsonl"))
     }
     found = {rank: rounds for rank, rounds in found.items() if rounds}
     if not found:
         raise ConfigError(
-            f"{folders[0]}: no site has an account of what it sent there: telemetry.audit=true keeps one, as "
+            f"{folders[0]}: no site has an audit log in this folder: telemetry.audit=true writes one, as "
             "does data.local=true"
         )
     return found
 
 
-def _account(path: Path) -> list[dict[str, Any]]:
-    """Raises :class:`ConfigError` for a line that is damaged."""
+def _read_audit_log(path: Path) -> list[dict[str, Any]]:
+    """Read one audit log. Raise :class:`ConfigError` if a line is damaged."""
     rounds = []
     for number, line in enumerate(path.read_text().splitlines(), 1):
         try:
             one = json.loads(line)
             rounds.append({**one, "bytes": one["bytes"], "round": one["round"]})
         except (ValueError, KeyError, TypeError) as error:
-            raise ConfigError(
-                f"{path}, line {number}: damaged, and no account any more ({error!r})"
-            ) from error
+            raise ConfigError(f"{path}, line {number}: damaged audit log entry ({error!r})") from error
     return rounds
 
 
 def lines(folders: list[Path]) -> tuple[list[str], bool]:
     """Return a summary line for each site, and whether all audit logs agree with rank 0's metrics."""
     records = [record for folder in folders for record in _records(folder)]
-    texts, found = list[str](), accounts(folders)
+    texts, logs = list[str](), accounts(folders)
     ranks = max((len(by_rank) for record in records for by_rank in record["bytes_sent"].values()), default=0)
-    absent = sorted({*range(ranks)} - found.keys())
+    absent = sorted({*range(ranks)} - logs.keys())
     agrees = not absent
-    texts += [f"{named(absent)}: no account in these folders"] * bool(absent)
+    texts += [f"{named(absent)}: no audit log in these folders"] * bool(absent)
     missing_noise = next(filter(None, (RunDir(folder).missing_noise() for folder in folders)), None)
-    for rank, rounds in found.items():
+    for rank, rounds in logs.items():
         total = Counter[str]()
-        for one in rounds:
-            total.update(one["bytes"])
-        last = {one["round"]: one for one in rounds}  # a round that was repeated counts once there
-        differ = [
+        for entry in rounds:
+            total.update(entry["bytes"])
+        last = {entry["round"]: entry for entry in rounds}  # a round that was repeated counts once there
+        mismatched_rounds = [
             record["round"]
             for record in records
             if any(
@@ -72,14 +72,14 @@ def lines(folders: list[Path]) -> tuple[list[str], bool]:
                 for kind, by_rank in record["bytes_sent"].items()
             )
         ]
-        agrees = agrees and not differ
-        told = None if missing_noise else rounds[-1].get("epsilon")
+        agrees = agrees and not mismatched_rounds
+        epsilon = None if missing_noise else rounds[-1].get("epsilon")
         texts.append(
             f"rank {rank}, {rounds[-1]['host']}, {rounds[-1]['parties']}: {len(rounds)} rounds, updates "
             f"{rounds[-1]['updates']}; "
             + ", ".join(f"{kind} {format_bytes(nbytes)}" for kind, nbytes in total.items() if nbytes)
-            + ("" if told is None else f"; epsilon {told:.3g}")
-            + (f"; rank 0's record says otherwise of round {differ[0]}" if differ else "")
+            + ("" if epsilon is None else f"; epsilon {epsilon:.3g}")
+            + (f"; differs from rank 0's record in round {mismatched_rounds[0]}" if mismatched_rounds else "")
         )
     if missing_noise:
         texts.append(f"warning: no privacy guarantee: the run began with a release in which {missing_noise}")

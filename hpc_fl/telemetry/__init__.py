@@ -1,4 +1,4 @@
-"""What a run says about itself: byte ledger, phase timer, events, and the sinks that show or keep them."""
+"""Telemetry of a run: the byte ledger, the phase timer, events, and the sinks that display or store them."""
 
 from hpc_fl.telemetry.jsonl import read_jsonl
 from hpc_fl.telemetry.ledger import Ledger

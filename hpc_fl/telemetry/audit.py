@@ -1,4 +1,4 @@
-"""A site's own log of what it has sent. No other rank writes it, and resuming never truncates it."""
+"""A rank's audit log of the bytes that it sent. No other rank writes it, and resuming never truncates it."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class Audit:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._path, self._facts = path, dict(facts)
 
-    def add(self, round_: int, sent: Mapping[str, int], told: Mapping[str, Any]) -> None:
-        """Append a round with its bytes by kind, ``sent``, and the further entries ``told``."""
-        line = {"round": round_, "time": time.time(), **self._facts, "bytes": dict(sent), **told}
+    def add(self, round_: int, sent: Mapping[str, int], extra: Mapping[str, Any]) -> None:
+        """Append one round: its bytes by kind (``sent``) and any further entries (``extra``)."""
+        line = {"round": round_, "time": time.time(), **self._facts, "bytes": dict(sent), **extra}
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")

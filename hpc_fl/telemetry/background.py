@@ -1,4 +1,4 @@
-"""A sink whose work is done by a thread, so that the rounds do not wait for it."""
+"""Base class of sinks that write in a background thread, so that training does not wait for them."""
 
 import queue
 import threading
@@ -10,16 +10,19 @@ from typing import ClassVar
 from hpc_fl.telemetry.events import Event, RoundFinished, RunStarted
 
 Timed = tuple[float, RunStarted | RoundFinished]
-"""An event, and when it happened."""
+"""An event with its Unix timestamp."""
 
 
 class BackgroundSink(ABC):
-    """`handle` only queues; a daemon writes, as a job that dies without closing must not wait for it.
-    `failed` is called at the next event, and at `close`, when writing has failed. Only one rank makes it.
+    """A sink that queues start and round events for a writer thread. Only one rank creates it.
+
+    The thread is a daemon, so a job that dies without closing the sink does not wait for it. If writing
+    fails, :meth:`failed` is called at the next event or at :meth:`close`.
     """
 
     patience: ClassVar[float | None] = None
-    """Seconds that `close` waits at most; what is not written by then has failed."""
+    """The timeout of :meth:`close` in seconds, after which unwritten events count as a failure. None waits.
+    """
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Timed | None] = queue.SimpleQueue()
@@ -28,15 +31,15 @@ class BackgroundSink(ABC):
 
     @abstractmethod
     def write(self, events: Iterator[Timed]) -> None:
-        """Write what comes, to its end."""
+        """Write all events until the iterator ends. Runs in the writer thread."""
 
     @abstractmethod
     def failed(self, why: Exception) -> None:
-        """Say so: nothing more is written."""
+        """Report that writing failed with the error ``why``. No further events are written."""
 
     def handle(self, event: Event) -> None:
         """Queue an event for the writing thread."""
-        self._say_failure()
+        self._report_failure()
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name=type(self).__name__, daemon=True)
             self._thread.start()
@@ -51,9 +54,9 @@ class BackgroundSink(ABC):
             if self._thread.is_alive():
                 self._failure = TimeoutError(f"no answer for {self.patience} s")
             self._thread = None
-            self._say_failure()
+            self._report_failure()
 
-    def _say_failure(self) -> None:
+    def _report_failure(self) -> None:
         if self._failure is not None:
             failure, self._failure = self._failure, None
             self.failed(failure)

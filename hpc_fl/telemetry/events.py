@@ -1,6 +1,6 @@
-"""What happens in a run, and the recorder that hands it to every sink.
+"""The events of a run, and the recorder that passes them to every sink.
 
-Rounds are counted from 1; `rounds` is the number of the last one planned.
+Rounds are counted from 1. In every event, ``rounds`` is the number of the last planned round.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +12,7 @@ from typing import Any, Protocol, Self
 
 @dataclass(frozen=True, slots=True)
 class RunStarted:
-    """Before the first round. `facts`: short texts for people, such as {"data": "digits"}."""
+    """Event emitted before the first round. ``facts`` holds text such as ``{"data": "digits"}``."""
 
     name: str
     run_dir: Path | None
@@ -26,7 +26,7 @@ class RunStarted:
 
 @dataclass(frozen=True, slots=True)
 class RoundFinished:
-    """After each round. `metrics`: the record of metrics.jsonl; JSON types only, not changed afterwards."""
+    """Event emitted after each round. ``metrics`` is its metrics.jsonl record: JSON types, never modified."""
 
     round: int
     rounds: int
@@ -35,7 +35,7 @@ class RoundFinished:
 
 @dataclass(frozen=True, slots=True)
 class PartyLeftOut:
-    """Updates of these parties were not used in this round."""
+    """Event emitted when the updates of some parties were excluded from a round."""
 
     round: int
     party_ids: tuple[int, ...]
@@ -44,7 +44,7 @@ class PartyLeftOut:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointWritten:
-    """A checkpoint is complete on disk. `best`: it is the best so far; `seconds`: wall time of writing it."""
+    """Event emitted when a checkpoint is complete on disk, with the seconds that writing it took."""
 
     round: int
     path: Path
@@ -54,14 +54,18 @@ class CheckpointWritten:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One line that the person watching should read."""
+    """Event with a one-line message for the user. A warning starts with "warning: "."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class RunFinished:
-    """After the last round. `reason`: "completed", "stopped by SIGTERM", ...; `seconds`: of this session."""
+    """Event emitted after the last round.
+
+    ``reason`` is "completed", "stopped by SIGTERM" or similar. ``seconds`` counts from the last start or
+    resume.
+    """
 
     reason: str
     rounds_done: int
@@ -71,7 +75,10 @@ class RunFinished:
 
 @dataclass(frozen=True, slots=True)
 class StagesRan:
-    """A step of a model in stages: each task's device, kind, micro-batch, begin and end in seconds."""
+    """Event with the timeline of one pipeline-parallel step, as planned and as measured.
+
+    Each task is (device, kind, micro-batch, start in seconds, end in seconds).
+    """
 
     planned: Sequence[tuple[int, str, int, float, float]]
     measured: Sequence[tuple[int, str, int, float, float]]
@@ -81,10 +88,10 @@ Event = RunStarted | RoundFinished | PartyLeftOut | CheckpointWritten | Notice |
 
 
 class Sink(Protocol):
-    """Somewhere that events go: a file, a screen, a service."""
+    """A destination for events, such as a file, the terminal or an experiment tracker."""
 
     def handle(self, event: Event) -> None:
-        """Take one event; called between rounds, so it must be quick."""
+        """Process one event. This is called between rounds, so it must be quick."""
 
     def close(self) -> None:
         """Write what is still pending and release files and threads."""

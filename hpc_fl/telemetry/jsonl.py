@@ -1,4 +1,4 @@
-"""metrics.jsonl and events.jsonl: one JSON object per line, readable while the run goes on."""
+"""metrics.jsonl and events.jsonl: one JSON object per line, readable while the run is in progress."""
 
 import json
 import math
@@ -16,16 +16,18 @@ EVENTS_FILE: Final = "events.jsonl"
 
 
 class JsonlSink:
-    """Writes the metrics of each round to `path`, and every other event to events.jsonl beside it.
+    """A sink that writes each round's metrics to ``path``, and other events to events.jsonl in its folder.
 
-    Each is one line, flushed at once.
+    Each line is flushed at once, and NaN and infinity are written as null. A line of events.jsonl has the
+    keys "event" (the class name), "time" (Unix time) and the event's fields. Only one rank creates this sink.
 
-    append_after_round: None begins both files anew. A number resumes: lines of later rounds and a
-    half-written last line are dropped first, and new lines follow. NaN and infinite values are written as
-    null. A line of events.jsonl has the keys "event" (the class name), "time" (seconds since 1970) and the
-    fields of the event.
+    Args:
+        path: The metrics file.
+        append_after_round: None overwrites both files. A number resumes after that round: lines of later
+            rounds and a half-written last line are dropped, and new lines are appended.
 
-    Only one rank makes it. Raises HpcFlError when the files cannot be read or written.
+    Raises:
+        HpcFlError: If the files cannot be read or written.
     """
 
     def __init__(self, path: Path, append_after_round: int | None = None) -> None:
@@ -33,7 +35,7 @@ class JsonlSink:
         self._events = _open(path.with_name(EVENTS_FILE), append_after_round)
 
     def handle(self, event: Event) -> None:
-        """Write one line."""
+        """Append the event as one JSON line to the metrics file or the events file."""
         if isinstance(event, RoundFinished):
             _write_line(self._metrics, event.metrics)
         else:
@@ -47,15 +49,23 @@ class JsonlSink:
 
 
 def read_jsonl(path: Path) -> list[dict[str, Any]]:
-    """Return the records of a file; a half-written last line is left out.
+    """Read the records of metrics.jsonl or events.jsonl, skipping a half-written last line.
 
-    Raises HpcFlError when another line is not a JSON object or its round is no number, and FileNotFoundError
-    when there is no file.
+    Args:
+        path: The file.
+
+    Returns:
+        One dictionary per line.
+
+    Raises:
+        HpcFlError: If an earlier line is not a JSON object, or a line's round is not a number.
+        FileNotFoundError: If the file does not exist.
     """
     return [record for _, record in _lines(path)]
 
 
-def _plain(value: object) -> object:
+def _to_json_type(value: object) -> object:
+    """Convert a mapping or a path to a JSON type, for the encoder."""
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, Path):
@@ -63,12 +73,12 @@ def _plain(value: object) -> object:
     raise TypeError(f"metrics and events hold JSON types only, not {type(value).__name__}: {value!r}")
 
 
-# Kept, since json.dumps with options makes one for each line; records are trees, so no search for cycles.
-_ENCODER: Final = json.JSONEncoder(allow_nan=False, check_circular=False, default=_plain)
+# Shared, because json.dumps with options creates an encoder per call. Records are trees and have no cycles.
+_ENCODER: Final = json.JSONEncoder(allow_nan=False, check_circular=False, default=_to_json_type)
 
 
 def _finite(value: object) -> object:
-    """`value` with None in place of NaN and infinity."""
+    """Return ``value`` with every nested NaN and infinity replaced by None."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
@@ -85,7 +95,7 @@ def _write_line(file: TextIO, record: Mapping[str, Any]) -> None:
         file.write(line + "\n")
         file.flush()
     except OSError as error:
-        raise _failure(Path(file.name), error) from error
+        raise _file_error(Path(file.name), error) from error
 
 
 def _open(path: Path, append_after_round: int | None) -> TextIO:
@@ -95,10 +105,10 @@ def _open(path: Path, append_after_round: int | None) -> TextIO:
             _drop_after(path, append_after_round)
         return path.open("w" if append_after_round is None else "a", encoding="utf-8")
     except OSError as error:
-        raise _failure(path, error) from error
+        raise _file_error(path, error) from error
 
 
-def _failure(path: Path, error: OSError) -> HpcFlError:
+def _file_error(path: Path, error: OSError) -> HpcFlError:
     return HpcFlError(f"{path}: {error.strerror or error}; free space there, or choose another run folder")
 
 
@@ -120,7 +130,7 @@ def _lines(path: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     with path.open(encoding="utf-8", errors="replace") as file:
         for number, text in enumerate(file, start=1):
             if unreadable is not None:
-                raise HpcFlError(f"{path}, line {unreadable}: not a JSON object; mend or remove that line")
+                raise HpcFlError(f"{path}, line {unreadable}: not a JSON object; fix or remove that line")
             try:
                 record = json.loads(text)
             except ValueError:
@@ -128,7 +138,7 @@ def _lines(path: Path) -> Iterator[tuple[str, dict[str, Any]]]:
             if not isinstance(record, dict):
                 unreadable = number
             elif not isinstance(at := record.get("round", 0), (int, float)):
-                advice = "expected a number; mend or remove that line"
+                advice = "expected a number; fix or remove that line"
                 raise HpcFlError(f"{path}, line {number}: round is {at!r}, {advice}")
             else:
                 yield text.rstrip("\n"), record

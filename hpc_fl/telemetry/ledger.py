@@ -15,10 +15,18 @@ class Ledger:
         self._lock = threading.Lock()
         self._recent: dict[str, int] = {}
         self.total = 0
-        """Bytes of all kinds since the ledger was made; `take` does not change it."""
+        """Total bytes since the ledger was created. :meth:`take` does not reset it."""
 
     def add(self, kind: str, nbytes: int) -> None:
-        """Count `nbytes` bytes sent as `kind`; raises ValueError if negative."""
+        """Count bytes that were sent.
+
+        Args:
+            kind: The kind of traffic.
+            nbytes: The number of bytes.
+
+        Raises:
+            ValueError: If ``nbytes`` is negative.
+        """
         if nbytes < 0:
             raise ValueError(f"bytes sent as {kind!r} cannot be negative, got {nbytes}")
         with self._lock:
@@ -26,7 +34,7 @@ class Ledger:
             self.total += nbytes
 
     def take(self) -> dict[str, int]:
-        """Return the bytes by kind since the last take, in order of first use, and start anew."""
+        """Return the bytes by kind since the last call, in order of first use, and reset these counts."""
         with self._lock:
             recent, self._recent = self._recent, {}
         return recent

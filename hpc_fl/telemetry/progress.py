@@ -1,4 +1,4 @@
-"""What the person watching a run sees: a bar on a terminal, plain lines in a log, a table at the end."""
+"""The progress display: a bar on a terminal or plain lines in a log, and a summary table at the end."""
 
 import os
 import sys
@@ -18,29 +18,29 @@ if TYPE_CHECKING:
 
 
 class PlainView:
-    """A line per state: for log files, and for terminals that cannot be drawn on."""
+    """Prints one line per update, for log files and terminals without cursor control."""
 
     interval = 1.0
-    """Seconds to leave between two calls of `show`."""
+    """The minimum number of seconds between two calls of :meth:`show`."""
 
     def __init__(self, console: "Console") -> None:
         self._console = console
 
     def show(self, number: int, rounds: int, texts: Sequence[str]) -> None:
-        """Show the state after round `number` of `rounds`."""
+        """Print the status ``texts`` after round ``number`` of ``rounds``."""
         self.line("  ".join([f"round {number:>{len(str(rounds))}}/{rounds}", *texts]))
 
     def line(self, text: str) -> None:
-        """Write one line that stays, however long, above what is drawn in place."""
+        """Print permanent text, without wrapping, above any progress bar."""
         self._console.print(text, markup=False, highlight=False, soft_wrap=True)
 
     def table(self, table: "Table") -> None:
-        """Write the final table; nothing is shown in place after it."""
+        """Stop any progress bar and print the summary table."""
         self.stop()
         self._console.print(table)
 
     def stop(self) -> None:
-        """Leave the screen as it was."""
+        """Stop updating the display in place. Plain lines need no clean-up."""
 
 
 class LiveView(PlainView):
@@ -57,7 +57,7 @@ class LiveView(PlainView):
         self._progress.refresh()
 
     def stop(self) -> None:
-        """End the drawing in place; the bar stays as it was last drawn."""
+        """Stop updating the progress bar, and leave it as last drawn."""
         if self._progress is not None:
             self._progress.stop()
             self._progress = None
@@ -67,19 +67,24 @@ class LiveView(PlainView):
 
         status = TextColumn("{task.fields[status]}", markup=False)
         columns = TextColumn("round"), MofNCompleteColumn(), BarColumn(bar_width=12), status
-        # Drawn by hand: a thread that redraws would take the core from the training ten times a second.
+        # Refresh manually: a refresh thread would interrupt training ten times a second.
         progress = Progress(*columns, console=self._console, auto_refresh=False)
         progress.add_task("", total=rounds, status="")
         progress.start()
-        # A job that MPI aborts cannot give a hidden cursor back.
+        # Keep the cursor visible, because a job that MPI aborts cannot restore it.
         self._console.show_cursor(True)
         return progress
 
 
 def choose_view(console: "Console | None", live: bool | None) -> PlainView:
-    """Return the view that suits `console` (None: standard output); `live` decides where it is not None."""
-    if live is None and (wish := os.environ.get("HPC_FL_LIVE")) is not None:
-        live = wish == "1"
+    """Return a progress bar for a terminal, and plain lines otherwise.
+
+    Args:
+        console: The output. None is standard output.
+        live: Force the bar (True) or lines (False). None follows HPC_FL_LIVE, then the kind of output.
+    """
+    if live is None and (requested := os.environ.get("HPC_FL_LIVE")) is not None:
+        live = requested == "1"
     elif live is None and console is not None:
         live = console.is_terminal
     elif live is None:
@@ -90,7 +95,7 @@ def choose_view(console: "Console | None", live: bool | None) -> PlainView:
 
 
 def _terminal_width() -> int:
-    """Columns of standard output; 0 when it is no terminal."""
+    """Return the width of standard output in columns, or 0 if it is not a terminal."""
     try:
         return os.get_terminal_size(sys.stdout.fileno()).columns
     except (OSError, ValueError, AttributeError):
@@ -98,13 +103,17 @@ def _terminal_width() -> int:
 
 
 class ProgressSink:
-    """Shows a run to a person; only one rank makes it.
+    """A sink that displays a run's progress. Only one rank creates it.
 
-    live: True draws a bar in place, at most ten times a second; False writes a line per round, at most one a
-    second (the first and the last round, and every other event, always). None chooses the bar on a terminal.
-    mpirun gives its ranks a terminal of no width even when its output goes to a file: such a one counts as no
-    terminal, so a launcher that knows better sets HPC_FL_LIVE=1, and COLUMNS to the width. HPC_FL_LIVE=0 asks
-    for lines. clock: seconds, for tests.
+    mpirun gives its ranks a terminal of zero width even if its output goes to a file, so such a terminal
+    counts as a file. A launcher on a real terminal sets HPC_FL_LIVE=1, and COLUMNS to the width.
+    HPC_FL_LIVE=0 forces lines.
+
+    Args:
+        console: The output. None is standard output.
+        live: True redraws a bar up to ten times a second. False prints at most one round a second, but always
+            the first and last round and all other events. None chooses the bar on a terminal.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -124,7 +133,7 @@ class ProgressSink:
         self._origin: tuple[float, int] | None = None
 
     def handle(self, event: events.Event) -> None:
-        """Show one event, or remember it until it is time to show."""
+        """Display one event. Rounds are rate-limited, but always added to the totals."""
         match event:
             case events.RoundFinished():
                 self._round_finished(event)
@@ -158,34 +167,34 @@ class ProgressSink:
     def _show(self, event: events.RoundFinished, now: float) -> None:
         self._next_show = now + self._view.interval
         self._shown = event.round
-        self._view.show(event.round, event.rounds, list(filter(None, self._texts(event, now))))
+        self._view.show(event.round, event.rounds, list(filter(None, self._status_fields(event, now))))
 
-    def _texts(self, event: events.RoundFinished, now: float) -> list[str]:
-        """The parts of a status line: quality, bytes, speed; empty where there is nothing to say."""
+    def _status_fields(self, event: events.RoundFinished, now: float) -> list[str]:
+        """Return the fields of a status line (scores, bytes, speed), empty for those that do not apply."""
         totals = self._totals
         seconds = self._seconds_per_round(event, now)
         left = event.rounds - event.round
         return [
-            self._quality("accuracy", "accuracy"),
-            self._quality("own models", "model_accuracy"),
-            self._quality("parties' test", "party_test_accuracy"),
-            self._quality("loss", "loss") or self._quality("train loss", "train_loss"),
-            self._quality("distance", "consensus_distance", ".3g"),
+            self._format_score("accuracy", "accuracy"),
+            self._format_score("own models", "model_accuracy"),
+            self._format_score("parties' test", "party_test_accuracy"),
+            self._format_score("loss", "loss") or self._format_score("train loss", "train_loss"),
+            self._format_score("distance", "consensus_distance", ".3g"),
             f"sent {format_bytes(totals.bytes_total)}",
             f"{format_seconds(seconds)}/round",
             f"ETA {format_clock(seconds * left)}" if left > 0 else "",
             f"left out {totals.left_out:,} updates" if totals.left_out else "",
         ]
 
-    def _quality(self, name: str, key: str, digits: str = ".4f") -> str:
-        """A score, with the round of its evaluation where that is an earlier one."""
+    def _format_score(self, name: str, key: str, digits: str = ".4f") -> str:
+        """Format the latest value of a score, followed by ``@round`` if it is from an earlier round."""
         score = self._totals.last.get(key)
         if score is None:
             return ""
         return f"{name} {score.value:{digits}}{'' if score.round == self._shown else f' @{score.round}'}"
 
     def _seconds_per_round(self, event: events.RoundFinished, now: float) -> float:
-        """Wall seconds a round since the first one, whose start-up costs do not repeat."""
+        """Return the mean wall time per round, excluding the first round with its start-up costs."""
         began, first = self._origin or (now, event.round)
         if event.round > first:
             return (now - began) / (event.round - first)

@@ -1,4 +1,4 @@
-"""Wall seconds that one rank spends in each phase of a round, and the time line of them."""
+"""Timers for the phases of a round on one rank, and their timeline in the Chrome trace format."""
 
 import json
 import time
@@ -15,11 +15,11 @@ PHASES: Final = ("train", "encode", "communicate", "decode", "evaluate", "checkp
 
 
 class Trace:
-    """Spans of one rank, kept in memory (18 bytes each) until `write`, for chrome://tracing and
-    https://ui.perfetto.dev.
+    """The timeline of one rank's spans, for chrome://tracing and https://ui.perfetto.dev.
 
-    Times come from `time.perf_counter`; the wall-clock origin taken at construction puts ranks of one host on
-    one time axis. Between hosts the axis is as good as the hosts' clocks.
+    Spans stay in memory (18 bytes each) until :meth:`write`. Times come from ``time.perf_counter`` plus a
+    wall-clock origin, so ranks of one host share a time axis. Across hosts, the axis is as accurate as their
+    clocks.
     """
 
     def __init__(self, rank: int) -> None:
@@ -84,7 +84,7 @@ def _read_events(path: Path) -> list[dict[str, Any]]:
 
 
 class Span:
-    """Context manager of one phase; made by `Spans`, entered any number of times."""
+    """A reusable, re-entrant context manager that accumulates the wall time of one phase."""
 
     __slots__ = ("_depth", "_start", "_trace", "name", "seconds")
 
@@ -107,11 +107,13 @@ class Span:
 
 
 class Spans:
-    """Timer of phases: `with spans("train"): ...` adds the wall seconds of the block to that phase.
+    """Phase timer: ``with spans("train"): ...`` adds the block's wall time to that phase.
 
-    Spans of different names may be nested; the outer one keeps the time of the inner one. A name entered
-    within itself is counted once. One object serves one thread. Each span is also written to `trace` where
-    one is given.
+    Spans of different names may be nested, and the outer one includes the inner one's time. A name nested in
+    itself is counted once. An instance serves one thread.
+
+    Args:
+        trace: A timeline to which every span is added as well.
     """
 
     __slots__ = ("_spans", "_trace")
@@ -128,22 +130,21 @@ class Spans:
         return span
 
     def each(self, phase: str, items: Iterable[T]) -> Iterator[T]:
-        """Yield `items`, which are not None; the time that making each takes is the phase's."""
-        working = iter(items)
+        """Yield ``items``, charging the time to produce each one to ``phase``. No item may be None."""
+        iterator = iter(items)
         while True:
             with self(phase):
-                item = next(working, None)
+                item = next(iterator, None)
             if item is None:
                 return
             yield item
             del item  # its memory is free before the next one is made
 
     def take(self) -> dict[str, float]:
-        """Return the seconds by phase since the last take, and start anew.
+        """Return the seconds per phase since the last call, and reset the timers.
 
-        Every name of PHASES is present, in that order (0.0 where it was not entered), so that ranks can
-        reduce the values as one vector; other names follow. The time of a span still open is counted when it
-        ends.
+        Every name in ``PHASES`` is present, in that order (0.0 if unused), so that ranks can reduce the
+        values as one vector. Other names follow. A span that is still open is counted when it ends.
         """
         seconds = {name: span.seconds for name, span in self._spans.items()}
         for span in self._spans.values():

@@ -10,7 +10,7 @@ from hpc_fl.errors import HpcFlError
 from hpc_fl.telemetry.background import BackgroundSink, Timed
 from hpc_fl.telemetry.events import RunStarted
 
-# Seconds until a scalar is on disk; TensorBoard itself looks for news every 30 s.
+# Seconds until a scalar is on disk; TensorBoard itself polls every 30 s.
 _FLUSH_SECONDS: Final = 10
 
 
@@ -50,19 +50,18 @@ class TensorBoardSink(BackgroundSink):
 
 
 def scalars(metrics: Mapping[str, Any]) -> dict[str, float]:
-    """Return what of a metrics.jsonl record is drawn: numbers by tag, nested keys joined by "/".
+    """Flatten a metrics.jsonl record to scalars by tag, joining nested keys with "/".
 
-    Bytes are summed over the ranks; of the lists of parties the length is kept; round and time are no
-    scalars.
+    Bytes are summed over ranks, lists of parties become their lengths, and "round" and "time" are omitted.
     """
-    found: dict[str, float] = {}
+    by_tag: dict[str, float] = {}
     for key, value in metrics.items():
         if key in ("cohort", "counted", "left_out"):
-            found[f"{key}_size"] = len(value)
+            by_tag[f"{key}_size"] = len(value)
         elif key == "bytes_sent":
-            found |= {f"bytes_sent/{kind}": float(sum(sent)) for kind, sent in value.items()}
+            by_tag |= {f"bytes_sent/{kind}": float(sum(sent)) for kind, sent in value.items()}
         elif isinstance(value, Mapping):
-            found |= {f"{key}/{name}": number for name, number in scalars(value).items()}
+            by_tag |= {f"{key}/{name}": number for name, number in scalars(value).items()}
         elif isinstance(value, (int, float)) and key not in ("round", "time"):
-            found[key] = float(value)
-    return found
+            by_tag[key] = float(value)
+    return by_tag

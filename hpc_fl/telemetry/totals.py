@@ -1,4 +1,4 @@
-"""Sums over the rounds of a run, for the report, and the table at its end."""
+"""Totals over the rounds of a run, and the summary table that is printed at its end."""
 
 import math
 from collections.abc import Mapping
@@ -23,15 +23,16 @@ SCORES: Final = {
     "model_accuracy": "accuracy of own models",
     "consensus_distance": "consensus distance",
 }
-"""Keys of the records that say how good a model is, and their names for people. `model_accuracy` is the mean
-over parties of their own models' accuracy on the held-out samples, and the parties' accuracies are means
+"""Display names of the record keys that measure model quality.
+
+``model_accuracy`` is the mean test accuracy of the parties' own models. The per-party accuracies are means
 over parties too.
 """
 _SPREADS: Final = ("party_test_accuracy", "party_train_accuracy", "model_accuracy")
 _NOT_COVERED: Final = "all losses and scores, also those on training samples: they have no noise"
-"""What an epsilon does not cover among the numbers that stand beside it."""
-_BETTER: Final = {"accuracy": 1, "loss": -1, "bits_per_byte": -1}
-"""Scores of which the best is kept: 1 where a higher one is better."""
+"""The values in the summary table that the differential-privacy guarantee does not cover."""
+_DIRECTIONS: Final = {"accuracy": 1, "loss": -1, "bits_per_byte": -1}
+"""The scores whose best value is tracked: 1 if higher is better, -1 if lower is better."""
 
 
 class Score(NamedTuple):
@@ -43,13 +44,13 @@ class Score(NamedTuple):
 
 @dataclass(slots=True)
 class Totals:
-    """Running sums of metrics.jsonl records.
+    """Running totals of metrics.jsonl records.
 
-    All bytes are bytes sent; phase seconds are each round's maximum over ranks. `last` and `best` are by the
-    keys of SCORES; a value that is not a number may be the last one, and never the best.
+    ``phase_seconds`` sums each round's maximum over ranks. ``last`` and ``best`` use the keys of
+    :data:`SCORES`; NaN can be the last value but never the best.
 
-    `bytes_sent` maps a kind of traffic to its bytes by rank. A rank is numbered as in the world of each
-    round, so after the world has shrunk a place in these lists may hold the bytes of more than one process.
+    ``bytes_sent`` maps each kind of traffic to the bytes sent per rank. Ranks are renumbered when some die,
+    so one entry may then hold the bytes of several processes.
     """
 
     rounds: int = 0
@@ -62,7 +63,7 @@ class Totals:
     has_epsilon: bool = False
 
     def add(self, record: Mapping[str, Any]) -> None:
-        """Add one record; keys that it does not have count as nothing."""
+        """Add one round's record to the totals. Missing keys are skipped."""
         self.rounds += 1
         for kind, sent in record.get("bytes_sent", {}).items():
             self.bytes_sent[kind] = _sum_by_rank(self.bytes_sent.get(kind, []), sent)
@@ -79,19 +80,19 @@ class Totals:
 
     def _add_score(self, key: str, score: Score) -> None:
         self.last[key] = score
-        if sign := _BETTER.get(key):
+        if sign := _DIRECTIONS.get(key):
             best = self.best.get(key)
             if sign * score.value > (sign * best.value if best else -math.inf):
                 self.best[key] = score
 
     @property
     def bytes_by_rank(self) -> list[int]:
-        """Bytes of all kinds by rank."""
+        """The bytes sent by each rank, summed over all kinds of traffic."""
         return _sum_by_rank(*self.bytes_sent.values())
 
     @property
     def bytes_total(self) -> int:
-        """Bytes of all kinds and ranks."""
+        """The bytes sent by all ranks, summed over all kinds of traffic."""
         return sum(map(sum, self.bytes_sent.values()))
 
 
@@ -100,9 +101,9 @@ def _sum_by_rank(*counts: list[int]) -> list[int]:
 
 
 def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Totals) -> "Table":
-    """Return the table at the end of a run; what a run does not have has no row.
+    """Build the summary table of a finished run: scores, traffic and time, omitting empty rows.
 
-    Texts and numbers of `finished.summary` follow under their own names.
+    The strings and numbers of ``finished.summary`` follow under their own keys.
     """
     from rich import box
     from rich.table import Table
@@ -115,11 +116,11 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
         **_time_rows(totals),
         "left out": f"{totals.left_out:,} updates" if totals.left_out else "none",
         "run folder": "" if started is None else str(started.run_dir or ""),
-        **{key.replace("_", " "): _text(value) for key, value in finished.summary.items()},
+        **{key.replace("_", " "): _cell_text(value) for key, value in finished.summary.items()},
         "outside epsilon": _NOT_COVERED if totals.has_epsilon else "",
     }
     name = "" if started is None else f"{started.name}: "
-    rounds = _rounds(first, finished.rounds_done)
+    rounds = _describe_rounds(first, finished.rounds_done)
     title = Text(f"{name}{finished.reason}, {rounds} in {format_seconds(finished.seconds)}")
     table = Table(
         title=title, title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, show_header=False
@@ -132,7 +133,7 @@ def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Tot
     return table
 
 
-def _rounds(first: int, last: int) -> str:
+def _describe_rounds(first: int, last: int) -> str:
     if first > last:
         return "no further round"
     if first > 1:
@@ -158,8 +159,8 @@ def _time_rows(totals: Totals) -> dict[str, str]:
     if not totals.rounds:
         return {}
     mean = totals.round_seconds / totals.rounds
-    # Of each phase the slowest rank counts: with several the parts come to more than the whole.
-    parts = "; of each part, the slowest rank's:" if len(totals.bytes_by_rank) > 1 else ""
+    # Each phase reports its slowest rank, so the phases can add up to more than the round.
+    parts = "; slowest rank in each phase:" if len(totals.bytes_by_rank) > 1 else ""
     whole = totals.round_seconds or 1.0
     return {
         "time in rounds": f"{format_seconds(totals.round_seconds)}, {format_seconds(mean)} a round{parts}"
@@ -178,8 +179,8 @@ def _score_text(totals: Totals, key: str) -> str:
     return text if best in (None, last) else f"{text}, best {best.value:.4f} (round {best.round})"
 
 
-def _text(value: object) -> str:
-    """Short values as they are; nested ones have no place in a table."""
+def _cell_text(value: object) -> str:
+    """Format a number or string for a table cell. Other values become an empty string."""
     if isinstance(value, float):
         return f"{value:.6g}"
     return str(value) if isinstance(value, (str, int)) else ""

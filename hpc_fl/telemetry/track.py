@@ -1,4 +1,4 @@
-"""How far a long command is, on standard error: a bar on a terminal, a line for each step in a log."""
+"""Progress of a long command on standard error: a bar on a terminal, or one line per step in a log."""
 
 import sys
 import time
@@ -13,17 +13,17 @@ T = TypeVar("T")
 
 
 def say(text: str) -> None:
-    """One line on standard error, at once."""
+    """Print one line to standard error and flush it."""
     print(text, file=sys.stderr, flush=True)
 
 
 def track(steps: Mapping[str, T]) -> Iterator[T]:
-    """The values of `steps` in turn; while one is worked on, its name and its number are shown.
+    """Yield the values of ``steps`` while displaying the current step's name and number.
 
-    From the second on also the time left, as if the others took as long as those before.
+    From the second step on, the display includes the remaining time, estimated from the mean time per step.
     """
     began = time.perf_counter()
-    with _shown(len(steps)) as show:
+    with _progress_display(len(steps)) as show:
         for done, (name, step) in enumerate(steps.items()):
             left = (time.perf_counter() - began) / done * (len(steps) - done) if done else 0.0
             show(done, f"{done + 1}/{len(steps)} {name}{f', {format_clock(left)} left' if done else ''}")
@@ -31,8 +31,8 @@ def track(steps: Mapping[str, T]) -> Iterator[T]:
 
 
 @contextmanager
-def _shown(steps: int) -> Iterator[Callable[[int, str], None]]:
-    """A function that shows how many of the steps are done, and a line of text."""
+def _progress_display(steps: int) -> Iterator[Callable[[int, str], None]]:
+    """Open a progress display, and yield a function that updates it with (steps done, status text)."""
     if not sys.stderr.isatty() or find_spec("rich") is None:
         yield lambda _, text: say(text)
         return

@@ -1,7 +1,7 @@
-"""Experiment trackers: the numbers of each round for MLflow and for Weights & Biases.
+"""Sinks that send each round's metrics to the experiment trackers MLflow and Weights & Biases.
 
-Where their server is, and who logs in, they take from their own environment variables and files. A resumed
-run goes on with the tracker's run that it has begun. When a tracker fails, training goes on without it.
+The trackers read their server address and login from their own environment variables and files. A resumed run
+continues its tracker run. If a tracker fails, training continues without it.
 """
 
 import logging
@@ -19,7 +19,7 @@ from hpc_fl.telemetry.tensorboard import scalars
 
 
 class _Tracker(BackgroundSink):
-    """`folder`: of the run; the tracker's name for it is kept there."""
+    """Base class of tracker sinks. The tracker's run id is stored in the run folder, for resuming."""
 
     package: ClassVar[str]
     patience = 60.0  # a server that is down must not hold the nodes
@@ -30,7 +30,7 @@ class _Tracker(BackgroundSink):
                 f'telemetry.{self.package}: it is not installed: pip install "hpc_fl[{self.package}]"'
             )
         super().__init__()
-        self._kept = folder / f"{self.package}.txt"
+        self._id_file = folder / f"{self.package}.txt"
 
     def failed(self, why: Exception) -> None:
         print_and_log(
@@ -44,9 +44,9 @@ class _Tracker(BackgroundSink):
         try:
             for _, event in events:
                 if isinstance(event, RunStarted):
-                    known = self._kept.read_text() if self._kept.exists() else None
-                    name, close = self.begin(event, known)
-                    self._kept.write_text(name)
+                    run_id = self._id_file.read_text() if self._id_file.exists() else None
+                    name, close = self.begin(event, run_id)
+                    self._id_file.write_text(name)
                 else:
                     self.log(scalars(event.metrics), event.round)
         finally:
@@ -54,25 +54,25 @@ class _Tracker(BackgroundSink):
                 close()
 
     @abstractmethod
-    def begin(self, run: RunStarted, known: str | None) -> tuple[str, Callable[[], object]]:
-        """Begin a run, or go on with the `known` one: its name there, and what ends it."""
+    def begin(self, run: RunStarted, run_id: str | None) -> tuple[str, Callable[[], object]]:
+        """Start a tracker run, or resume ``run_id``. Return its id and a function that ends it."""
 
     @abstractmethod
     def log(self, numbers: Mapping[str, float], round_: int) -> None:
-        """Send the numbers of a round."""
+        """Send one round's scalar metrics to the tracker."""
 
 
 class MLflowSink(_Tracker):
-    """MLFLOW_TRACKING_URI says where to; the experiment is MLFLOW_EXPERIMENT_NAME."""
+    """A sink for MLflow, configured by MLFLOW_TRACKING_URI and MLFLOW_EXPERIMENT_NAME."""
 
     package = "mlflow"
 
-    def begin(self, run: RunStarted, known: str | None) -> tuple[str, Callable[[], object]]:
+    def begin(self, run: RunStarted, run_id: str | None) -> tuple[str, Callable[[], object]]:
         import mlflow
 
-        active = mlflow.start_run(run_id=known, run_name=None if known else run.name)
-        if known is None:
-            mlflow.log_params(_facts(run))
+        active = mlflow.start_run(run_id=run_id, run_name=None if run_id else run.name)
+        if run_id is None:
+            mlflow.log_params(_run_parameters(run))
         return active.info.run_id, mlflow.end_run
 
     def log(self, numbers: Mapping[str, float], round_: int) -> None:
@@ -82,25 +82,25 @@ class MLflowSink(_Tracker):
 
 
 class WandbSink(_Tracker):
-    """WANDB_PROJECT and WANDB_MODE (offline, say) are heeded."""
+    """A sink for Weights & Biases, configured by WANDB_PROJECT and WANDB_MODE."""
 
     package = "wandb"
 
-    def begin(self, run: RunStarted, known: str | None) -> tuple[str, Callable[[], object]]:
+    def begin(self, run: RunStarted, run_id: str | None) -> tuple[str, Callable[[], object]]:
         import wandb
 
-        options: dict[str, Any] = {"id": known, "resume": "allow", "dir": str(self._kept.parent)}
+        options: dict[str, Any] = {"id": run_id, "resume": "allow", "dir": str(self._id_file.parent)}
         options["settings"] = {"login_timeout": self.patience}  # nobody may be there to type a key
-        self._tracked = wandb.init(name=run.name, config=_facts(run), **options)
+        self._tracked = wandb.init(name=run.name, config=_run_parameters(run), **options)
         return self._tracked.id, self._tracked.finish
 
     def log(self, numbers: Mapping[str, float], round_: int) -> None:
         self._tracked.log(dict(numbers), step=round_)
 
 
-def _facts(run: RunStarted) -> dict[str, str | int]:
+def _run_parameters(run: RunStarted) -> dict[str, str | int]:
     return {**run.facts, "ranks": run.world_size, "parties": run.parties, "parameters": run.parameters}
 
 
 TRACKERS: Final[dict[str, type[_Tracker]]] = {one.package: one for one in (MLflowSink, WandbSink)}
-"""By their key in the section `telemetry`."""
+"""The tracker sinks by their key in the ``telemetry`` section."""

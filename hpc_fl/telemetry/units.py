@@ -1,4 +1,4 @@
-"""Numbers as people read them: with their units, and in tables."""
+"""Formatting of byte counts and durations, and console tables."""
 
 from __future__ import annotations
 
@@ -50,8 +50,9 @@ def _three_digits(value: float) -> str:
 
 
 def terminal(**options: Any) -> Console:
-    """Standard output for tables, with ``options`` of rich's Console. Brackets and colons in what people have
-    named stay what they are, as in ``hpc_fl[gpu]``.
+    """Return a rich Console for standard output, created with ``options``.
+
+    Markup and emoji codes are off, so that text such as ``hpc_fl[gpu]`` is printed literally.
     """
     from rich.console import Console
 
@@ -59,12 +60,12 @@ def terminal(**options: Any) -> Console:
 
 
 def wide_terminal() -> Console:
-    """For wide tables that a rank prints: mpirun gives it a terminal of no width."""
+    """Return a 130-column console for tables printed by a rank, whose mpirun terminal has zero width."""
     return terminal(highlight=False, width=130, color_system=None)
 
 
 def plain_table(*titles: str, words: int = 1) -> Table:
-    """A table without lines, whose first columns are ``words`` and the others numbers."""
+    """Return a borderless table whose first ``words`` columns are left-aligned and the rest right-aligned."""
     from rich.table import Table
 
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))

@@ -110,7 +110,7 @@ def test_one_failing_rank_ends_the_run(tmp_path: Path, failure: str, says: str) 
 
 
 @pytest.mark.slow
-def test_a_failed_run_says_how_to_go_on(tmp_path: Path) -> None:
+def test_a_failed_run_says_how_to_resume(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN.format(failure="os.kill(os.getpid(), 9)", calls=100))
     words = [w for w in SMALL if not w.startswith("model")]
     rounds = ["rounds=100000", "checkpoint.every=1"]
@@ -125,7 +125,7 @@ def test_a_failed_run_says_how_to_go_on(tmp_path: Path) -> None:
     assert f"rounds      {int(done) + 1} to {int(done) + 1}" in output
 
 
-def test_an_elastic_run_goes_on_without_a_rank_that_dies(tmp_path: Path) -> None:
+def test_an_elastic_run_survives_a_dead_rank(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN.format(failure="os.kill(os.getpid(), 9)", calls=100))
     words = [w for w in SMALL if not w.startswith("model")]
     rounds = ["rounds=60", "checkpoint.every=1", "--run-dir", "run"]
@@ -140,7 +140,7 @@ def test_an_elastic_run_goes_on_without_a_rank_that_dies(tmp_path: Path) -> None
     assert "rank 1 died; from round" in (tmp_path / "run" / "events.jsonl").read_text()
 
 
-def test_what_all_ranks_find_wrong_is_said_once(tmp_path: Path) -> None:
+def test_an_error_on_all_ranks_is_printed_once(tmp_path: Path) -> None:
     code, output = finish(start(tmp_path, "-n", "3", *SMALL, "model=nowhere:make", "rounds=1"))
     assert code == EXIT_CONFIG
     assert sum("nowhere" in line for line in output.splitlines()) == 1, output

@@ -1,4 +1,4 @@
-"""Whatever has happened to a file of a run: resumed, it goes on as it began, or says what is wrong."""
+"""Resuming from a damaged run folder either continues unchanged or reports what is wrong."""
 
 import hashlib
 import json
@@ -108,7 +108,7 @@ def test_damage_is_named_or_does_no_harm(
 
 @pytest.mark.parametrize("name", ["config.yaml", "versions.json"])
 @pytest.mark.parametrize("text", [None, "", "{}", "[]", "rounds: 2\n"])
-def test_a_run_without_its_beginnings_is_refused(
+def test_a_run_without_its_initial_files_is_refused(
     kept: tuple[Path, torch.Tensor], tmp_path: Path, name: str, text: str | None
 ) -> None:
     """Never replaced by defaults."""

@@ -1,4 +1,4 @@
-"""Laws of the records: every kind of bytes is counted, and what is saved is told of the exchange alone."""
+"""Round records count every kind of traffic, and compute savings from the exchange alone."""
 
 import pytest
 
@@ -51,7 +51,7 @@ def test_bytes_of_every_kind_are_in_the_record_and_those_of_the_exchange_in_the_
     run_ranks(size, law)
 
 
-def test_a_kind_that_no_record_has_is_refused() -> None:
+def test_an_unknown_kind_of_traffic_is_refused() -> None:
     def law(transport: Transport) -> None:
         ledger = Ledger()
         ledger.add("rumour", 1)
@@ -61,7 +61,7 @@ def test_a_kind_that_no_record_has_is_refused() -> None:
     run_ranks(1, law)
 
 
-def test_scores_are_in_the_record_where_there_is_something_to_say() -> None:
+def test_the_record_has_only_the_scores_that_were_measured() -> None:
     def law(transport: Transport) -> None:
         records = RoundRecords(transport, Ledger(), Spans(), Ledger())
         spread = {"min": 0.1, "mean": 0.2, "max": 0.3, "std": 0.1}

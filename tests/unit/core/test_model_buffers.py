@@ -1,4 +1,4 @@
-"""What a user's module brings besides float32 parameters: constants, statistics, other types and shapes."""
+"""Models with more than float32 parameters: constant buffers, running statistics, other dtypes and shapes."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -131,7 +131,9 @@ MORE: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"exchange": e} for e in ENCODED.values()] + list(MORE.values()))
-def test_statistics_are_means_by_any_exchange(changes: dict[str, Any], tmp_path: Path) -> None:
+def test_running_statistics_are_averaged_under_every_exchange(
+    changes: dict[str, Any], tmp_path: Path
+) -> None:
     """Of a model that does not train (its learning rate is next to nothing) they are the same by any way."""
     still = {"optimizer": {"lr": 1e-30}, "batch_size": None}
     found: dict[str, dict[str, Tensor]] = {}
@@ -220,7 +222,7 @@ class Moving(nn.Module):
         return y
 
 
-def test_a_replaced_buffer_is_followed() -> None:
+def test_a_reassigned_buffer_is_still_tracked() -> None:
     module = Moving()
     changing = try_out(module, torch.full((2, FEATURES), 3.0)).changing
     assert (set(changing), module.scale.item()) == ({"scale"}, 1.0)
@@ -232,7 +234,7 @@ def test_a_replaced_buffer_is_followed() -> None:
     assert module.scale.item() == 0.0
 
 
-def test_a_constant_that_changes_later_is_named(tmp_path: Path) -> None:
+def test_a_constant_buffer_that_changes_later_is_named_in_the_error(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="buffer scale has changed"):
         train(config(), model=lambda: Moving(9), dataset=data(), run_dir=tmp_path)
 
@@ -244,7 +246,7 @@ def test_a_constant_that_changes_later_is_named(tmp_path: Path) -> None:
         lambda module: module.load_state_dict(nn.Linear(2, 2).state_dict(), assign=True),
     ],
 )
-def test_a_module_that_has_left_the_buffer_is_noticed(part: Callable[[nn.Module], object]) -> None:
+def test_parameters_detached_from_the_flat_buffer_are_detected(part: Callable[[nn.Module], object]) -> None:
     model = FlatModel(nn.Linear(2, 2))
     model.module(torch.ones(1, 2)).sum().backward()
     model.collect_grads()

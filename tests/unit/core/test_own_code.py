@@ -1,4 +1,4 @@
-"""Models, losses, data and settings of the user's own work as in plain torch, or are refused by name."""
+"""A user's own models, losses and data behave as in plain torch, or are refused with a clear error."""
 
 import json
 from collections.abc import Callable
@@ -79,12 +79,12 @@ def test_a_model_that_needs_two_samples_is_evaluated(tmp_path: Path) -> None:
     assert np.isfinite(train(tmp_path, lambda: nn.Sequential(*norm), data()).loss)
 
 
-def test_tensors_are_data() -> None:
+def test_tensors_are_accepted_as_data() -> None:
     x = torch.randn(9, 4)
     assert hpc_fl.from_arrays("tensors", x, (x[:, 0] > 0).long(), x, torch.arange(9) % 3).classes == 3
 
 
-def test_a_run_does_not_go_on_with_other_data(tmp_path: Path) -> None:
+def test_a_run_does_not_resume_with_other_data(tmp_path: Path) -> None:
     def model() -> nn.Module:
         return nn.Linear(6, 2)
 

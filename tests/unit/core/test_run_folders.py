@@ -1,4 +1,4 @@
-"""Run folders of every released format open, whole, and come to the values that their own release came to."""
+"""Run folders of every released format open, and resume to the values that their own release computed."""
 
 import json
 import shutil
@@ -80,7 +80,9 @@ CASES = [(folder, 2) for folder in FOLDERS] + [(folder, 3) for folder in FOLDERS
 
 
 @pytest.mark.parametrize(("folder", "ranks"), CASES, ids=lambda value: str(value)[-16:].replace("/", "-"))
-def test_a_run_goes_on_to_the_values_of_its_own_release(folder: Path, ranks: int, tmp_path: Path) -> None:
+def test_a_stored_run_resumes_to_the_values_of_its_own_release(
+    folder: Path, ranks: int, tmp_path: Path
+) -> None:
     shutil.copytree(folder, tmp_path / "run")
     expected = json.loads(folder.with_name(f"{folder.name}.expected.json").read_text())
     near = 1e-4 if ranks == 2 or folder.name not in SUMS else 1e-2
@@ -145,7 +147,7 @@ def test_a_run_with_a_patient_number_as_a_feature_keeps_it(tmp_path: Path) -> No
     assert run(solo(), tmp_path / "new", **asked).site.parties.dataset.train.shape == (1,)
 
 
-def test_statistics_that_travelled_with_the_parameters_are_found_again(tmp_path: Path) -> None:
+def test_buffers_stored_in_the_format_1_parameter_vector_are_recovered(tmp_path: Path) -> None:
     """And constants, which travelled too, are left out."""
     changes: dict[str, Any] = {"exchange": {"topology": "ring"}, "model": f"{__name__}:masked", "rounds": 1}
     session = run(solo(), tmp_path / "run", partition="shuffle", **changes)
@@ -193,7 +195,7 @@ def test_the_model_of_the_first_format_is_that_of_the_second(tmp_path: Path) -> 
     assert all(torch.allclose(found[name], same[name], atol=1e-6) for name in same)
 
 
-def test_runs_of_two_releases_that_are_alike_are_one_row() -> None:
+def test_equal_runs_of_two_releases_are_compared_as_one_group() -> None:
     assert len(read_groups([RELEASED / commit / "topk" for commit in ("6520c21", "8d30dc4")])) == 1
 
 

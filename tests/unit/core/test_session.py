@@ -1,4 +1,4 @@
-"""Whole runs on one rank: what they leave behind, how they stop, what they refuse, how they go on."""
+"""Complete runs on one rank: their output files, stopping, input validation and resuming."""
 
 import json
 import os
@@ -123,7 +123,7 @@ def test_a_party_with_nan_is_left_out_and_named(
     assert [e["party_ids"] for e in events] == [[1]] * 3
 
 
-def test_everybody_left_out_changes_nothing(tmp_path: Path) -> None:
+def test_a_round_with_all_parties_excluded_changes_nothing(tmp_path: Path) -> None:
     def all_bad() -> hpc_fl.Dataset:
         x, y = np.full((6, 4), np.nan, np.float32), np.arange(6) % 2
         return from_arrays("bad", x, y, np.zeros((2, 4), np.float32), y[:2])
@@ -168,9 +168,7 @@ def test_a_codec_that_does_not_fit_is_refused(tmp_path: Path, exchange: dict[str
         run(solo(), tmp_path / "run", exchange=exchange)
 
 
-def test_a_run_that_was_compressed_says_what_that_saved(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_compressed_run_reports_the_bytes_saved(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run(
         solo(),
         tmp_path / "run",
@@ -215,7 +213,7 @@ EDGES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", EDGES.values(), ids=EDGES)
-def test_unusual_runs_are_runs(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_unusual_configurations_complete(tmp_path: Path, changes: dict[str, Any]) -> None:
     session = run(solo(), tmp_path / "run", rounds=2, **changes)
     assert params_of(session).isfinite().all()
     records = read_jsonl(tmp_path / "run" / "metrics.jsonl")
@@ -240,13 +238,13 @@ def test_a_folder_that_holds_a_run_is_not_written_over(tmp_path: Path) -> None:
         run(solo(), tmp_path / "run", rounds=1)
 
 
-def test_going_on_with_other_data_is_refused(tmp_path: Path) -> None:
+def test_resuming_with_other_data_is_refused(tmp_path: Path) -> None:
     run(solo(), tmp_path / "run", rounds=1)
     with pytest.raises(ConfigError, match=r"parties: got 5, .* has 6"):
         run(solo(), tmp_path / "run", parties=5, resume=True)
 
 
-def test_going_on_without_the_objects_that_it_was_given_is_refused(tmp_path: Path) -> None:
+def test_resuming_without_the_original_python_objects_is_refused(tmp_path: Path) -> None:
     """Their names in the configuration are others': it would train another model on other data."""
     mine = config(parties=3, partition="shuffle", rounds=1)
     hpc_fl.train(mine, dataset=own_data, run_dir=tmp_path / "data")
@@ -270,12 +268,12 @@ def test_going_on_without_the_objects_that_it_was_given_is_refused(tmp_path: Pat
     assert again.outcome.rounds_done == 2
 
 
-def test_going_on_with_nothing_begins(tmp_path: Path) -> None:
+def test_resuming_without_a_checkpoint_starts_from_the_first_round(tmp_path: Path) -> None:
     session = run(solo(), tmp_path / "new", rounds=1, resume=True)
     assert session.federation.round == 1
 
 
-def test_a_finished_run_goes_on_when_asked_for_more_rounds(tmp_path: Path) -> None:
+def test_a_finished_run_resumes_when_asked_for_more_rounds(tmp_path: Path) -> None:
     run(solo(), tmp_path / "run", rounds=2)
     more = run(solo(), tmp_path / "run", rounds=4, resume=True)
     whole = run(solo(), tmp_path / "whole", rounds=4)
@@ -335,7 +333,7 @@ def test_own_code_that_is_not_there_is_named(tmp_path: Path, name: str, says: st
         run(solo(), tmp_path / "run", model=name)
 
 
-def test_an_automatic_codec_is_settled_once_and_kept(tmp_path: Path) -> None:
+def test_an_automatic_codec_is_chosen_once_and_kept(tmp_path: Path) -> None:
     def train(transport: Transport) -> tuple[dict[str, Any], torch.Tensor]:
         folder = tmp_path / "run"
         for rounds, resume in ((1, False), (2, True)):

@@ -58,7 +58,7 @@ def test_runs_that_differ_by_their_seed_are_one_group_in_any_order(sweep: Path) 
     assert len(read_groups([sweep], ["comm.threads"])) == 4
 
 
-def test_a_codec_that_had_nothing_to_encode_is_told_as_such(tmp_path: Path) -> None:
+def test_a_codec_that_had_nothing_to_encode_is_labelled_so(tmp_path: Path) -> None:
     """On one rank sums do not travel: a row of this codec's name would say that it costs no accuracy."""
     rest = {"rounds": 1, "model": "logistic", "training": {"executor": "loop"}}
     for codec in ("identity", "onebit", "signsgd"):
@@ -80,7 +80,7 @@ def test_only_what_differs_is_named(tmp_path: Path) -> None:
     assert [group.settings for group in read_groups([one])] == [{}]
 
 
-def test_a_file_for_other_programs_has_a_line_for_each_run(sweep: Path, tmp_path: Path) -> None:
+def test_the_csv_file_has_a_row_for_each_run(sweep: Path, tmp_path: Path) -> None:
     file = tmp_path / "all.csv"
     done = CliRunner().invoke(app, ["compare", str(sweep), "--to", "0.8", "--csv", str(file)])
     assert done.exit_code == 0, done.output
@@ -92,7 +92,7 @@ def test_a_file_for_other_programs_has_a_line_for_each_run(sweep: Path, tmp_path
     assert {float(row["bytes"]) for row in rows.values()} == {400.0}
 
 
-def test_an_unfinished_run_is_in_no_mean(sweep: Path, tmp_path: Path) -> None:
+def test_an_unfinished_run_is_not_averaged_with_finished_ones(sweep: Path, tmp_path: Path) -> None:
     killed = leave_run(sweep / "identity-2", (0.1,), seed=2, comm={"threads": 1})
     (killed / "events.jsonl").write_text('{"event": "RunStarted", "rounds": 30}\n')
     groups = read_groups([sweep])
@@ -107,7 +107,7 @@ def test_an_unfinished_run_is_in_no_mean(sweep: Path, tmp_path: Path) -> None:
     assert CliRunner().invoke(app, ["compare", str(sweep), "--require", "accuracy>=0"]).exit_code == 1
 
 
-def test_a_run_that_lost_ranks_is_one_of_those_that_began_on_as_many(sweep: Path) -> None:
+def test_a_run_that_lost_ranks_is_grouped_by_its_initial_rank_count(sweep: Path) -> None:
     metrics = sweep / "topk-0" / "metrics.jsonl"
     first, last = map(json.loads, metrics.read_text().splitlines())
     metrics.write_text(f"{json.dumps(first)}\n{json.dumps(last | {'world_size': 1})}\n")
@@ -148,7 +148,7 @@ def test_the_exit_code_says_whether_rows_meet_what_is_required(
     assert CliRunner().invoke(app, ["compare", str(sweep), *options]).exit_code == code
 
 
-def test_a_score_that_is_missing_meets_nothing(tmp_path: Path) -> None:
+def test_a_missing_score_fails_every_requirement(tmp_path: Path) -> None:
     run = leave_run(tmp_path / "a", [float("nan")])
     (run / "metrics.jsonl").write_text('{"round": 1, "elapsed": 1.0, "loss": 0.5}\n')
     groups = read_groups([run])

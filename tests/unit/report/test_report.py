@@ -1,4 +1,4 @@
-"""Laws of the report: it can be made from any run that finished a round, and shows what is in the folder."""
+"""The report can be built from any run that finished a round, and shows the contents of its folder."""
 
 import json
 import re
@@ -139,14 +139,14 @@ def test_what_the_folder_says_is_shown_and_escaped(tmp_path: Path) -> None:
         assert wanted in text
 
 
-def test_who_trained_when_is_drawn(tmp_path: Path) -> None:
+def test_the_training_timeline_continues_across_a_resume(tmp_path: Path) -> None:
     """The second session's clock begins at 0 again."""
     records = [
         record(1) | {"cohort": [0, 2], "ages": [0, 0], "spans": [[0.0, 0.1], [0.0, 0.2]]},
         record(2) | {"cohort": [2], "ages": [1], "spans": [[0.0, 0.1]]},
     ]
     run = read_run(folder(tmp_path, records))
-    assert "Updates were 0.3 versions old in the mean, 95% of them at most 1" in pace.advice(run)
+    assert "Updates were 0.3 versions old on average, 95% of them at most 1" in pace.advice(run)
     with plotting():
         figure = pace.who_when(run)
         assert figure is not None
@@ -253,7 +253,7 @@ def test_bins_cover_every_round_once_and_keep_the_mean(count: int) -> None:
 
 
 @pytest.mark.usefixtures("no_plots")
-def test_the_last_distance_is_among_the_first_numbers(tmp_path: Path) -> None:
+def test_the_header_shows_the_last_consensus_distance(tmp_path: Path) -> None:
     text = write_report(folder(tmp_path, [own_models(1), own_models(2), record(3)])).read_text()
     assert "consensus distance</dt><dd>0.01<small>round 2" in text
     assert "consensus distance" not in write_report(folder(tmp_path, [record(1)])).read_text()

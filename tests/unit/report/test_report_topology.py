@@ -1,4 +1,4 @@
-"""Laws of the drawing of a topology: every edge is there, nothing covers a name, every graph can be drawn."""
+"""The topology plot has every edge, hides no label, and works for every graph."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""What a report says of a run's limit follows from the run's numbers alone."""
+"""The report's bottleneck analysis follows from the run's records alone."""
 
 from pathlib import Path
 from typing import Any
@@ -37,7 +37,7 @@ CASES: dict[str, tuple[dict[str, float], str]] = {
 
 
 @pytest.mark.parametrize("largest", CASES)
-def test_the_largest_part_is_the_limit(largest: str) -> None:
+def test_the_longest_activity_is_reported_as_the_bottleneck(largest: str) -> None:
     given, said = CASES[largest]
     run = run_of(**given)
     limits = Limits.of(run)
@@ -47,7 +47,7 @@ def test_the_largest_part_is_the_limit(largest: str) -> None:
     assert said in advice(run)
 
 
-def test_the_picture_shows_the_run_between_its_two_roofs() -> None:
+def test_the_roofline_plot_shows_the_run_below_both_limits() -> None:
     with plotting():
         figure = roofline(run_of(train=6.0, exchange=4.0))
     assert figure is not None

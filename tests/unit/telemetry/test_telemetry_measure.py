@@ -1,4 +1,4 @@
-"""Laws of what is measured: the byte ledger, the phase timer, the trace, and their sums."""
+"""The byte ledger, the phase timer, the trace, and totals over rounds."""
 
 import json
 import math
@@ -20,7 +20,7 @@ Entries = list[tuple[str, int]]
 @given(
     st.lists(st.lists(st.tuples(st.sampled_from(["allreduce", "gossip", "control"]), st.integers(0, 2**40))))
 )
-def test_what_is_taken_is_what_was_added(batches: list[Entries]) -> None:
+def test_ledger_take_returns_bytes_added_since_last_take(batches: list[Entries]) -> None:
     ledger, taken = Ledger(), 0
     for batch in batches:
         for kind, nbytes in batch:

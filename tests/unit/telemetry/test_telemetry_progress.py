@@ -1,4 +1,4 @@
-"""Laws of what the person watching sees: how often, and what can never be missing."""
+"""The progress display: how often it updates, and which events it must always show."""
 
 import io
 from collections.abc import Callable
@@ -162,7 +162,7 @@ def test_a_run_that_did_nothing_still_ends_with_a_table() -> None:
     assert "stopped by SIGTERM" in out.getvalue()
 
 
-def test_the_view_follows_wish_then_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_explicit_choice_of_view_overrides_terminal_detection(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal, file = Console(file=io.StringIO(), force_terminal=True), Console(file=io.StringIO())
     monkeypatch.delenv("HPC_FL_LIVE", raising=False)
     assert type(choose_view(terminal, None)) is LiveView
@@ -174,7 +174,7 @@ def test_the_view_follows_wish_then_terminal(monkeypatch: pytest.MonkeyPatch) ->
     assert type(choose_view(None, None)) is LiveView
 
 
-def test_a_terminal_without_width_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_of_zero_width_gets_plain_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     """What Open MPI gives its ranks, even when its output goes to a file."""
     monkeypatch.delenv("HPC_FL_LIVE", raising=False)
     monkeypatch.setenv("TERM", "xterm")

@@ -1,4 +1,4 @@
-"""Laws of the recorder and of what is written: metrics.jsonl, events.jsonl, TensorBoard files."""
+"""The recorder and its output files: metrics.jsonl, events.jsonl and TensorBoard."""
 
 import json
 import subprocess
@@ -95,7 +95,7 @@ def test_values_that_json_lacks_become_null(tmp_path: Path) -> None:
     ]
 
 
-def test_other_events_go_beside_with_name_and_time(tmp_path: Path) -> None:
+def test_other_events_go_to_events_jsonl_with_name_and_time(tmp_path: Path) -> None:
     sink = JsonlSink(tmp_path / "metrics.jsonl")
     events: list[Event] = [
         started(),
@@ -133,7 +133,7 @@ def test_resuming_without_files_begins_them(tmp_path: Path) -> None:
     assert [record["round"] for record in read_jsonl(tmp_path / "metrics.jsonl")] == [4, 5]
 
 
-def test_a_new_run_begins_anew(tmp_path: Path) -> None:
+def test_a_new_run_overwrites_old_records(tmp_path: Path) -> None:
     write(tmp_path / "metrics.jsonl", range(1, 6))
     write(tmp_path / "metrics.jsonl", range(1, 3))
     assert len(read_jsonl(tmp_path / "metrics.jsonl")) == len(read_jsonl(tmp_path / "events.jsonl")) == 2

@@ -1,4 +1,4 @@
-"""How far a long command is: on a terminal in place, in a log by lines, and never in what it writes."""
+"""Progress of long commands: a bar on a terminal, lines in a log, and never on standard output."""
 
 import os
 import pty

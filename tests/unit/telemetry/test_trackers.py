@@ -60,7 +60,9 @@ def test_the_end_does_not_wait_for_a_server_that_is_down(
     assert "no answer for 0.2 s" in capsys.readouterr().err
 
 
-def test_one_that_is_not_installed_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tracker_that_is_not_installed_is_named_in_the_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(trackers, "find_spec", lambda _: None)
     with pytest.raises(HpcFlError, match=r'pip install "hpc_fl\[wandb\]"'):
         trackers.WandbSink(tmp_path)
