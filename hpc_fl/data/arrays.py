@@ -1,4 +1,4 @@
-"""A data set from arrays in memory, or from a function of the user's that returns them."""
+"""Data sets from in-memory arrays, or from a user's function that returns them."""
 
 from __future__ import annotations
 
@@ -29,19 +29,41 @@ def from_arrays(
     classes: int | None = None,
     groups_test: Array | Tensor | None = None,
 ) -> Dataset:
-    """A data set over arrays or tensors (see ArraySource for the dtypes); `groups` belongs to the training
-    part, and `groups_test` to the test part: with the natural partition, a party is tested on its own groups.
-    Tensors on a GPU are copied to host memory, from which each rank uploads only its own rows.
+    """Create a data set from NumPy arrays or tensors.
 
-    classes: None reads it off: the largest label + 1; for tokens (integer y of the shape of x) the largest
-    token + 1; floating y is a regression and has none, and neither has integer or bool y (n, k) of 0 and 1: k
-    labels that a sample has or not. Raises DataError where the arrays do not fit together.
+    Tensors on a GPU are copied to host memory, from which each rank uploads only its own rows. See
+    :class:`ArraySource` for the accepted dtypes.
+
+    Args:
+        name: The data set's name.
+        x: The training inputs, of shape (n, ...).
+        y: The training targets: integer labels (n,), integer tokens of the shape of ``x``, multi-label
+            targets (n, k) of 0 and 1, or floating-point regression targets.
+        x_test: The test inputs.
+        y_test: The test targets.
+        groups: The owner of each training sample, as integers (n,), for the ``natural`` partition.
+        classes: The number of classes, or the vocabulary size. By default the largest label or token plus
+            one. Regression and multi-label data have none.
+        groups_test: The owner of each test sample. With the ``natural`` partition, each party is then tested
+            on its own groups.
+
+    Returns:
+        The data set.
+
+    Raises:
+        DataError: If the arrays' shapes or dtypes are inconsistent.
+
+    Example:
+        ```python
+        dataset = hpc_fl.from_arrays("mine", x[:500], y[:500], x[500:], y[500:])
+        result = hpc_fl.train(config, dataset=dataset)
+        ```
     """
     x, y, x_test, y_test = (
-        _array(name, part, value) for part, value in zip(_PARTS, (x, y, x_test, y_test), strict=True)
+        _as_numpy(name, part, value) for part, value in zip(_PARTS, (x, y, x_test, y_test), strict=True)
     )
-    groups = None if groups is None else _array(name, "groups", groups)
-    groups_test = None if groups_test is None else _array(name, "groups_test", groups_test)
+    groups = None if groups is None else _as_numpy(name, "groups", groups)
+    groups_test = None if groups_test is None else _as_numpy(name, "groups_test", groups_test)
     train, test = ArraySource(x, y, groups), ArraySource(x_test, y_test, groups_test)
     if y.dtype.kind != y_test.dtype.kind and "f" in y.dtype.kind + y_test.dtype.kind:
         raise DataError(f"{name}: y is {y.dtype} and y_test is {y_test.dtype}: give both the same dtype")
@@ -52,7 +74,7 @@ def from_arrays(
             )
         return Dataset(name, train, test, None)
     if y.ndim > 1 and (y.shape != x.shape or (x.dtype.kind == "f" and classes is None)):
-        if y.ndim > 2 or classes is not None or not all(_binary(part) for part in (y, y_test)):
+        if y.ndim > 2 or classes is not None or not all(_is_binary(part) for part in (y, y_test)):
             raise DataError(
                 f"{name}: integer y of shape {y.shape}: labels are (n,), several labels a sample (n, k) of 0 "
                 f"and 1 (without classes), token targets have x's shape {x.shape}"
@@ -72,40 +94,49 @@ def _classes_in(x: Array, y: Array) -> int:
     return 1 + max(int(part.max(initial=0)) for part in ((y, x) if y.ndim > 1 else (y,)))
 
 
-def _binary(y: Array) -> bool:
+def _is_binary(y: Array) -> bool:
     return bool(y.min(initial=0) >= 0 and y.max(initial=0) <= 1)
 
 
 def function(fn: Callable[..., Any], args: Mapping[str, Any]) -> Dataset | LocalData:
-    """`fn(**args)`: a Dataset, or a tuple (x, y, x_test, y_test) of numpy arrays or tensors; or
-    several parties' data: a dict of those by the parties' names, or a LocalData. Raises DataError for
-    anything else.
+    """Load data by calling a user's function.
 
-    Every rank calls `fn`: it must return the same data on each, except under `data.local`.
+    Every rank calls ``fn``. It must return the same data on each rank, except under ``data.local``.
+
+    Args:
+        fn: Returns a :class:`Dataset`, a tuple (x, y, x_test, y_test) of arrays or tensors, a dictionary of
+            either by party name, or a :class:`LocalData`.
+        args: The keyword arguments for ``fn``.
+
+    Returns:
+        A :class:`LocalData` if ``fn`` returned data by party, otherwise a :class:`Dataset`.
+
+    Raises:
+        DataError: If ``fn`` returns anything else.
     """
-    made, name = fn(**args), getattr(fn, "__name__", type(fn).__name__)
-    if isinstance(made, LocalData):
-        return made
-    if not isinstance(made, Mapping):
-        return _dataset(name, made)
-    sets = {str(party): _dataset(str(party), one) for party, one in made.items()}
+    returned, name = fn(**args), getattr(fn, "__name__", type(fn).__name__)
+    if isinstance(returned, LocalData):
+        return returned
+    if not isinstance(returned, Mapping):
+        return _as_dataset(name, returned)
+    sets = {str(party): _as_dataset(str(party), one) for party, one in returned.items()}
     parties = {party: LocalParty(one.train, one.test) for party, one in sets.items()}
     classes = max((one.classes for one in sets.values() if one.classes), default=None)
     provenance = Provenance.combined(one.provenance for one in sets.values())
     return LocalData(name, parties, classes, provenance=provenance)
 
 
-def _dataset(name: str, made: Any) -> Dataset:
-    if isinstance(made, Dataset):
-        return made
-    if not isinstance(made, tuple) or len(made) != len(_PARTS):
+def _as_dataset(name: str, returned: Any) -> Dataset:
+    if isinstance(returned, Dataset):
+        return returned
+    if not isinstance(returned, tuple) or len(returned) != len(_PARTS):
         raise DataError(
-            f"{name} returned {type(made).__name__}: return a Dataset or the tuple (x, y, x_test, y_test)"
+            f"{name} returned {type(returned).__name__}: return a Dataset or the tuple (x, y, x_test, y_test)"
         )
-    return from_arrays(name, *made)
+    return from_arrays(name, *returned)
 
 
-def _array(name: str, part: str, value: Any) -> Array:
+def _as_numpy(name: str, part: str, value: Any) -> Array:
     if not hasattr(value, "__array__"):
         raise DataError(f"{name}: {part} is a {type(value).__name__}, not a numpy array or a tensor")
     try:

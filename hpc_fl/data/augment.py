@@ -1,4 +1,4 @@
-"""More samples for parties that have few: changed copies of their own."""
+"""Data augmentation that tops up small parties with perturbed copies of their own samples."""
 
 from dataclasses import dataclass
 
@@ -12,15 +12,19 @@ from hpc_fl.rng import key
 
 @dataclass(frozen=True, kw_only=True)
 class Augmentation:
-    """Parties with fewer than ``size`` samples, but some, get as many.
-
-    ``crop``: images are moved by up to so many pixels either way, and what comes in is 0; ``flip``: half of
-    them are mirrored left to right. ``noise``: normal, in standard deviations of each feature over the
-    party's own samples. ``mix``: each is a point between two samples of the same class (of a regression: of
-    any two, and so is its target).
+    """Tops up every non-empty party to ``size`` samples with perturbed copies of its own samples.
 
     Zhang, Cisse, Dauphin, Lopez-Paz: mixup, ICLR 2018; within a class: Chawla, Bowyer, Hall, Kegelmeyer:
     SMOTE, JAIR 2002.
+
+    Attributes:
+        size: The minimum number of samples per party.
+        flip: Mirror half of the new images horizontally.
+        crop: Shift new images by up to this many pixels in each direction, padding with zeros.
+        noise: The scale of added Gaussian noise, in standard deviations of each feature within the party.
+        mix: Interpolate between two samples of one class. With floating-point targets, interpolate between
+            any two samples and their targets.
+        seed: The seed, which is combined with each party's id.
     """
 
     size: int
@@ -31,13 +35,15 @@ class Augmentation:
     seed: int = 0
 
     def sizes(self, before: Int64Array) -> Int64Array:
-        """How many samples parties have with what is made."""
+        """Return each party's number of samples after augmentation, given the numbers ``before``."""
         found: Int64Array = np.where(before > 0, np.maximum(before, self.size), 0)
         return found
 
     def __call__(self, store: PartyStore) -> PartyStore:
-        """The same parties with what is made; theirs come first. Raises :class:`DataError` for samples to
-        which this cannot be done.
+        """Return a store in which each party's original samples are followed by its augmented ones.
+
+        Raises:
+            DataError: If the samples are tokens, or ``flip`` or ``crop`` is set and they are not images.
         """
         import torch
 
@@ -51,7 +57,7 @@ class Augmentation:
         parts: list[tuple[Array, Array]] = []
         for party, count in zip(store.party_ids, counts.tolist(), strict=True):
             x, y = (part.cpu().numpy() for part in store[party])
-            parts += [(x, y), self._made(x, y, count - len(x), party)]
+            parts += [(x, y), self._generate(x, y, count - len(x), party)]
         empty = [(store.x[:0].cpu().numpy(), store.y[:0].cpu().numpy())]
         joined = (np.concatenate(part) for part in zip(*empty, *parts, strict=True))
         rows, targets = (torch.from_numpy(part).to(store.x.device) for part in joined)
@@ -66,35 +72,35 @@ class Augmentation:
                 f"{tuple(store.x.shape[1:])}; use noise or mix"
             )
 
-    def _made(self, x: Array, y: Array, count: int, party: int) -> tuple[Array, Array]:
-        """So many samples made of these."""
+    def _generate(self, x: Array, y: Array, count: int, party: int) -> tuple[Array, Array]:
+        """Generate ``count`` augmented samples from one party's ``x`` and ``y``."""
         if count <= 0:
             return x[:0], y[:0]
         rng = np.random.Generator(np.random.Philox(key=key(self.seed, party)))
         chosen = rng.integers(len(x), size=count)
-        made, targets = x[chosen], y[chosen]
+        generated, targets = x[chosen], y[chosen]
         if self.mix:
             others = self._partners(y, chosen, rng)
-            share = rng.random(count, np.float32)
-            made += _column(share, made) * (x[others] - made)
+            weights = rng.random(count, np.float32)
+            generated += _per_row(weights, generated) * (x[others] - generated)
             if y.dtype.kind == "f":
-                targets = targets + _column(share, targets) * (y[others] - targets)
+                targets = targets + _per_row(weights, targets) * (y[others] - targets)
         if self.crop:
-            height, width = made.shape[-2:]
+            height, width = generated.shape[-2:]
             corners = self.crop - rng.integers(-self.crop, self.crop + 1, (count, 2))
-            wider = np.pad(made, ((0, 0), (0, 0), (self.crop, self.crop), (self.crop, self.crop)))
+            wider = np.pad(generated, ((0, 0), (0, 0), (self.crop, self.crop), (self.crop, self.crop)))
             pairs = zip(wider, corners.tolist(), strict=True)
-            made = np.stack([image[:, y : y + height, x0 : x0 + width] for image, (y, x0) in pairs])
+            generated = np.stack([image[:, y : y + height, x0 : x0 + width] for image, (y, x0) in pairs])
         if self.flip:
             mirrored = rng.random(count) < 0.5
-            made[mirrored] = made[mirrored][..., ::-1]
+            generated[mirrored] = generated[mirrored][..., ::-1]
         if self.noise:
-            made += rng.standard_normal(made.shape, np.float32) * (self.noise * x.std(0))
-        return made.astype(x.dtype, copy=False), targets.astype(y.dtype, copy=False)
+            generated += rng.standard_normal(generated.shape, np.float32) * (self.noise * x.std(0))
+        return generated.astype(x.dtype, copy=False), targets.astype(y.dtype, copy=False)
 
     @staticmethod
     def _partners(y: Array, chosen: Int64Array, rng: np.random.Generator) -> Int64Array:
-        """For each of the ``chosen`` rows one with the same target, itself where there is no other."""
+        """Draw a mixing partner for each ``chosen`` row: any row of its class, or any row in a regression."""
         if y.dtype.kind == "f":
             return rng.integers(len(y), size=len(chosen))
         classes = np.unique(y.reshape(len(y), -1), axis=0, return_inverse=True)[1].reshape(-1)
@@ -106,6 +112,6 @@ class Augmentation:
         return found
 
 
-def _column(share: Array, like: Array) -> Array:
-    """One number for each row of ``like``."""
-    return share.reshape(-1, *[1] * (like.ndim - 1))
+def _per_row(weights: Array, like: Array) -> Array:
+    """Reshape one weight per row so that it broadcasts against ``like``."""
+    return weights.reshape(-1, *[1] * (like.ndim - 1))

@@ -1,4 +1,4 @@
-"""What a site tells of a column before anything is summed: as little as all sites need to read it alike."""
+"""The minimal description of a column that a site shares, so that all sites can read the column alike."""
 
 from __future__ import annotations
 
@@ -11,18 +11,26 @@ from hpc_fl.data.tables.names import plain
 from hpc_fl.data.tables.raw import Kind, Order, RawColumn
 from hpc_fl.errors import DataError
 
-_ROWS: Final = 5
-"""Fewer rows may differ by chance."""
-_CODES: Final = 20
-"""More numbers than that are measured, and no codes for words."""
+_MIN_FREE_TEXT_VALUES: Final = 5
+"""A text column with fewer distinct values than this is never treated as free text."""
+_MAX_CODES: Final = 20
+"""The number of distinct values above which numbers are measurements rather than category codes."""
 
 
 @dataclass(frozen=True)
 class ColumnSummary:
-    """``kinds``: those found, none where no cell says anything. ``words``: of text. ``codes``: its numbers,
-    if any, are whole and few. ``gaps``: whether there are some; ``others``: whether there are words that are
-    not told. ``order``: of its dates. ``missing``: the tables that lack the column. ``target``: whether it is
-    one.
+    """The shared description of one column, in one table or merged over several.
+
+    Attributes:
+        name: The column's name.
+        kinds: The types found. Empty if every value is missing.
+        words: The categories that may be disclosed.
+        codes: Whether its numbers, if any, are a few integers that could be category codes.
+        gaps: Whether any value is missing.
+        others: Whether it has values that are not listed in ``words``.
+        order: The order in which its dates are written.
+        missing: The tables that lack the column.
+        target: Whether it is a target.
     """
 
     name: str
@@ -37,45 +45,47 @@ class ColumnSummary:
 
     @classmethod
     def of(cls, column: RawColumn, least: int) -> Self:
-        """A word that fewer than ``least`` rows have could tell who they are, and is not told; neither are
-        texts that differ in nearly all rows.
+        """Summarise a feature column, withholding the categories that could identify someone.
+
+        These are the categories with fewer than ``least`` rows, and all values of a nearly unique text
+        column.
         """
-        said = column.values[~column.gaps]
-        distinct, counts = np.unique(said, return_counts=True)
+        present = column.values[~column.gaps]
+        distinct, counts = np.unique(present, return_counts=True)
         words: tuple[str, ...] = ()
-        if column.kind == "text" and len(distinct) < max(_ROWS, 0.9 * len(said)):
+        if column.kind == "text" and len(distinct) < max(_MIN_FREE_TEXT_VALUES, 0.9 * len(present)):
             words = tuple(column.words[int(place)] for place in distinct[counts >= least])
         return cls(
             column.name,
-            (column.kind,) if len(said) else (),
+            (column.kind,) if len(present) else (),
             words,
             column.kind == "text" or _are_codes(distinct),
-            len(said) < len(column.values),
+            len(present) < len(column.values),
             len(words) < len(distinct),
             column.order,
         )
 
     @classmethod
     def of_classes(cls, column: RawColumn) -> Self:
-        """All words of a target. Raises DataError for one that is measured."""
-        said = column.values[~column.gaps]
-        distinct = np.unique(said)
-        many = len(distinct) > max(_CODES, len(said) / 5)
+        """Summarise a classification target with all its classes. Raise DataError if it is continuous."""
+        present = column.values[~column.gaps]
+        distinct = np.unique(present)
+        many = len(distinct) > max(_MAX_CODES, len(present) / 5)
         if many or (column.kind == "number" and (distinct % 1).any()):
             raise DataError(
-                f"target {column.name!r} has {len(distinct)} different values in {len(said)} rows, which are "
-                "no classes: for numbers to estimate, set data.task=regression"
+                f"target {column.name!r} has {len(distinct)} different values in {len(present)} rows, "
+                "which are no classes: for numbers to estimate, set data.task=regression"
             )
-        kinds: tuple[Kind, ...] = (column.kind,) if len(said) else ()
+        kinds: tuple[Kind, ...] = (column.kind,) if len(present) else ()
         return cls(column.name, kinds, column.as_text().words, _are_codes(distinct))
 
     @classmethod
     def loads(cls, tree: dict[str, Any]) -> Self:
-        """Of JSON."""
+        """Rebuild a summary from its decoded JSON dictionary."""
         return cls(**tree | {"kinds": tuple(tree["kinds"]), "words": tuple(tree["words"])})
 
     def joined(self, other: ColumnSummary) -> ColumnSummary:
-        """What two tables tell; the words as the first spells them."""
+        """Merge two tables' summaries of one column, keeping this summary's spelling of shared categories."""
         return replace(
             self,
             kinds=tuple(sorted({*self.kinds, *other.kinds})),
@@ -88,8 +98,10 @@ class ColumnSummary:
 
     @property
     def as_words(self) -> bool:
-        """Whether its numbers are codes where other tables have words. Raises DataError where tables differ
-        in another way.
+        """Whether all sites must read the column as text, because some have numeric codes and others text.
+
+        Raises:
+            DataError: If the tables' types conflict in any other way.
         """
         if len(self.kinds) < 2:
             return False
@@ -103,4 +115,4 @@ class ColumnSummary:
 
 
 def _are_codes(distinct: np.ndarray[Any, np.dtype[np.float64]]) -> bool:
-    return len(distinct) <= _CODES and not (distinct % 1).any()
+    return len(distinct) <= _MAX_CODES and not (distinct % 1).any()

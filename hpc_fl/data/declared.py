@@ -48,8 +48,8 @@ def declared_recipe(
         DataError: If a feature or target is not declared, or a declaration is contradictory.
     """
     columns = [
-        *(_scaled(name, *bounds) for name, bounds in ranges.items()),
-        *(_categorical(name, words) for name, words in categories.items()),
+        *(_scaled_feature(name, *bounds) for name, bounds in ranges.items()),
+        *(_categorical_feature(name, words) for name, words in categories.items()),
     ]
     declared = {plain(column.name): column for column in columns}
     if twice := [column.name for column in columns if declared[plain(column.name)] is not column]:
@@ -63,7 +63,7 @@ def declared_recipe(
             "data.ranges, data.categories: only the target is declared; declare every feature too, or, for "
             "a table of numbers that needs no scaling, give only data.classes"
         )
-    first, *more = (_target(declared.get(plain(name)), name, task, len(targets)) for name in targets)
+    first, *more = (_target_feature(declared.get(plain(name)), name, task, len(targets)) for name in targets)
     chosen = tuple(declared[plain(name)] for name in features)
     return Preprocessor(chosen, first, task, more=tuple(more), declared=True)
 
@@ -81,7 +81,7 @@ def read_declared(path: Path, recipe: Preprocessor, decimal: str | None) -> Arra
     as_text = dict.fromkeys(names, Known("text"))
     table = open_table(path, names[-1], names[:-1], decimal or ".", as_text, blank_rows=True)
     *columns, target = (
-        _parsed(path, one, column, decimal or ".")
+        _parse_column(path, one, column, decimal or ".")
         for one, column in zip(described, (*table.features, table.target), strict=True)
     )
     features, targets = columns[: len(recipe.features)], [target, *columns[len(recipe.features) :]]
@@ -99,7 +99,7 @@ def read_declared(path: Path, recipe: Preprocessor, decimal: str | None) -> Arra
         raise DataError(f"{path}: {error}; list every class in data.categories") from error
 
 
-def _scaled(name: str, low: float | date, high: float | date) -> Feature:
+def _scaled_feature(name: str, low: float | date, high: float | date) -> Feature:
     start, end = (float((one - _EPOCH).days if isinstance(one, date) else one) for one in (low, high))
     if isinstance(low, date) != isinstance(high, date) or not start < end:
         raise DataError(
@@ -109,13 +109,13 @@ def _scaled(name: str, low: float | date, high: float | date) -> Feature:
     return Feature(name, kind, (start + end) / 2, (end - start) / 2, gaps=True, bounds=(start, end))
 
 
-def _categorical(name: str, words: Sequence[str]) -> Feature:
+def _categorical_feature(name: str, words: Sequence[str]) -> Feature:
     if not words or len(set(map(meaning(words), words))) < len(words):
         raise DataError(f"data.categories.{name}: got {list(words)}, expected values that all differ")
     return Feature(name, "text", words=tuple(words))
 
 
-def _target(declared: Feature | None, name: str, task: Task, targets: int) -> Feature:
+def _target_feature(declared: Feature | None, name: str, task: Task, targets: int) -> Feature:
     if task == "regression":
         if declared is None or declared.kind != "number":
             raise DataError(f"data.ranges: the target {name!r} needs a range, such as {name}: [0, 100]")
@@ -127,14 +127,14 @@ def _target(declared: Feature | None, name: str, task: Task, targets: int) -> Fe
     return declared
 
 
-def _parsed(path: Path, feature: Feature, column: RawColumn, decimal: str) -> RawColumn:
+def _parse_column(path: Path, feature: Feature, column: RawColumn, decimal: str) -> RawColumn:
     """Convert a column that was read as text to its declared type, cell by cell."""
     if feature.bounds is None:
         if unknown := int(((feature.codes(column) < 0) & ~column.gaps).sum()):
             _log.warning("%s: %d cells of %r are in no declared category", path, unknown, feature.name)
         return column
-    found = [parse_cell(str(path), feature.name, word, feature.kind, decimal) for word in column.words]
-    values = np.array([*found, np.nan])[column.values.astype(np.int64)]
+    parsed = [parse_cell(str(path), feature.name, word, feature.kind, decimal) for word in column.words]
+    values = np.array([*parsed, np.nan])[column.values.astype(np.int64)]
     if outside := int(((values < feature.bounds[0]) | (values > feature.bounds[1])).sum()):
         _log.warning("%s: %d cells of %r are clipped to the declared range", path, outside, feature.name)
     return RawColumn(column.name, feature.kind, values)

@@ -1,4 +1,4 @@
-"""The small data sets that scikit-learn carries, read without importing it (its import costs seconds)."""
+"""The small data sets bundled with scikit-learn, read from its files to avoid its slow import."""
 
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,11 +14,16 @@ from hpc_fl.errors import DataError
 
 
 def digits(*, holdout: int = 360) -> Dataset:
-    """1,797 handwritten digits (UCI, Alpaydin and Kaynak 1998). x: (n, 1, 8, 8) float32 in [0, 1]; y: 10
-    classes.
+    """Load 1,797 handwritten digits (UCI, Alpaydin and Kaynak 1998).
 
-    `holdout` samples, stratified and always the same, are for testing. Raises DataError without scikit-learn,
-    or where `holdout` leaves a part empty.
+    Args:
+        holdout: The number of test samples. The split is stratified and the same in every run.
+
+    Returns:
+        A data set with float32 images (n, 1, 8, 8) in [0, 1] and 10 classes.
+
+    Raises:
+        DataError: If scikit-learn is not installed, or ``holdout`` leaves a part empty.
     """
     rows = _table("digits.csv.gz", "load_digits")
     x = (rows[:, :-1] / 16.0).astype(np.float32).reshape(-1, 1, 8, 8)
@@ -27,15 +32,24 @@ def digits(*, holdout: int = 360) -> Dataset:
 
 
 def breast_cancer(*, holdout: int = 114) -> Dataset:
-    """569 tumours (Wisconsin, Street et al. 1993). x: (n, 30) float32, of mean 0 and deviation 1 over the
-    training part; y: 0 malignant, 1 benign. `holdout` and errors as for :func:`digits`.
+    """Load the 569 tumours of the Wisconsin breast cancer data (Street et al. 1993).
+
+    Args:
+        holdout: The number of test samples. The split is stratified and the same in every run.
+
+    Returns:
+        A data set with float32 features (n, 30), standardised with the training part's statistics. Label 0 is
+        malignant and 1 is benign.
+
+    Raises:
+        DataError: If scikit-learn is not installed, or ``holdout`` leaves a part empty.
     """
     rows = _table("breast_cancer.csv", "load_breast_cancer", header_lines=1)
     x, y = rows[:, :-1], rows[:, -1].astype(np.int64)
     train, test = stratified_split(y, holdout)
-    deviation = x[train].std(axis=0)
-    deviation[deviation == 0] = 1.0
-    x = ((x - x[train].mean(axis=0)) / deviation).astype(np.float32)
+    std = x[train].std(axis=0)
+    std[std == 0] = 1.0
+    x = ((x - x[train].mean(axis=0)) / std).astype(np.float32)
     return _dataset("breast_cancer", x, y, train, test)
 
 
@@ -45,10 +59,9 @@ def _dataset(name: str, x: Array, y: Int64Array, train: Int64Array, test: Int64A
 
 
 def _table(filename: str, loader: str, *, header_lines: int = 0) -> npt.NDArray[np.float64]:
-    """The csv `filename` of sklearn/datasets/data as (samples, features + 1), the target in the last column.
+    """Read a CSV file bundled with scikit-learn as (samples, features + 1), with the target last.
 
-    Where this version of scikit-learn keeps the file elsewhere, its public function `loader` is called
-    instead.
+    If this version of scikit-learn stores the file elsewhere, call its public function ``loader`` instead.
     """
     spec = find_spec("sklearn")
     if spec is None or not spec.submodule_search_locations:

@@ -31,8 +31,8 @@ from hpc_fl.data.tables.opening import TEXT, open_targets
 from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.2
-_FAR: Final = 10.0
-"""Root mean square of a feature."""
+_LARGE_RMS: Final = 10.0
+"""The root mean square of a feature above which a warning recommends scaling."""
 _NEEDED: Final = ("x", "y", "x_test", "y_test")
 _NPZ: Final = "write it with np.savez(path, x=, y=, x_test=, y_test=)"
 _HEADERS: Final = {
@@ -108,7 +108,7 @@ def files(
         return replace(chosen.parties(sources, recipe.columns), classes=recipe.classes, recipe=recipe)
     if len(targets) > 1 and (id is not None or grows or prepare == "none"):
         raise DataError(
-            "data.target: several need data.prepare=auto, and go neither with data.id nor with data.online"
+            "data.target: several targets need data.prepare=auto, and exclude data.id and data.online"
         )
     target = targets[0]
     if classes is not None and (id is not None or prepare == "auto" or len(targets) > 1):
@@ -116,7 +116,7 @@ def files(
     if id is not None:
         if len(own) > 1 or shared:
             raise DataError("data.id: expected one file as data.train, and none as data.test")
-        name = _name(own[0], own, site)
+        name = _party_name(own[0], own, site)
         read = partial(LinkedTable.read, name, own[0], id, target, features, decimal, task=task, least=least)
         return LocalData(name, unprepared=lambda: read(share=share), waits=True)
 
@@ -124,8 +124,10 @@ def files(
         if classes is not None:
             raise DataError("data.classes is for tables of numbers, and another site's table holds more")
         tables = {path: open_targets(path, targets, features, decimal) for path in chosen.paths}
-        notes = _said({path: [*table.remarks, *_unlabelled(table)] for path, table in tables.items()}, site)
-        parties = {_name(path, own, site): tables[path] for path in own}
+        notes = _group_remarks(
+            {path: [*table.remarks, *_unlabelled_remarks(table)] for path, table in tables.items()}, site
+        )
+        parties = {_party_name(path, own, site): tables[path] for path in own}
         for_all = [tables[path] for path in shared]
         return Unprepared(site or "files", parties, for_all, task, share, least, tuple(notes), split=split)
 
@@ -159,7 +161,7 @@ class _Files:
     def parties(self, sources: Mapping[Path, Source], columns: tuple[str, ...]) -> LocalData:
         """Split each party's samples, and join the shared test samples."""
         parties = {
-            _name(path, self.own, self.site): LocalParty(*self._split(sources[path]), columns)
+            _party_name(path, self.own, self.site): LocalParty(*self._split(sources[path]), columns)
             for path in self.own
         }
         test = ConcatSource([sources[path] for path in self.shared]) if self.shared else None
@@ -179,20 +181,20 @@ def _as_numbers(
     chosen: _Files, target: str, features: Sequence[str], task: str, decimal: str | None, classes: int | None
 ) -> LocalData:
     """Read tables that hold only numbers, without preprocessing."""
-    read = {path: _read(path, target, features, task, decimal, classes) for path in chosen.paths}
+    read = {path: _read_numeric(path, target, features, task, decimal, classes) for path in chosen.paths}
     tables = {path: table for path, (_, table) in read.items()}
     check_columns({str(path): table.columns for path, table in tables.items()})
     sources = {path: dataset.train for path, (dataset, _) in read.items()}
-    made = chosen.parties(sources, tables[chosen.own[0]].columns)
-    steps = [made.provenance, *(_guesses(tables[path], decimal) for path in chosen.own)]
+    data = chosen.parties(sources, tables[chosen.own[0]].columns)
+    steps = [data.provenance, *(_inference_provenance(tables[path], decimal) for path in chosen.own)]
     if classes is None and (classes := max(dataset.classes or 0 for dataset, _ in read.values())):
         in_test_set = max((read[path][0].classes or 0 for path in chosen.shared), default=0)
         steps.append(of_inferred_classes(classes, in_test_set, "set data.classes"))
     notes = _notes(tables, chosen.site)
-    return replace(made, classes=classes or None, notes=notes, provenance=Provenance.combined(steps))
+    return replace(data, classes=classes or None, notes=notes, provenance=Provenance.combined(steps))
 
 
-def _guesses(table: Table, decimal: str | None) -> Provenance:
+def _inference_provenance(table: Table, decimal: str | None) -> Provenance:
     """Return the ways in which some of a table's cells decided how its other cells were read."""
     steps = []
     if table.guessed_features:
@@ -203,52 +205,55 @@ def _guesses(table: Table, decimal: str | None) -> Provenance:
 
 
 def _notes(read: Mapping[Path, Table], site: str | None) -> tuple[str, ...]:
-    return (*_said({path: table.remarks for path, table in read.items()}, site), *_unscaled(read.values()))
+    return (
+        *_group_remarks({path: table.remarks for path, table in read.items()}, site),
+        *_scale_warnings(read.values()),
+    )
 
 
-def _said(remarks: Mapping[Path, Sequence[str]], site: str | None) -> list[str]:
+def _group_remarks(remarks: Mapping[Path, Sequence[str]], site: str | None) -> list[str]:
     """Return the remarks on how files were read, with one line for all files that have the same remarks."""
     files: dict[str, list[str]] = {}
-    for path, said in remarks.items():
-        if said:
-            files.setdefault("; ".join(said), []).append(path.name)
-    whose = f"{site}: " if site else ""
-    return [f"{whose}{few(names, 4)}: {said}" for said, names in files.items()]
+    for path, lines in remarks.items():
+        if lines:
+            files.setdefault("; ".join(lines), []).append(path.name)
+    prefix = f"{site}: " if site else ""
+    return [f"{prefix}{few(names, 4)}: {lines}" for lines, names in files.items()]
 
 
-def _unlabelled(table: RawTable) -> Iterator[str]:
+def _unlabelled_remarks(table: RawTable) -> Iterator[str]:
     if without := int(table.unlabelled.sum()):
         names = ", ".join(repr(one.name) for one in table.targets)
         yield f"{names}: {without} rows without a value are left out"
 
 
-def _unscaled(tables: Iterable[Table]) -> Iterator[str]:
+def _scale_warnings(tables: Iterable[Table]) -> Iterator[str]:
     """Yield a warning about features so large that usual learning rates fail."""
-    far = dict.fromkeys(
+    large = dict.fromkeys(
         repr(name)
         for table in tables
         if table.columns
         for name, squares in zip(table.columns, np.einsum("ij,ij->j", table.x, table.x), strict=True)
-        if squares > _FAR**2 * len(table.x)
+        if squares > _LARGE_RMS**2 * len(table.x)
     )
-    if far:
+    if large:
         yield (
-            f"warning: {few([*far], 4)}: values far from 0, with which training may fail: data.prepare=auto "
-            "scales each column alike at every site"
+            f"warning: {few([*large], 4)}: values far from 0, with which training may fail: "
+            "data.prepare=auto scales each column alike at every site"
         )
 
 
 def matching(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
     """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
-    own, shared = _found("train", train), [] if test is None else _found("test", test)
+    own, shared = _glob("train", train), [] if test is None else _glob("test", test)
     if both := set(own) & set(shared):
         raise DataError(f"{min(both)} matches data.train and data.test: test on samples of their own")
     return own, shared
 
 
-def _found(key: str, pattern: str) -> list[Path]:
+def _glob(key: str, pattern: str) -> list[Path]:
     names = sorted(glob.glob(pattern, recursive=True))  # noqa: PTH207 - absolute, too
-    # Office programs lay such a file beside one that is open.
+    # Skip the lock files that office programs create next to an open document.
     paths = [
         path for path in map(Path, names) if not (path.is_dir() or path.name.startswith(("~$", ".~lock")))
     ]
@@ -257,7 +262,7 @@ def _found(key: str, pattern: str) -> list[Path]:
     return paths
 
 
-def _name(path: Path, paths: Sequence[Path], site: str | None) -> str:
+def _party_name(path: Path, paths: Sequence[Path], site: str | None) -> str:
     """Return a party's name: the file's stem, or its whole path if two files share a stem."""
     if site is not None and len(paths) == 1:
         return site
@@ -265,7 +270,7 @@ def _name(path: Path, paths: Sequence[Path], site: str | None) -> str:
     return own if site is None else f"{site}/{own}"
 
 
-def _read(
+def _read_numeric(
     path: Path, target: str, features: Sequence[str], task: str, decimal: str | None, classes: int | None
 ) -> tuple[Dataset, Table]:
     """Return the file's samples, as both parts of a data set, and the table that they come from."""
@@ -302,10 +307,21 @@ _READERS: Final[dict[str, Callable[[Path, str, Sequence[str], str | None], Table
 
 
 def npz(path: str | Path, *, classes: int | None = None) -> Dataset:
-    """The arrays x, y, x_test, y_test and, optionally, groups and groups_test (see from_arrays) of the file.
+    """Load a data set from an .npz file, without ever unpickling.
 
-    Arrays written by `np.savez` are memory-mapped: ranks of a host share them, and only the rows asked for
-    are read; those of `np.savez_compressed` are held in memory. Never unpickles.
+    Arrays written by ``np.savez`` are memory-mapped, so the ranks of a host share them and read only the rows
+    that they need. Arrays written by ``np.savez_compressed`` are loaded into memory.
+
+    Args:
+        path: A file with the arrays x, y, x_test and y_test, and optionally groups and groups_test. See
+            :func:`from_arrays` for their shapes.
+        classes: The number of classes. By default the largest label plus one.
+
+    Returns:
+        The data set, named after the file.
+
+    Raises:
+        DataError: If the file is missing or damaged, or its arrays are missing or inconsistent.
     """
     path = Path(path)
     found = _read_arrays(path, _NEEDED, _NPZ, optional=("groups", "groups_test"))
@@ -326,12 +342,13 @@ def _read_arrays(
             if missing := [name for name in needed if name not in members]:
                 raise DataError(f"{path} has no {', '.join(missing)}: {advice}")
             wanted = [*needed, *(name for name in optional if name in members)]
-            return {name: _array(path, archive, members[name]) for name in wanted}
+            return {name: _load_member(path, archive, members[name]) for name in wanted}
     except (BadZipFile, ZlibError, EOFError, ValueError, struct.error) as error:
-        raise DataError(f"{path} cannot be read as arrays of numbers ({error}): write it anew") from error
+        raise DataError(f"{path} cannot be read as arrays of numbers ({error}): write it again") from error
 
 
-def _array(path: Path, archive: ZipFile, info: ZipInfo) -> Array:
+def _load_member(path: Path, archive: ZipFile, info: ZipInfo) -> Array:
+    """Memory-map one member of an .npz archive if possible, or else read it into memory."""
     with archive.open(info) as file:
         read_header = _HEADERS.get(np.lib.format.read_magic(file))
         if info.compress_type == ZIP_STORED and read_header is not None:
@@ -344,7 +361,7 @@ def _array(path: Path, archive: ZipFile, info: ZipInfo) -> Array:
 
 
 def _content_start(path: Path, info: ZipInfo) -> int:
-    """Where a member's content starts: after its local header of 30 bytes, its name and its extra field."""
+    """Return the file offset of a ZIP member's content, after its 30-byte header, name and extra field."""
     with path.open("rb") as file:
         file.seek(info.header_offset + 26)
         name_length, extra_length = struct.unpack("<HH", file.read(4))
@@ -352,8 +369,18 @@ def _content_start(path: Path, info: ZipInfo) -> int:
 
 
 def unlabelled(pattern: str, shape: tuple[int, ...], dtype: np.dtype) -> Array:
-    """x (n, *shape) of all .npy files, and of x in all .npz files, that match. Raises :class:`DataError`,
-    naming the file, for other samples than those of this ``shape``.
+    """Load and concatenate unlabelled inputs from .npy and .npz files.
+
+    Args:
+        pattern: A glob pattern. An .npz file must contain the array x.
+        shape: The required shape of one sample.
+        dtype: The dtype of the result.
+
+    Returns:
+        An array of shape ``(n, *shape)``.
+
+    Raises:
+        DataError: If no file matches, or a file is unreadable, has another shape or has non-finite values.
     """
     found = [Path(name) for name in sorted(glob.glob(pattern, recursive=True))]  # noqa: PTH207 - absolute, too
     if not found:

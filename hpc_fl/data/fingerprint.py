@@ -1,4 +1,4 @@
-"""Small facts about a data set, by which ranks or sites find out whether theirs fit together."""
+"""Fingerprints of data sets, with which ranks or sites check that their data are consistent."""
 
 from collections.abc import Mapping
 from hashlib import blake2b
@@ -12,7 +12,7 @@ from hpc_fl.errors import few
 
 _SAMPLES: Final = 8
 _ROUNDING: Final = 1e-4
-"""Machines of other kinds may standardise the same data with other last bits."""
+"""The relative tolerance of comparisons, because machines may round differently when standardising."""
 
 Facts = Mapping[str, Any]
 
@@ -39,7 +39,7 @@ def fingerprint(dataset: Dataset, *, private: bool = False) -> Facts:
 
 
 def layout(source: Source) -> Facts:
-    """What samples must have in common to train one model."""
+    """Return the shapes, dtypes and vocabulary that all samples must share to train one model."""
     x, y = source.rows(np.empty(0, np.int64))
     return {
         "shape of x": list(source.shape),
@@ -51,13 +51,13 @@ def layout(source: Source) -> Facts:
 
 
 def content(source: Source, which: str) -> Facts:
-    """Checksums of the labels and groups, and the mean squares of a few samples' x and y."""
+    """Return label and group checksums and a few rows' mean squares, keyed by the split ``which``."""
     x, y = _some_rows(source)
     return {
         f"checksum of the {which} labels": _checksum(source.labels),
         f"checksum of the {which} groups": _checksum(source.groups),
-        f"mean squares of x in some {which} samples": _squares(x),
-        f"mean squares of y in some {which} samples": _squares(y),
+        f"mean squares of x in some {which} samples": _mean_squares(x),
+        f"mean squares of y in some {which} samples": _mean_squares(y),
     }
 
 
@@ -67,9 +67,9 @@ def digest(source: Source) -> str:
 
 
 def disagreement(facts: Mapping[str, Facts]) -> str:
-    """The first fact that is not the same for all, and who has what; empty where all agree.
+    """Describe the first entry on which the fingerprints differ, or return "" if all agree.
 
-    ``facts``: by who found them ("rank 3"), with the same keys for all.
+    ``facts`` maps each owner, such as "rank 3", to its fingerprint. All fingerprints have the same keys.
     """
     for key in next(iter(facts.values()), {}):
         values = {who: found[key] for who, found in facts.items()}
@@ -77,7 +77,7 @@ def disagreement(facts: Mapping[str, Facts]) -> str:
         if not all(_same(first, value) for value in values.values()):
             found: dict[str, str] = {}
             for who, value in values.items():
-                found.setdefault(_text(value), who)  # each value once, with the first who has it
+                found.setdefault(_format_value(value), who)  # each value once, with the first who has it
             return f"{key}: {few([f'{text} at {who}' for text, who in found.items()], 4)}"
     return ""
 
@@ -92,7 +92,7 @@ def _same(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return f"({', '.join(f'{part:.6g}' for part in value)})" if isinstance(value, list) else str(value)
 
 
@@ -100,7 +100,7 @@ def _checksum(labels: Int64Array | None) -> str:
     return "none" if labels is None else f"{crc32(np.ascontiguousarray(labels).data):08x}"
 
 
-def _squares(rows: Array) -> list[float]:
+def _mean_squares(rows: Array) -> list[float]:
     flat = rows.reshape(len(rows), -1).astype(np.float64)
     means: list[float] = np.square(flat).mean(axis=1).tolist()
     return means

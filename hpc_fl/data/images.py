@@ -1,4 +1,4 @@
-"""Published sets of images, in the files that their authors publish: MNIST and CIFAR-10."""
+"""Loaders for MNIST and CIFAR-10 from the files that their authors publish."""
 
 import gzip
 import hashlib
@@ -15,7 +15,7 @@ from hpc_fl.errors import DataError
 
 Bytes = npt.NDArray[np.uint8]
 
-_FROM = "https://ossci-datasets.s3.amazonaws.com/mnist/"
+_MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist/"
 _FOLDER = "cifar-10-batches-bin"
 _ARCHIVE = "cifar-10-binary.tar.gz"
 _MD5 = {
@@ -35,47 +35,54 @@ _MD5 = {
     "test_batch.bin": "803d5f7f4d78ea53de84dbe85f74fb6d",
     _ARCHIVE: "c32a1d4ab5d03f1284b67883e8d87530",
 }
-"""Published sums, by file."""
+"""The published MD5 checksum of each file."""
 _TRAIN = tuple(f"data_batch_{number}.bin" for number in range(1, 6))
 _TEST = "test_batch.bin"
 _RECORD = 1 + 3 * 32 * 32
 _MEAN = np.array([0.4914, 0.4822, 0.4465], np.float32)[:, None, None]
-_DEVIATION = np.array([0.2470, 0.2435, 0.2616], np.float32)[:, None, None]
+_STD = np.array([0.2470, 0.2435, 0.2616], np.float32)[:, None, None]
 
 
 def mnist(root: str | Path, *, verify: bool = True) -> Dataset:
-    """MNIST: 60,000 and 10,000 grey images (LeCun, Cortes, Burges 1998). x: (n, 1, 28, 28) float32 in [0, 1];
-    y: 10 classes.
+    """Load MNIST: 60,000 training and 10,000 test images (LeCun, Cortes, Burges 1998).
 
-    root: the folder of the four published files, each as it is (then memory-mapped: ranks of a host share it,
-    and only the rows asked for are read) or gzipped (then held in memory unpacked, 55 MB a rank). verify:
-    check MD5 sums; set it to False for other data in the same format. Raises DataError naming the file where
-    one is missing, damaged or truncated.
+    Args:
+        root: The folder with the four published files. Uncompressed files are memory-mapped and shared by the
+            ranks of a host. Gzipped files are decompressed into memory, 55 MB per rank.
+        verify: Check the MD5 checksums. Turn this off for other data in the same format.
+
+    Returns:
+        A data set with float32 images (n, 1, 28, 28) in [0, 1] and 10 classes.
+
+    Raises:
+        DataError: If a file is missing, damaged or truncated.
     """
     root = Path(root)
-    train, test = _part(root, "train", verify), _part(root, "t10k", verify)
+    train, test = _mnist_split(root, "train", verify), _mnist_split(root, "t10k", verify)
     return Dataset("mnist", train, test, classes=10, provenance=Provenance(public=verify))
 
 
-def _part(root: Path, prefix: str, verify: bool) -> ArraySource:
+def _mnist_split(root: Path, prefix: str, verify: bool) -> ArraySource:
     images = _idx(root, f"{prefix}-images-idx3-ubyte", 3, verify)
     labels = _idx(root, f"{prefix}-labels-idx1-ubyte", 1, verify)
     return ArraySource(images[:, None], labels, transform=_pixels)
 
 
 def _idx(root: Path, name: str, dimensions: int, verify: bool) -> Bytes:
-    """An IDX file of unsigned bytes: 0, 0, 8, dimensions, each size as a big-endian int32, then the data."""
-    path = _find_file(root, (name, f"{name}.gz"), _FROM, verify)
+    """Read an IDX file of bytes: 0, 0, 8, dimensions, each size as a big-endian int32, then the data."""
+    path = _find_file(root, (name, f"{name}.gz"), _MNIST_URL, verify)
     content = _gunzip(path) if path.suffix == ".gz" else _map_bytes(path)
     start = 4 + 4 * dimensions
     if content[:4].tolist() != [0, 0, 8, dimensions] or len(content) < start:
         raise DataError(
-            f"{path} is not an IDX file of unsigned bytes in {dimensions} dimensions: get it anew"
+            f"{path} is not an IDX file of unsigned bytes in {dimensions} dimensions: download it again"
         )
     shape = tuple(int(size) for size in np.frombuffer(content[4:start].tobytes(), ">i4"))
     expected = start + int(np.prod(shape, dtype=np.int64))
     if len(content) != expected:
-        raise DataError(f"{path} has {len(content)} bytes where its header says {expected}: get it anew")
+        raise DataError(
+            f"{path} has {len(content)} bytes where its header says {expected}: download it again"
+        )
     return content[start:].reshape(shape)
 
 
@@ -83,17 +90,23 @@ def _gunzip(path: Path) -> Bytes:
     try:
         return np.frombuffer(gzip.decompress(path.read_bytes()), np.uint8)
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-        raise DataError(f"{path} cannot be unpacked ({error}): get it anew") from error
+        raise DataError(f"{path} cannot be unpacked ({error}): download it again") from error
 
 
 def cifar10(root: str | Path, *, verify: bool = True) -> Dataset:
-    """CIFAR-10, binary version: 50,000 and 10,000 colour images (Krizhevsky 2009). x: (n, 3, 32, 32) float32,
-    each channel of mean 0 and deviation 1 over the training part; y: 10 classes.
+    """Load the binary version of CIFAR-10: 50,000 training and 10,000 test images (Krizhevsky 2009).
 
-    root: the folder that holds cifar-10-batches-bin/ (data_batch_1.bin ... test_batch.bin: memory-mapped,
-    ranks of a host share them, and only the rows asked for are read) or cifar-10-binary.tar.gz (held in
-    memory unpacked, 184 MB a rank). verify: check MD5 sums. Raises DataError naming the file where one is
-    missing, damaged or truncated.
+    Args:
+        root: The folder that contains cifar-10-batches-bin/ or cifar-10-binary.tar.gz. Unpacked files are
+            memory-mapped and shared by the ranks of a host. The archive is decompressed into memory, 184 MB
+            per rank.
+        verify: Check the MD5 checksums.
+
+    Returns:
+        A data set with float32 images (n, 3, 32, 32), standardised per channel, and 10 classes.
+
+    Raises:
+        DataError: If a file is missing, damaged or truncated.
     """
     root = Path(root)
     if (root / _FOLDER).is_dir():
@@ -101,13 +114,13 @@ def cifar10(root: str | Path, *, verify: bool = True) -> Dataset:
         names = (*_TRAIN, _TEST)
         contents = {one: _map_bytes(_find_file(root / _FOLDER, (one,), source, verify)) for one in names}
     else:
-        contents = _unpacked(root, verify)
+        contents = _read_cifar_archive(root, verify)
     parts = {name: _records(name, content) for name, content in contents.items()}
     train = ConcatSource([parts[name] for name in _TRAIN])
     return Dataset("cifar10", train, parts[_TEST], classes=10, provenance=Provenance(public=verify))
 
 
-def _unpacked(root: Path, verify: bool) -> dict[str, Bytes]:
+def _read_cifar_archive(root: Path, verify: bool) -> dict[str, Bytes]:
     wanted = (f"{_FOLDER}/{_TRAIN[0]}", _ARCHIVE)
     path = _find_file(root, wanted, "https://www.cs.toronto.edu/~kriz/cifar.html (binary version)", verify)
     contents = {}
@@ -118,7 +131,7 @@ def _unpacked(root: Path, verify: bool) -> dict[str, Bytes]:
                 if file is not None:
                     contents[Path(member.name).name] = np.frombuffer(file.read(), np.uint8)
     except (tarfile.TarError, EOFError, OSError, zlib.error) as error:
-        raise DataError(f"{path} cannot be unpacked ({error}): get it anew") from error
+        raise DataError(f"{path} cannot be unpacked ({error}): download it again") from error
     missing = {*_TRAIN, _TEST} - contents.keys()
     if missing:
         raise DataError(f"{path} has no {', '.join(sorted(missing))}: get the binary version of CIFAR-10")
@@ -126,10 +139,10 @@ def _unpacked(root: Path, verify: bool) -> dict[str, Bytes]:
 
 
 def _records(name: str, content: Bytes) -> ArraySource:
-    """Records of one label byte and 3,072 pixel bytes (red, green, blue planes)."""
+    """Wrap a CIFAR-10 batch as a source. Each record is a label byte and 3,072 bytes in R, G and B planes."""
     if len(content) == 0 or len(content) % _RECORD:
         raise DataError(
-            f"{name} has {len(content)} bytes, no multiple of {_RECORD} (label and pixels): get it anew"
+            f"{name} has {len(content)} bytes, no multiple of {_RECORD} (label and pixels): download it again"
         )
     records = content.reshape(-1, _RECORD)
     return ArraySource(records[:, 1:].reshape(-1, 3, 32, 32), records[:, 0], transform=_standardised)
@@ -138,13 +151,14 @@ def _records(name: str, content: Bytes) -> ArraySource:
 def _standardised(images: Array) -> Float32Array:
     x = _pixels(images)
     x -= _MEAN
-    x /= _DEVIATION
+    x /= _STD
     return x
 
 
 def _find_file(root: Path, names: tuple[str, ...], source: str, verify: bool) -> Path:
-    """The first of `names` that is a file under `root`; `verify`: it must be the published one. Raises a
-    DataError that says what to put where.
+    """Return the first of ``names`` that exists under ``root``, checking its MD5 checksum if ``verify``.
+
+    If none exists, raise a DataError that says to download it from ``source``.
     """
     for path in (root / name for name in names):
         if path.is_file():
@@ -156,25 +170,25 @@ def _find_file(root: Path, names: tuple[str, ...], source: str, verify: bool) ->
 
 
 def check_md5(path: Path, published: str) -> None:
-    """DataError where the MD5 sum of the file is not the published one."""
+    """Raise DataError if the file's MD5 checksum is not the ``published`` one."""
     with path.open("rb") as file:
         found = hashlib.file_digest(file, "md5").hexdigest()
     if found != published:
         raise DataError(
             f"{path} is damaged or is another file: MD5 {found}, published {published}; "
-            "get it anew, or set verify=false if it is meant to differ"
+            "download it again, or set verify=false if it is meant to differ"
         )
 
 
 def _map_bytes(path: Path) -> Bytes:
-    """The file as a read-only memory map of its bytes; DataError where it is empty, thus unmappable."""
+    """Memory-map a file read-only as bytes. Raise DataError if it is empty."""
     if path.stat().st_size == 0:
-        raise DataError(f"{path} is empty: get it anew")
+        raise DataError(f"{path} is empty: download it again")
     return np.memmap(path, np.uint8, "r")
 
 
 def _pixels(images: Array) -> Float32Array:
-    """Pixels 0..255 as float32 in [0, 1]."""
+    """Scale pixel values from 0..255 to float32 in [0, 1]."""
     scaled: Float32Array = images.astype(np.float32)
     scaled /= 255.0
     return scaled

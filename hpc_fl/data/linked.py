@@ -1,4 +1,4 @@
-"""A site's columns of people, or things, whom other sites know too: rows are told by an id."""
+"""One site's table in vertical federated learning, whose rows are matched with other sites' rows by an id."""
 
 from __future__ import annotations
 
@@ -24,13 +24,18 @@ from hpc_fl.errors import DataError
 
 _NUMBER: Final = re.compile(r"(\d[\d ]*)([.,]0+)?")
 TRAINED, HELD_OUT, ASKED = range(3)
-"""Sides of rows: those to learn from, those to measure by, and those whose target is to be found."""
+"""The splits of rows: training rows, test rows, and unlabelled rows whose target is to be predicted."""
 
 
 @dataclass(frozen=True)
 class LinkedRows:
-    """Rows that all sites have, as one site has them. ``x`` and ``y`` by side; ``y`` says nothing where the
-    target is elsewhere. ``recipe``: by which they were made of the table.
+    """One site's preprocessed samples of the rows that all sites share.
+
+    Attributes:
+        x: The features of each split: ``TRAINED``, ``HELD_OUT`` and ``ASKED``.
+        y: The targets of the first two splits. They are placeholders if another site owns the target.
+        recipe: The preprocessing that produced them.
+        notes: Remarks and warnings about the table.
     """
 
     x: Sequence[Array]
@@ -41,8 +46,18 @@ class LinkedRows:
 
 @dataclass(frozen=True)
 class LinkedTable:
-    """``ids`` of the rows of ``features``, as the file has them, and ``target`` at the one site that has it,
-    which the others know by its name ``wanted``. ``share`` and ``least``: see :class:`Unprepared`.
+    """One site's columns in vertical federated learning, with an id for each row.
+
+    Attributes:
+        name: The site's name.
+        ids: Each row's id, as written in the file.
+        features: The site's feature columns.
+        target: The target column at the label owner, and None at other sites.
+        wanted: The target column's name.
+        task: Whether the target holds classes or numbers.
+        share: The fraction of rows to hold out.
+        least: The number of rows that a category needs to become a feature.
+        notes: What was assumed to read the file.
     """
 
     name: str
@@ -69,14 +84,31 @@ class LinkedTable:
         share: float = 0.2,
         least: int = 5,
     ) -> Self:
-        """Raises DataError for rows that have the same id."""
+        """Read a site's table, dropping the rows without an id.
+
+        Args:
+            name: The site's name.
+            path: The file.
+            id_: The id column.
+            target: The target column, which only the label owner's file has.
+            features: The feature columns. If empty, all other columns.
+            decimal: The decimal mark. None infers it from the cells.
+            task: Whether the target holds classes or numbers.
+            share: The fraction of rows to hold out.
+            least: The number of rows that a category needs to become a feature.
+
+        Raises:
+            DataError: If the file cannot be read, or an id occurs in several rows.
+        """
         known = {id_: Known("text")}
         table = open_table(path, id_, features, decimal, known, blank_rows=True)
         kept = np.flatnonzero(~table.target.gaps)
-        wanted = None
+        target_column = None
         if plain(target) in map(plain, table.names):
-            wanted = open_table(path, target, (id_,), decimal, known, blank_rows=True).target.rows(kept)
-        ids = [table.target.words[int(place)] for place in table.target.values[kept]]
+            target_column = open_table(path, target, (id_,), decimal, known, blank_rows=True).target.rows(
+                kept
+            )
+        ids = [table.target.words[int(code)] for code in table.target.values[kept]]
         _, first, counts = np.unique([*map(alike, ids)], return_index=True, return_counts=True)
         if (counts > 1).any():
             number = int(kept[first[counts.argmax()]]) + 1
@@ -91,7 +123,7 @@ class LinkedTable:
             name,
             ids,
             tuple(one.rows(kept) for one in table.features if plain(one.name) != plain(target)),
-            wanted,
+            target_column,
             target,
             task,
             share,
@@ -100,55 +132,59 @@ class LinkedTable:
         )
 
     def sides(self, rows: NDArray[np.int64]) -> NDArray[np.int8]:
-        """On which side each of these rows is, as far as this site knows. By its id: when rows are added,
-        none that was learned from is held out later.
+        """Assign each of ``rows`` to ``TRAINED``, ``HELD_OUT`` or, if its target is missing here, ``ASKED``.
+
+        A hash of the id decides, so that adding rows never moves a training row to the test set.
         """
         names = (alike(self.ids[row]).encode() for row in rows)
         hashes = [blake2b(one, digest_size=8, person=b"hpc_fl sides").digest() for one in names]
         drawn = np.frombuffer(b"".join(hashes), np.uint64) * 2.0**-64
-        found = np.where(drawn < self.share, HELD_OUT, TRAINED).astype(np.int8)
-        known = ~self._learned[1].rows(rows).gaps
-        if self.share and known.any() and not (found[known] == HELD_OUT).any():
-            found[np.where(known, drawn, 2.0).argmin()] = HELD_OUT
-        return np.where(known, found, ASKED).astype(np.int8)
+        splits = np.where(drawn < self.share, HELD_OUT, TRAINED).astype(np.int8)
+        labelled = ~self._task_and_target[1].rows(rows).gaps
+        if self.share and labelled.any() and not (splits[labelled] == HELD_OUT).any():
+            splits[np.where(labelled, drawn, 2.0).argmin()] = HELD_OUT
+        return np.where(labelled, splits, ASKED).astype(np.int8)
 
     def made(
         self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Preprocessor | None = None
     ) -> LinkedRows:
-        """These rows as samples, prepared by what is in those to learn from. ``recipe``: how it was done
-        before.
+        """Preprocess ``rows`` into samples, split as ``sides`` says.
+
+        The preprocessing is fitted to the training rows, unless a stored ``recipe`` is given.
         """
         unprepared = self._unprepared(rows, sides)
         table = unprepared.tables[self.name]
-        strange = () if recipe is None else tuple(f"{line} ({self.name})" for line in recipe.strange(table))
-        made, recipe = unprepared.alone() if recipe is None else (unprepared.prepared(recipe), recipe)
+        warnings = () if recipe is None else tuple(f"{line} ({self.name})" for line in recipe.strange(table))
+        data, recipe = unprepared.alone() if recipe is None else (unprepared.prepared(recipe), recipe)
         parts = [np.flatnonzero(sides == side) for side in (TRAINED, HELD_OUT, ASKED)]
         x = recipe.x(table)
         y = [recipe.y(table.target.rows(part)) for part in parts[:ASKED]]
-        return LinkedRows([x[part] for part in parts], y, recipe, (*strange, *made.notes))
+        return LinkedRows([x[part] for part in parts], y, recipe, (*warnings, *data.notes))
 
     @property
-    def _learned(self) -> tuple[Task, RawColumn]:
-        """The target, or, where another site has it, zeros in its place."""
+    def _task_and_target(self) -> tuple[Task, RawColumn]:
+        """The task and the target column, or a regression on zeros if another site owns the target."""
         if self.target is None:
             return "regression", RawColumn(self.wanted, "number", np.zeros(len(self.ids)))
         return self.task, self.target
 
     def _unprepared(self, rows: NDArray[np.int64], sides: NDArray[np.int8]) -> Unprepared:
-        task, target = self._learned
+        task, target = self._task_and_target
         table = RawTable(tuple(one.rows(rows) for one in self.features), target.rows(rows))
         known = {self.name: (np.flatnonzero(sides == TRAINED), np.flatnonzero(sides == HELD_OUT))}
         return Unprepared(self.name, {self.name: table}, (), task, self.share, self.least, self.notes, known)
 
     def alone(self) -> tuple[LocalData, Preprocessor]:
-        """All rows, for who looks at this site only; without a target they have zeros in its place."""
+        """Preprocess all rows without other sites, for inspection. An absent target becomes zeros."""
         rows = np.arange(len(self.ids))
         return self._unprepared(rows, self.sides(rows)).alone()
 
 
 def alike(one: str) -> str:
-    """An id as all sites write it: spreadsheets take the zeros from the head of a number, and some programs
-    add decimals or blanks.
+    """Normalise an id for matching across sites.
+
+    Case is folded, and numeric ids lose leading zeros, spaces and a trailing ".0", which programs add or
+    drop.
     """
     one = plain(normalize("NFKC", one))
     if (match := _NUMBER.fullmatch(one)) is None:

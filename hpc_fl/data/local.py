@@ -1,4 +1,4 @@
-"""Data that stay where they are: the parties that one rank brings under `data.local`."""
+"""Local data: the parties that one rank loads itself under ``data.local``, whose samples never leave it."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,9 +15,12 @@ from hpc_fl.errors import DataError, few
 
 @dataclass(frozen=True, slots=True)
 class LocalParty:
-    """One party's own samples: to train on, and, where it keeps some, to measure models on.
+    """One party's own samples.
 
-    columns: the names of its features in their order, where they have names.
+    Attributes:
+        train: The training samples.
+        held_out: The party's test samples, if it has any.
+        columns: The names of its features in order, if they have names.
     """
 
     train: Source
@@ -27,13 +30,19 @@ class LocalParty:
 
 @dataclass(frozen=True, slots=True)
 class LocalData:
-    """What one rank brings: its parties by name, none where it only takes part in exchanges.
+    """The parties that one rank contributes to a run.
 
-    classes: as in Dataset, as far as this rank knows. test: held-out samples that all ranks have alike.
-    notes: what was assumed to read them, a line each, which the run shows at its start. unprepared: makes of
-    the same files what all sites prepare together (:class:`hpc_fl.data.prepare.Unprepared`); waits: whether
-    they have to, and the parties are there only afterwards. recipe: the declared preprocessing that made the
-    samples, if any. provenance: the data-dependent steps that made them.
+    Attributes:
+        name: The name of the data set or site.
+        parties: The parties by name. Empty if the rank only takes part in communication.
+        classes: The number of classes as far as this rank knows. See :class:`Dataset`.
+        test: A test set that is identical on all ranks.
+        notes: What was assumed to read the data. The run displays each line at its start.
+        unprepared: Reads the same files as raw tables, for a preprocessing that all sites fit together (see
+            :class:`Unprepared`).
+        waits: Whether that preprocessing is required, so that ``parties`` is empty until it has run.
+        recipe: The declared preprocessing that produced the samples, if any.
+        provenance: The data-dependent steps that produced the samples.
     """
 
     name: str
@@ -48,7 +57,7 @@ class LocalData:
 
 
 def at_hand(made: LocalData) -> LocalData:
-    """The same with its parties: prepared by what it holds alone, where nobody else has been asked."""
+    """Return the data with their parties loaded, fitting any pending preprocessing on this site alone."""
     if not made.waits or made.unprepared is None:
         return made
     prepared: LocalData = made.unprepared().alone()[0]
@@ -56,7 +65,15 @@ def at_hand(made: LocalData) -> LocalData:
 
 
 def as_local(made: Dataset | LocalData) -> LocalData:
-    """A data set as the only party of its rank; its test part is the party's own."""
+    """Convert loaded data to :class:`LocalData`.
+
+    Args:
+        made: A data set, which becomes a single party with its own test samples, or local data, whose pending
+            preprocessing is fitted on this site alone.
+
+    Returns:
+        The data by party.
+    """
     if isinstance(made, LocalData):
         return at_hand(made)
     party = LocalParty(made.train, made.test)
@@ -66,7 +83,17 @@ def as_local(made: Dataset | LocalData) -> LocalData:
 
 
 def as_dataset(made: Dataset | LocalData) -> Dataset:
-    """All parties as one data set, each a group of its own. Raises DataError where nothing is held out."""
+    """Pool the parties of local data into one :class:`Dataset`, with one group per party.
+
+    Args:
+        made: The data. A :class:`Dataset` is returned unchanged.
+
+    Returns:
+        The pooled data set.
+
+    Raises:
+        DataError: If the parties' columns differ, or there are no test samples.
+    """
     if isinstance(made, Dataset):
         return made
     made = at_hand(made)
@@ -83,13 +110,18 @@ def as_dataset(made: Dataset | LocalData) -> Dataset:
 
 
 def check_columns(columns: Mapping[str, Sequence[str]]) -> None:
-    """Raises DataError, with two parties and what differs, unless all have the same columns in order. Letter
-    case and blanks make no difference.
+    """Check that all parties have the same columns in the same order, ignoring case and extra whitespace.
+
+    Args:
+        columns: Each party's column names, by the party's name.
+
+    Raises:
+        DataError: If two parties differ. The message names them and the difference.
     """
     first, wanted = next(iter(columns.items()), ("", ()))
     for name, found in columns.items():
         if [*map(plain, found)] != [*map(plain, wanted)]:
-            missing, more = (_besides(wanted, found), _besides(found, wanted))
+            missing, more = (_names_not_in(wanted, found), _names_not_in(found, wanted))
             what = " and ".join(
                 filter(None, (missing and f"lacks {missing}", more and f"has {more} besides"))
             )
@@ -99,14 +131,14 @@ def check_columns(columns: Mapping[str, Sequence[str]]) -> None:
             )
 
 
-def _besides(names: Sequence[str], others: Sequence[str]) -> str:
-    """Those that are not among the others."""
+def _names_not_in(names: Sequence[str], others: Sequence[str]) -> str:
+    """List the ``names`` that are not in ``others``, as text for a message."""
     known = set(map(plain, others))
     return few(sorted({name for name in names if plain(name) not in known}), 4)
 
 
 def notes_of(made: Dataset | LocalData) -> tuple[str, ...]:
-    """What was assumed to read the data, and what looks wrong in them."""
+    """Return the remarks on how the data were read, and warnings about suspicious values."""
     if isinstance(made, Dataset):
         return made.notes
     made = at_hand(made)
@@ -114,13 +146,18 @@ def notes_of(made: Dataset | LocalData) -> tuple[str, ...]:
 
 
 def labels_of(party: LocalParty) -> list[int]:
-    """The classes that the party has samples of, ascending."""
+    """Return the sorted classes that occur in a party's training samples."""
     return [] if party.train.labels is None else np.unique(party.train.labels).tolist()
 
 
 def coded_apart(labels: Mapping[str, Sequence[int]]) -> tuple[str, ...]:
-    """A warning where some parties seem to number the same classes from 0 and others from 1. ``labels``: the
-    classes of which each party has samples, ascending.
+    """Detect parties that number the same classes from 0 while others number them from 1.
+
+    Args:
+        labels: Each party's sorted classes, by the party's name.
+
+    Returns:
+        A tuple with one warning, or an empty tuple.
     """
     top = max((found[-1] for found in labels.values() if found), default=0)
     from_0, from_1 = (

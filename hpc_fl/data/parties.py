@@ -1,4 +1,4 @@
-"""Which rank hosts which parties, and their samples there, in memory as two tensors."""
+"""Placement of parties on ranks, and the store that holds the samples of one rank's parties."""
 
 from __future__ import annotations
 
@@ -17,18 +17,29 @@ if TYPE_CHECKING:
 
 
 def place(sizes: Sequence[int] | Int64Array, ranks: int) -> tuple[Sequence[int], ...]:
-    """For each rank the parties that it hosts, ascending; sizes[i] is the work (samples) of party i.
+    """Assign parties to ranks so that the ranks' workloads are balanced.
 
-    Longest processing time first: parties in descending size go to the rank with the least work, then the
-    fewest parties, then the lowest number. The largest rank has at most 4/3 of the best possible; equal
-    sizes give counts that differ by one at most. Graham, Bounds on multiprocessing timing anomalies, 1969.
+    This is longest-processing-time-first scheduling: in descending size, each party goes to the rank with the
+    least work, then the fewest parties, then the lowest number. The largest load is at most 4/3 of the
+    optimum, and equal sizes give counts that differ by at most one. Graham, Bounds on multiprocessing timing
+    anomalies, 1969.
+
+    Args:
+        sizes: Each party's workload, usually its number of samples.
+        ranks: The number of ranks.
+
+    Returns:
+        For each rank, the ascending ids of its parties.
+
+    Raises:
+        DataError: If ``ranks`` is below 1 or a size is negative.
     """
     if ranks < 1:
         raise DataError(f"{ranks} ranks: at least 1 is needed")
     known = np.asarray(sizes, np.int64)
     if known.min(initial=0) < 0:
         raise DataError(f"party {known.argmin()} has the size {known.min()}: sizes cannot be negative")
-    if len(known) and known.min() == known.max():  # in turn: no object for each of a million parties
+    if len(known) and known.min() == known.max():  # round-robin ranges need no object per party
         return tuple(range(rank, len(known), ranks) for rank in range(ranks))
     work: list[int] = known.tolist()
     hosted: list[list[int]] = [[] for _ in range(ranks)]
@@ -41,15 +52,22 @@ def place(sizes: Sequence[int] | Int64Array, ranks: int) -> tuple[Sequence[int],
 
 
 class PartyStore:
-    """Rows of the hosted parties, one party after another; a mapping from party id to views of its rows.
+    """The samples of one rank's parties, concatenated in two tensors. ``store[party_id]`` gives (x, y) views.
 
-    x: (N, *shape), float32 or int64, and y: (N, ...), int64 or float32, contiguous, on one device; N is the
-    number of hosted rows, 0 on a rank that hosts no party. party_ids, starts and counts (int64 arrays) are
-    aligned: party_ids[i] holds the rows starts[i] .. starts[i] + counts[i] - 1. names: those of all parties,
-    by id, where they have names.
+    Party ``party_ids[i]`` owns ``counts[i]`` rows, beginning at ``starts[i]``.
 
-    read: makes a store of some of the parties. Where it is given, x and y have no rows, and parties that are
-    never asked for cost nothing. held_out: the rows are test samples, on which their parties do not train.
+    Args:
+        x: The contiguous inputs ``(N, *shape)``, float32 or int64. N is 0 on a rank without parties.
+        y: The contiguous targets (N, ...), int64 or float32, on the same device.
+        party_ids: The hosted parties, in the order of their rows.
+        counts: Each party's number of rows.
+        names: The names of all parties of the run by id, if they have names.
+        read: Loads a store of some parties on demand. If it is given, ``x`` and ``y`` are empty, and parties
+            that are never requested cost nothing.
+        held_out: Whether the rows are test samples.
+
+    Raises:
+        DataError: If ids repeat, or the counts do not match the ids or the tensors.
     """
 
     def __init__(
@@ -68,10 +86,10 @@ class PartyStore:
         self.party_ids = party_ids if isinstance(party_ids, range) else tuple(party_ids)
         self.counts: Int64Array = np.array(counts, np.int64)
         self.starts: Int64Array = np.cumsum(self.counts) - self.counts
-        distinct, self._place = True, self.party_ids.index  # at once for a range
+        distinct, self._index_of = True, self.party_ids.index  # O(1) for a range
         if not isinstance(self.party_ids, range):
-            places = {party: i for i, party in enumerate(self.party_ids)}
-            distinct, self._place = len(places) == len(self.party_ids), places.__getitem__
+            indices = {party: i for i, party in enumerate(self.party_ids)}
+            distinct, self._index_of = len(indices) == len(self.party_ids), indices.__getitem__
         if not distinct or len(self.counts) != len(self.party_ids):
             raise DataError(f"party ids must be distinct, with one count each: {self.party_ids}")
         if read is None and not len(x) == len(y) == self.counts.sum():
@@ -85,8 +103,16 @@ class PartyStore:
         party_ids: Sequence[int],
         device: torch.device | str = "cpu",
     ) -> PartyStore:
-        """Reads the rows of `party_ids`, in that order, and no others from `source`. With a partition by
-        features, each party's x is zero outside its columns.
+        """Read the rows of some parties into memory.
+
+        Args:
+            source: The samples.
+            partition: Each party's rows. In a partition by features, a party's other columns are set to zero.
+            party_ids: The parties to load, in order.
+            device: The device of the tensors.
+
+        Raises:
+            DataError: If a party is not in the partition.
         """
         import torch
 
@@ -107,11 +133,11 @@ class PartyStore:
         party_ids: Sequence[int],
         device: torch.device | str = "cpu",
     ) -> PartyStore:
-        """The same parties, whose rows are read when :meth:`of` asks for them."""
-        nobody = cls.load(source, partition, (), device)
+        """Create a lazy store, which reads rows only when :meth:`of` requests them. See :meth:`load`."""
+        empty = cls.load(source, partition, (), device)
         counts = partition.sizes[np.asarray(party_ids, np.int64)]
         return cls(
-            nobody.x, nobody.y, party_ids, counts, read=lambda ids: cls.load(source, partition, ids, device)
+            empty.x, empty.y, party_ids, counts, read=lambda ids: cls.load(source, partition, ids, device)
         )
 
     def to(self, device: torch.device | str) -> PartyStore:
@@ -121,7 +147,7 @@ class PartyStore:
         return PartyStore(x, y, self.party_ids, self.counts, self.names, read=read, held_out=self.held_out)
 
     def become(self, other: PartyStore) -> None:
-        """Has from now on what ``other`` has, for all who hold this store."""
+        """Replace this store's contents with those of ``other`` in place, so that all references see them."""
         vars(self).update(vars(other))
 
     def __len__(self) -> int:
@@ -133,34 +159,34 @@ class PartyStore:
 
     @property
     def whole(self) -> bool:
-        """Whether the rows of all parties are in x and y."""
+        """Whether all hosted rows are in memory, as opposed to being read on demand."""
         return self._read is None
 
     def of(self, party_ids: Sequence[int]) -> PartyStore:
-        """A store that has the rows of these parties, hosted here, in memory: this one where it has all."""
+        """Return a store with these parties' rows in memory: this store itself, unless it is lazy."""
         return self if self._read is None else self._read(party_ids)
 
     def __getitem__(self, party_id: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """(x, y) of one party: views, no copies, where the rows are in memory."""
+        """Return one party's (x, y), as views if the rows are in memory."""
         store = self.of([party_id])
         start, stop = store.bounds(party_id)
         return store.x[start:stop], store.y[start:stop]
 
     def bounds(self, party_id: int) -> tuple[int, int]:
-        """(start, stop) of the party's rows in x and y. Raises DataError where it is not hosted here."""
+        """Return the (start, stop) of a party's rows. Raise DataError if it is not hosted here."""
         start, count = (int(number[0]) for number in self.extents([party_id]))
         return start, start + count
 
     def extents(self, party_ids: Sequence[int]) -> tuple[Int64Array, Int64Array]:
-        """The first row of each party, and how many it has, both (B,). Raises DataError as :meth:`bounds`."""
+        """Return arrays of the parties' first rows and row counts. Raise DataError for one not hosted."""
         try:
-            places = [self._place(party) for party in party_ids]
+            indices = [self._index_of(party) for party in party_ids]
         except (KeyError, ValueError):
             missing = next(party for party in party_ids if party not in self.party_ids)
             raise DataError(
                 f"party {missing} is not hosted on this rank, which hosts {few(self.party_ids)}"
             ) from None
-        return self.starts[places], self.counts[places]
+        return self.starts[indices], self.counts[indices]
 
     def samples(self, party_id: int) -> int:
         """Number of samples of the party."""
@@ -174,6 +200,7 @@ def _read_rows(source: Source, partition: Partition, party_ids: Sequence[int]) -
 
 
 def _read_columns(source: Source, partition: Partition, party_ids: Sequence[int]) -> tuple[Array, Array]:
+    """Read the parties' rows in a partition by features, with zeros in other parties' columns."""
     assert partition.columns is not None
     hosted = [partition.rows[party] for party in party_ids]
     needed = np.unique(np.concatenate([np.empty(0, np.int64), *hosted]))

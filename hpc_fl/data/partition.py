@@ -1,7 +1,7 @@
-"""Which samples each party holds.
+"""Partitions of a data set over parties, both IID and non-IID.
 
-Pure functions (source, parties, *, rng, options) -> Partition. Every rank calls the same one with a generator
-of the same seed and gets the same partition, without a message. The rows of a party ascend.
+Each partition is a pure function ``(source, parties, *, rng, options) -> Partition``. Every rank calls it
+with an identically seeded generator and gets the same result without communication.
 """
 
 from collections.abc import Sequence
@@ -19,10 +19,12 @@ from hpc_fl.errors import DataError
 
 @dataclass(frozen=True)
 class Partition:
-    """rows: for each party the samples that it holds, int64, ascending.
+    """The assignment of samples, and optionally features, to parties.
 
-    columns: None, or for each party the features that it owns: int64 indices, ascending, into one sample's
-    flattened x; the others are zero for it.
+    Attributes:
+        rows: Each party's sample indices, as ascending int64 arrays.
+        columns: In a partition by features, each party's ascending indices into a flattened sample. Its other
+            features are zero. None otherwise.
     """
 
     rows: Rows
@@ -40,14 +42,33 @@ class Partition:
 
 
 def shuffle(source: Source, parties: int, *, rng: np.random.Generator) -> Partition:
-    """Every sample to one party, at random; sizes differ by one at most (IID)."""
-    _check(source, parties, 1)
-    return Partition(_evenly(rng.permutation(len(source)), parties))
+    """Partition the samples uniformly at random (IID), with sizes that differ by at most one.
+
+    Args:
+        source: The samples.
+        parties: The number of parties.
+        rng: The random generator.
+
+    Raises:
+        DataError: If there are more parties than samples.
+    """
+    _check_enough_samples(source, parties, 1)
+    return Partition(_split_evenly(rng.permutation(len(source)), parties))
 
 
 def sample(source: Source, parties: int, *, rng: np.random.Generator, size: int) -> Partition:
-    """`size` samples to each party, drawn at random with replacement: a party may hold a sample twice."""
-    _check(source, 1, 1)
+    """Draw each party's samples independently with replacement, so that a party may hold a sample twice.
+
+    Args:
+        source: The samples.
+        parties: The number of parties, which may exceed the number of samples.
+        rng: The random generator.
+        size: The number of samples per party.
+
+    Raises:
+        DataError: If ``parties`` or ``size`` is below 1.
+    """
+    _check_enough_samples(source, 1, 1)
     _check_parties(parties)
     if size < 1:
         raise DataError(f"size={size}: a party draws at least 1 sample")
@@ -57,14 +78,23 @@ def sample(source: Source, parties: int, *, rng: np.random.Generator, size: int)
 def dirichlet(
     source: Source, parties: int, *, rng: np.random.Generator, alpha: float, min_samples: int = 1
 ) -> Partition:
-    """Every sample to one party; each class is dealt over the parties in Dirichlet(alpha) proportions.
+    """Partition with label skew: divide each class over the parties in Dirichlet(alpha) proportions.
 
-    Small alpha: few parties hold most of a class; large alpha: like `shuffle`. Afterwards parties with fewer
-    than `min_samples` get random samples from whichever party is largest at the time. Yurochkin et al.,
-    Bayesian nonparametric federated learning of neural networks, ICML 2019.
+    Yurochkin et al., Bayesian nonparametric federated learning of neural networks, ICML 2019.
+
+    Args:
+        source: The samples, with one label each.
+        parties: The number of parties.
+        rng: The random generator.
+        alpha: The concentration. Small values give most of a class to few parties, and large values approach
+            IID.
+        min_samples: Smaller parties are topped up with random samples from the currently largest party.
+
+    Raises:
+        DataError: If there are no labels or too few samples, or ``alpha`` is not positive.
     """
-    labels = _labels(source, "dirichlet")
-    _check(source, parties, min_samples)
+    labels = _require_labels(source, "dirichlet")
+    _check_enough_samples(source, parties, min_samples)
     _check_positive("alpha", alpha)
     dealt: list[list[Int64Array]] = [[] for _ in range(parties)]
     for label in np.unique(labels):
@@ -72,19 +102,27 @@ def dirichlet(
         counts = apportion(rng.dirichlet(np.full(parties, alpha)), len(rows))
         for party, part in zip(dealt, np.split(rows, np.cumsum(counts)[:-1]), strict=True):
             party.append(part)
-    return _partition(_level([rng.permutation(np.concatenate(party)) for party in dealt], min_samples))
+    return _partition(_top_up([rng.permutation(np.concatenate(party)) for party in dealt], min_samples))
 
 
 def shards(source: Source, parties: int, *, rng: np.random.Generator, labels_per_party: int = 2) -> Partition:
-    """Every sample to one party, each party holding at most `labels_per_party` labels.
+    """Partition with pathological label skew: give each party at most ``labels_per_party`` labels.
 
-    The samples are sorted by label and cut into parties * labels_per_party shards of one label each, of
-    sizes as equal as they can be; each party gets `labels_per_party` of them at random (two may be of the
-    same label). After McMahan et al., Communication-efficient learning of deep networks from decentralized
-    data, AISTATS 2017, whose shards may span labels where the classes are not equally large.
+    The samples are cut into ``parties * labels_per_party`` single-label shards of nearly equal size, which
+    are assigned at random. After McMahan et al., Communication-efficient learning of deep networks from
+    decentralized data, AISTATS 2017, whose shards may span labels if the classes differ in size.
+
+    Args:
+        source: The samples, with one label each.
+        parties: The number of parties.
+        rng: The random generator.
+        labels_per_party: The number of shards per party. Two of them may have the same label.
+
+    Raises:
+        DataError: If there are no labels, too few samples, or fewer shards than classes.
     """
-    labels = _labels(source, "shards")
-    _check(source, parties, labels_per_party)
+    labels = _require_labels(source, "shards")
+    _check_enough_samples(source, parties, labels_per_party)
     classes, sizes = np.unique(labels, return_counts=True)
     total = parties * labels_per_party
     if total < len(classes):
@@ -108,30 +146,47 @@ def quantity(
     exponent: float | None = None,
     min_samples: int = 1,
 ) -> Partition:
-    """Every sample to one party, at random, in unequal amounts.
+    """Partition with quantity skew: give the parties random samples in unequal amounts.
 
-    Each party gets `min_samples`; the rest is divided in Dirichlet(alpha) proportions, or by the power law
-    (party_id + 1) ** -exponent: give one of the two. Li et al., Federated learning on non-IID data silos,
-    ICDE 2022 (quantity skew).
+    Give exactly one of ``alpha`` and ``exponent``. Li et al., Federated learning on non-IID data silos, ICDE
+    2022.
+
+    Args:
+        source: The samples.
+        parties: The number of parties.
+        rng: The random generator.
+        alpha: Divide the samples in Dirichlet(alpha) proportions.
+        exponent: Divide the samples by the power law ``(party_id + 1) ** -exponent``.
+        min_samples: The number of samples that each party gets before the rest are divided.
+
+    Raises:
+        DataError: If there are too few samples, or the options are invalid.
     """
-    _check(source, parties, min_samples)
+    _check_enough_samples(source, parties, min_samples)
     weights = _quantity_weights(parties, rng, alpha, exponent)
     sizes = min_samples + apportion(weights, len(source) - parties * min_samples)
     return Partition(Dealt.of(rng.permutation(len(source)), sizes))
 
 
 def natural(source: Source, parties: int, *, rng: np.random.Generator) -> Partition:
-    """Every sample to one party, following the groups of the source (writers, hospitals, ...), which stay
-    whole.
+    """Partition by the samples' groups, such as writers or hospitals, keeping each group whole.
 
-    As many parties as groups: party i holds the group with the i-th smallest number. Fewer parties: groups
-    are dealt, largest first (ties at random), to the party with the fewest samples, and parties are numbered
-    by their smallest group. Caldas et al., LEAF: a benchmark for federated settings, 2018.
+    With as many parties as groups, party i gets the group with the i-th smallest number. With fewer parties,
+    groups go in descending size (ties at random) to the party with the fewest samples, and parties are
+    numbered by their lowest group. Caldas et al., LEAF: a benchmark for federated settings, 2018.
+
+    Args:
+        source: The samples, with a group each.
+        parties: The number of parties.
+        rng: The random generator.
+
+    Raises:
+        DataError: If the samples have no groups, or there are fewer groups than parties.
     """
     _check_parties(parties)
     if source.groups is None:
         raise DataError(
-            "natural needs a group for each sample, which this source has not: use shuffle or dirichlet"
+            "natural needs a group for each sample, but this source has none: use shuffle or dirichlet"
         )
     _, member, sizes = np.unique(source.groups, return_inverse=True, return_counts=True)
     if len(sizes) < parties:
@@ -153,28 +208,36 @@ def natural(source: Source, parties: int, *, rng: np.random.Generator) -> Partit
 
 
 def features(source: Source, parties: int, *, rng: np.random.Generator) -> Partition:
-    """Every sample to every party, each feature (number of x) to one party, at random: a vertical
-    partition.
+    """Partition vertically: give every party all samples, and each feature to one random party.
 
-    A party's x is zero in the features that it does not own; all parties share the labels. Feature counts
-    differ by one at most. Tokens cannot be divided so: PartyStore refuses them.
+    A party's inputs are zero in the features that it does not own, and all parties share the labels. The
+    numbers of features differ by at most one. :class:`PartyStore` rejects this partition for tokens.
+
+    Args:
+        source: The samples.
+        parties: The number of parties.
+        rng: The random generator.
+
+    Raises:
+        DataError: If there are fewer features than parties.
     """
-    _check(source, 1, 1)
+    _check_enough_samples(source, 1, 1)
     _check_parties(parties)
     width = prod(source.shape)
     if width < parties:
         raise DataError(f"{parties} parties, but a sample has {width} features: use at most {width} parties")
     everything = np.arange(len(source)), np.zeros(parties, np.int64), np.full(parties, len(source))
-    return Partition(Dealt(*everything), _evenly(rng.permutation(width), parties))
+    return Partition(Dealt(*everything), _split_evenly(rng.permutation(width), parties))
 
 
 vertical = features
-"""For rounds in which each party also has the weights of its features."""
+"""The partition :func:`features`, for training in which each party also owns the weights of its features."""
 
 
 def apportion(weights: npt.NDArray[np.float64], total: int) -> Int64Array:
-    """Whole numbers that sum to `total`, in the proportions of `weights`, which are not negative: largest
-    remainders (Hamilton's method), ties to the lower index.
+    """Split ``total`` into integers in proportion to the non-negative ``weights``.
+
+    This is the largest-remainder (Hamilton) method, with ties going to the lower index.
     """
     exact = weights / weights.sum() * total
     shares: Int64Array = np.floor(exact).astype(np.int64)
@@ -184,8 +247,9 @@ def apportion(weights: npt.NDArray[np.float64], total: int) -> Int64Array:
 
 
 def stratified_split(labels: Int64Array, holdout: int) -> tuple[Int64Array, Int64Array]:
-    """Indices (train, test), ascending, with `holdout` test samples spread over the classes as `labels`
-    is. The same for every run and seed: results of different seeds are then comparable.
+    """Return the ascending (train, test) indices of a stratified split with ``holdout`` test samples.
+
+    The split does not depend on the run's seed, so that results of different seeds are comparable.
     """
     if not 0 < holdout < len(labels):
         raise DataError(f"holdout={holdout} of {len(labels)} samples: use 1..{len(labels) - 1}")
@@ -204,28 +268,28 @@ def _partition(rows: list[Int64Array]) -> Partition:
     return Partition(Dealt.of(np.concatenate(rows), np.array([len(party) for party in rows])))
 
 
-def _evenly(order: Int64Array, parties: int) -> Rows:
-    """``order`` in parts whose sizes differ by one at most, the larger ones first."""
+def _split_evenly(order: Int64Array, parties: int) -> Rows:
+    """Split ``order`` into parts whose sizes differ by at most one, with the larger parts first."""
     return Dealt.of(order, len(order) // parties + (np.arange(parties) < len(order) % parties))
 
 
-def _level(rows: list[Int64Array], least: int) -> list[Int64Array]:
-    """Moves samples from the end of the largest party's (shuffled) rows to those with fewer than `least`."""
+def _top_up(rows: list[Int64Array], least: int) -> list[Int64Array]:
+    """Top up each party to ``least`` rows, taking them from the end of the largest party's shuffled rows."""
     sizes = np.array([len(party) for party in rows])
-    for poor in np.flatnonzero(sizes < least).tolist():
-        gifts = []
-        while sizes[poor] < least:
-            rich = int(np.argmax(sizes))
-            gifts.append(rows[rich][-1:])
-            rows[rich] = rows[rich][:-1]
-            sizes[rich] -= 1
-            sizes[poor] += 1
-        rows[poor] = np.concatenate([rows[poor], *gifts])
+    for receiver in np.flatnonzero(sizes < least).tolist():
+        moved = []
+        while sizes[receiver] < least:
+            donor = int(np.argmax(sizes))
+            moved.append(rows[donor][-1:])
+            rows[donor] = rows[donor][:-1]
+            sizes[donor] -= 1
+            sizes[receiver] += 1
+        rows[receiver] = np.concatenate([rows[receiver], *moved])
     return rows
 
 
 def _shards_per_label(sizes: Int64Array, total: int) -> list[int]:
-    """`total` shards over labels of these sizes, at least one each, the smallest large (d'Hondt)."""
+    """Divide ``total`` shards among labels, at least one each, by the D'Hondt method."""
     shares = [1] * len(sizes)
     largest = [(-int(size) / 2, label) for label, size in enumerate(sizes)]
     heapify(largest)
@@ -251,16 +315,17 @@ def _quantity_weights(
     return ranks**-exponent
 
 
-def _labels(source: Source, name: str) -> Int64Array:
+def _require_labels(source: Source, name: str) -> Int64Array:
     if source.labels is None:
         raise DataError(
-            f"{name} needs one label per sample, which this source has not: use partition=shuffle, sample or "
+            f"{name} needs one label per sample, but this source has none: use partition=shuffle, sample or "
             "quantity"
         )
     return source.labels
 
 
-def _check(source: Source, parties: int, least: int) -> None:
+def _check_enough_samples(source: Source, parties: int, least: int) -> None:
+    """Raise DataError unless the source has at least ``least`` samples for each party."""
     _check_parties(parties)
     if least < 1:
         raise DataError(

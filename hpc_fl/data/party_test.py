@@ -46,7 +46,7 @@ def hold_out(
         source: The partitioned samples.
         partition: The samples of each party. A party may hold a sample several times.
         share: The fraction of each party's distinct samples to hold out.
-        grows: The data are read again during the run. A sample's own features then decide its side, so that
+        grows: The data are read again during the run. A sample's own features then decide its split, so that
             it stays there, and ``share`` is met only on average.
 
     Returns:
@@ -59,12 +59,12 @@ def hold_out(
     starts = np.cumsum(partition.sizes) - partition.sizes
     is_new = np.append(True, (np.diff(draws) != 0) | (np.diff(parties) != 0))
     number = np.cumsum(is_new)
-    place = number - number[starts[parties]]  # among the party's distinct samples
+    position = number - number[starts[parties]]  # among the party's distinct samples
     distinct = np.bincount(parties[is_new], minlength=partition.parties)
     if grows:
-        held = (draws < share) & (place < distinct[parties] - 1)
+        held = (draws < share) & (position < distinct[parties] - 1)
     else:
-        held = place < np.array([held_out_count(count, share) for count in distinct.tolist()])[parties]
+        held = position < np.array([held_out_count(count, share) for count in distinct.tolist()])[parties]
     return _selected(partition, rows[~held], parties[~held]), _selected(partition, rows[held], parties[held])
 
 

@@ -1,4 +1,4 @@
-"""Who holds what: the party x label matrix of a partition, as a picture or as a table for a terminal."""
+"""The label distribution of a partition: a party-by-label matrix, as a heat map or a terminal table."""
 
 from __future__ import annotations
 
@@ -16,29 +16,27 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 _WRITTEN_CELLS: Final = 25
-"""Parties and classes up to which the count is written into its cell."""
+"""The largest number of parties and classes for which the heat map's cells show their counts."""
 _DARK: Final = 0.6
-"""Share of the colour scale from which black on it is hard to read."""
+"""The position on the colour scale above which cell labels are white instead of black."""
 
 
 def label_matrix(source: Source, partition: Partition) -> Int64Array:
-    """Samples by party and label, shape (parties, classes). Raises DataError without labels."""
+    """Count the samples by party and label, as (parties, classes). Raise DataError if there are no labels."""
     labels = source.labels
     if labels is None:
-        raise DataError("a party x label picture needs one label per sample, which this source has not")
+        raise DataError("a party x label plot needs one label per sample, but this source has none")
     classes = int(labels.max()) + 1
     return np.array([np.bincount(labels[rows], minlength=classes) for rows in partition.rows], np.int64)
 
 
 def draw(matrix: Int64Array, path: str | Path) -> None:
-    """Writes the matrix as a picture, in the format of the suffix (.png, .svg, .pdf): colour is the
-    number of samples, bars at the right are the parties' sizes.
-    """
+    """Save a party-by-label matrix as a heat map with party sizes, in the format of the path's suffix."""
     try:
         from matplotlib.colors import PowerNorm
         from matplotlib.figure import Figure
     except ImportError as error:
-        raise DataError("a picture needs matplotlib: run `pip install matplotlib`") from error
+        raise DataError("a plot needs matplotlib: run `pip install matplotlib`") from error
 
     parties, classes = matrix.shape
     size = (min(4 + 0.35 * classes, 14), min(1.8 + 0.28 * parties, 10))
@@ -63,8 +61,10 @@ def draw(matrix: Int64Array, path: str | Path) -> None:
 
 
 def table(matrix: Int64Array, *, max_parties: int = 20, width: int = 80) -> Table:
-    """The matrix as a rich table for a terminal of `width` columns: the first parties, as many labels as fit,
-    the sum of the labels left out, and one line on the parties left out.
+    """Format a party-by-label matrix as a rich table that fits ``width`` columns.
+
+    Labels that do not fit are summed in one column, and parties beyond ``max_parties`` are summarised in the
+    caption.
     """
     from rich import box
     from rich.table import Table
@@ -72,23 +72,23 @@ def table(matrix: Int64Array, *, max_parties: int = 20, width: int = 80) -> Tabl
     parties, classes = matrix.shape
     shown = _labels_that_fit(matrix, width)
     title = f"{parties} parties, {int(matrix.sum())} samples"
-    made = Table(title=title, title_justify="left", box=box.SIMPLE, padding=0)
+    result = Table(title=title, title_justify="left", box=box.SIMPLE, padding=0)
     others = [f"{shown}..{classes - 1}"] if classes > shown else []
     for heading in ("party", "samples", "labels", *map(str, range(shown)), *others):
-        made.add_column(heading, justify="right", no_wrap=True)
+        result.add_column(heading, justify="right", no_wrap=True)
     for party, counts in enumerate(matrix[:max_parties]):
         cells = [str(count) if count else "." for count in counts[:shown].tolist()]
         rest = [str(counts[shown:].sum())] if others else []
-        made.add_row(str(party), str(counts.sum()), str(np.count_nonzero(counts)), *cells, *rest)
+        result.add_row(str(party), str(counts.sum()), str(np.count_nonzero(counts)), *cells, *rest)
     if parties > max_parties:
         sizes = matrix[max_parties:].sum(axis=1)
         extent = f"{sizes.min()} to {sizes.max()} samples, {sizes.mean():.1f} on average"
-        made.caption = f"{parties - max_parties} more parties with {extent}"
-    return made
+        result.caption = f"{parties - max_parties} more parties with {extent}"
+    return result
 
 
 def _labels_that_fit(matrix: Int64Array, width: int) -> int:
-    """How many label columns fit beside party, samples, labels and the sum of the other labels."""
+    """Return the number of label columns that fit in ``width`` next to the table's fixed columns."""
     parties, classes = matrix.shape
     cell = len(str(max(classes, matrix.max())))
     total = len(str(matrix.sum(axis=1).max()))

@@ -1,7 +1,7 @@
-"""Tables that wait for what all sites have to say before they become samples.
+"""Federated preprocessing: sites fit one preprocessing of their tables together, without sharing rows.
 
-What a site tells: the names of its columns and what they hold (numbers, dates, text), words that enough of
-its rows have, whether there are gaps; and sums, which may be masked.
+A site shares its columns' names and types, its frequent categories, whether values are missing, and sums,
+which secure aggregation can mask.
 """
 
 from __future__ import annotations
@@ -26,18 +26,20 @@ from hpc_fl.data.tables.raw import RawTable
 from hpc_fl.errors import DataError, few
 
 Tell = Callable[[dict[str, Any]], Iterable[dict[str, Any]]]
-"""What each site says, as JSON can have it, to all (collective)."""
+"""An allgather of one JSON dictionary per site."""
 SumUp = Callable[[NDArray[np.float64]], NDArray[np.float64]]
-"""Sums over all sites (collective)."""
-_ROWS: Final = 5
-"""Fewer rows may differ by chance."""
-_FAR: Final = 3.0
-"""Deviations from the mean of all others, from which on a table's own mean is odd."""
+"""An allreduce that sums an array over all sites."""
+_MIN_ROWS: Final = 5
+"""The minimum number of values on each side for comparing a table's mean with the other tables' mean."""
+_OUTLIER_STDS: Final = 3.0
+"""The distance from the other tables' mean, in standard deviations, above which a table's mean is suspicious.
+"""
 
-_MANY: Final = 10
-"""Rows of each class that one column divides by chance in no more than 1 of 90,000 tables."""
-_SURE: Final = 0.9999
-"""Correlation with a target."""
+_LEAKAGE_MIN_ROWS: Final = 10
+"""The rows per class needed for a leakage warning. Chance then separates the classes in 1 of 90,000 tables.
+"""
+_LEAKAGE_CORRELATION: Final = 0.9999
+"""The absolute correlation with a regression target above which a feature gets a leakage warning."""
 _FITTED: Final = Provenance(
     across_parties=(
         "column types, means, standard deviations and categories are fitted to the tables without noise "
@@ -92,10 +94,10 @@ class Unprepared:
                 self.sides[party] = _split_table(table, self.share, stratified=stratified)
 
     def describe(self) -> dict[str, list[ColumnSummary]]:
-        """What this site tells of each party's table before anything is summed."""
+        """Return the column summaries that this site shares for each party's table, targets first."""
         classifies = self.task == "classification"
 
-        def told(party: str, table: RawTable) -> Iterable[ColumnSummary]:
+        def summaries(party: str, table: RawTable) -> Iterable[ColumnSummary]:
             for one in table.targets:
                 yield replace(
                     ColumnSummary.of_classes(one) if classifies else ColumnSummary.of(one, self.least),
@@ -104,38 +106,41 @@ class Unprepared:
             for one in table.features:
                 yield ColumnSummary.of(one.rows(self.sides[party][0]), self.least)
 
-        return {party: [*told(party, table)] for party, table in self.tables.items()}
+        return {party: [*summaries(party, table)] for party, table in self.tables.items()}
 
     def with_words(self, names: Collection[str]) -> Unprepared:
-        """The same, with these columns as text."""
+        """Return a copy whose tables are read again with the columns ``names`` as text."""
 
-        def anew(table: RawTable) -> RawTable:
+        def reread(table: RawTable) -> RawTable:
             return table if table.again is None else table.again(names)
 
-        tables = {party: anew(table) for party, table in self.tables.items()}
-        return replace(self, tables=tables, shared=[anew(table) for table in self.shared])
+        tables = {party: reread(table) for party, table in self.tables.items()}
+        return replace(self, tables=tables, shared=[reread(table) for table in self.shared])
 
     def _sums(self, party: str, recipe: Preprocessor, centred: bool) -> NDArray[np.float64]:
+        """Compute :meth:`sums` for one party's training rows."""
         table, described = self.tables[party], (*recipe.features, *recipe.targets)
-        found = np.zeros((len(described), 2))
-        there = {plain(column.name): column for column in table.features}
-        columns = [*(there[plain(one.name)] for one in recipe.features), *table.targets]
-        for place, (one, column) in enumerate(zip(described, columns, strict=True)):
+        sums = np.zeros((len(described), 2))
+        by_name = {plain(column.name): column for column in table.features}
+        columns = [*(by_name[plain(one.name)] for one in recipe.features), *table.targets]
+        for index, (one, column) in enumerate(zip(described, columns, strict=True)):
             if one.kind != "text" and column.kind != "text":
                 values = column.values[self.sides[party][0]]
                 values = values[~np.isnan(values)]
-                found[place] = len(values), ((values - one.mean) ** 2 if centred else values).sum()
-        return found
+                sums[index] = len(values), ((values - one.mean) ** 2 if centred else values).sum()
+        return sums
 
     def sums(self, recipe: Preprocessor, *, centred: bool) -> NDArray[np.float64]:
-        """Of each feature that is scaled, and then of the targets: how many values there are, and their sum,
-        or, ``centred``, that of their squared distances from the mean.
+        """Return this site's (count, sum) for each feature and then each target, over the training rows.
+
+        With ``centred``, the sum is of squared differences from the mean in ``recipe``. Text columns get
+        zeros.
         """
         none = np.zeros((len(recipe.features) + len(recipe.targets), 2))
         return sum((self._sums(party, recipe, centred) for party in self.tables), none)
 
     def prepared(self, recipe: Preprocessor) -> LocalData:
-        """The samples of this site, and what is odd about them."""
+        """Apply the preprocessing ``recipe`` to this site's tables, and return samples and warnings."""
 
         def source(table: RawTable, rows: Any) -> Source | None:
             if not len(rows):
@@ -151,130 +156,150 @@ class Unprepared:
             parties[party] = LocalParty(train, held, recipe.columns)
         shared = [source(table, np.flatnonzero(~table.unlabelled)) for table in self.shared]
         test = ConcatSource([one for one in shared if one is not None]) if shared else None
-        odd = [line for party in self.tables for line in self._odd(party, recipe)]
-        odd += [line for party, one in parties.items() for line in _giveaways(party, one.train, recipe)]
-        notes = (*self.notes, *recipe.remarks, *odd)
+        warnings = [line for party in self.tables for line in self._unit_warnings(party, recipe)]
+        warnings += [
+            line for party, one in parties.items() for line in _leakage_warnings(party, one.train, recipe)
+        ]
+        notes = (*self.notes, *recipe.remarks, *warnings)
         return LocalData(self.name, parties, recipe.classes, test, notes, provenance=_FITTED)
 
-    def _odd(self, party: str, recipe: Preprocessor) -> Iterable[str]:
-        """Columns whose mean in this table is far from that of all others: another unit, perhaps."""
+    def _unit_warnings(self, party: str, recipe: Preprocessor) -> Iterable[str]:
+        """Warn of each column whose mean is far from the other tables', which suggests another unit."""
         own, squares = (self._sums(party, recipe, centred) for centred in (False, True))
-        for one, (count, total), (_, away) in zip(recipe.features, own, squares, strict=False):
-            others = one.count - count
-            if one.kind != "number" or min(count, others) < _ROWS:
+        for feature, (count, total), (_, squared_sum) in zip(recipe.features, own, squares, strict=False):
+            others = feature.count - count
+            if feature.kind != "number" or min(count, others) < _MIN_ROWS:
                 continue
-            mean = (one.count * one.mean - total) / others
-            spread = (one.count * one.deviation**2 - away) / others - (mean - one.mean) ** 2
-            if abs(total / count - mean) > _FAR * max(spread, 0.0) ** 0.5:
+            mean = (feature.count * feature.mean - total) / others
+            variance = (feature.count * feature.deviation**2 - squared_sum) / others - (
+                mean - feature.mean
+            ) ** 2
+            if abs(total / count - mean) > _OUTLIER_STDS * max(variance, 0.0) ** 0.5:
                 yield (
-                    f"warning: {party}: {one.name!r} has a mean of {total / count:.4g}, and {mean:.4g} in "
-                    "all other tables: is it in another unit?"
+                    f"warning: {party}: {feature.name!r} has a mean of {total / count:.4g}, and {mean:.4g} "
+                    "in all other tables: is it in another unit?"
                 )
 
     def alone(self) -> tuple[LocalData, Preprocessor]:
-        """See :func:`together`, where all tables are at hand."""
+        """Fit and apply the preprocessing on this site's tables alone, without communication."""
         return together(self, lambda own: [own], lambda sums: sums)
 
 
 def together(tables: Unprepared, tell: Tell, sum_up: SumUp) -> tuple[LocalData, Preprocessor]:
-    """The samples of this site, and the recipe that all sites come to, each by itself, from what all tell.
-    Raises DataError where their columns do not go together. Every site must call it.
+    """Fit one preprocessing across all sites, and apply it to this site's tables.
+
+    Every site must call this. Each derives the same preprocessing from the shared summaries and sums.
+
+    Args:
+        tables: This site's raw tables.
+        tell: Gathers one JSON dictionary from every site.
+        sum_up: Sums an array over all sites.
+
+    Returns:
+        This site's samples, and the fitted preprocessing.
+
+    Raises:
+        DataError: If the sites' columns are incompatible, or no usable feature remains.
     """
-    told, unlike = _all_told(tables, tell)
-    if words := [plain(one.name) for one in told if one.as_words]:
-        tables = tables.with_words(words)
-        told, unlike = _all_told(tables, tell)
-    recipe = _agreed(told, tables, sum_up)
-    recipe = replace(recipe, remarks=(*recipe.remarks, *unlike))
+    summaries, warnings = _gather_summaries(tables, tell)
+    if text_columns := [plain(one.name) for one in summaries if one.as_words]:
+        tables = tables.with_words(text_columns)
+        summaries, warnings = _gather_summaries(tables, tell)
+    recipe = _fit(summaries, tables, sum_up)
+    recipe = replace(recipe, remarks=(*recipe.remarks, *warnings))
     return tables.prepared(recipe), recipe
 
 
-def _giveaways(party: str, train: Source, recipe: Preprocessor) -> Iterable[str]:
-    """Columns that tell the target by themselves, as those do that are filled in after the outcome."""
+def _leakage_warnings(party: str, train: Source, recipe: Preprocessor) -> Iterable[str]:
+    """Yield a warning about target leakage for columns that determine a target on their own."""
     x, targets = train.rows(np.arange(len(train)))
     for target, y in zip(recipe.targets, targets.reshape(len(x), -1).T, strict=True):
         if recipe.task == "regression":
             with np.errstate(invalid="ignore"):
-                tells = np.abs(np.corrcoef(x, y, rowvar=False)[-1, :-1]) > _SURE
-        elif len(target.words) != 2 or min((y == 0).sum(), (y == 1).sum()) < _MANY:
+                leaks = np.abs(np.corrcoef(x, y, rowvar=False)[-1, :-1]) > _LEAKAGE_CORRELATION
+        elif len(target.words) != 2 or min((y == 0).sum(), (y == 1).sum()) < _LEAKAGE_MIN_ROWS:
             continue
         else:
             no, yes = x[y == 0], x[y == 1]
-            tells = (no.max(0) < yes.min(0)) | (yes.max(0) < no.min(0))
-        if names := [repr(name) for name, one in zip(recipe.columns, tells, strict=True) if one]:
+            leaks = (no.max(0) < yes.min(0)) | (yes.max(0) < no.min(0))
+        if names := [repr(name) for name, one in zip(recipe.columns, leaks, strict=True) if one]:
             yield (
-                f"warning: {party}: {few(names)} alone tells {target.name!r}: if it is filled in after the "
-                "outcome, leave it out by data.features"
+                f"warning: {party}: {few(names)} alone predicts {target.name!r}: if it is recorded after the "
+                "outcome, exclude it with data.features"
             )
 
 
-def _all_told(tables: Unprepared, tell: Tell) -> tuple[list[ColumnSummary], list[str]]:
-    """Of each target and each feature what all tables together say; and warnings."""
+def _gather_summaries(tables: Unprepared, tell: Tell) -> tuple[list[ColumnSummary], list[str]]:
+    """Gather all sites' column summaries, and return them merged per column (targets first) with warnings."""
     own = {party: [asdict(one) for one in of] for party, of in tables.describe().items()}
     sites = [*tell(own)]
-    parties = [(place, party) for place, site in enumerate(sites) for party in site]
+    parties = [(site_index, party) for site_index, site in enumerate(sites) for party in site]
     if not parties:
         raise DataError("no site has a table to learn from")
     columns: dict[str, dict[tuple[int, str], ColumnSummary]] = {}
-    for place, party in parties:
-        for number, tree in enumerate(sites[place][party]):
+    for site_index, party in parties:
+        for number, tree in enumerate(sites[site_index][party]):
             one = ColumnSummary.loads(tree)
             key = f"target {number}" if one.target else f"column {plain(one.name)}"
-            columns.setdefault(key, {})[place, party] = one
-    told = [
+            columns.setdefault(key, {})[site_index, party] = one
+    summaries = [
         replace(
-            reduce(ColumnSummary.joined, by.values()),
-            missing=tuple(name for at, name in parties if (at, name) not in by),
+            reduce(ColumnSummary.joined, by_table.values()),
+            missing=tuple(name for at, name in parties if (at, name) not in by_table),
         )
-        for by in columns.values()
+        for by_table in columns.values()
     ]
-    unlike = [line for by in columns.values() if len(by) == len(parties) for line in _unlike([*by.values()])]
-    return sorted(told, key=lambda one: not one.target), unlike
+    warnings = [
+        line
+        for by_table in columns.values()
+        if len(by_table) == len(parties)
+        for line in _category_warnings([*by_table.values()])
+    ]
+    return sorted(summaries, key=lambda one: not one.target), warnings
 
 
-def _unlike(tables: Sequence[ColumnSummary]) -> Iterable[str]:
-    """Words of one table that another lacks, where that has some of its own: two names for one thing,
-    perhaps.
-    """
-    meant = meaning([word for one in tables for word in one.words])
-    used = [{meant(word) for word in one.words} for one in tables]
-    own = {word for one in used for word in one if not all(word in other for other in used)}
+def _category_warnings(tables: Sequence[ColumnSummary]) -> Iterable[str]:
+    """Yield a warning if two tables each have categories that the other lacks, which may be synonyms."""
+    normalise = meaning([word for one in tables for word in one.words])
+    used = [{normalise(word) for word in one.words} for one in tables]
+    unshared = {word for one in used for word in one if not all(word in other for other in used)}
     if any(one - other and other - one for one in used for other in used):
         yield (
-            f"warning: {tables[0].name!r}: {few(sorted(own))} stand in some tables only: write alike what "
-            "means the same"
+            f"warning: {tables[0].name!r}: {few(sorted(unshared))} occur in some tables only: "
+            "use one spelling for each category at every site"
         )
 
 
-def _agreed(told: Sequence[ColumnSummary], tables: Unprepared, sum_up: SumUp) -> Preprocessor:
-    targets, features = ([one for one in told if one.target is which] for which in (True, False))
+def _fit(summaries: Sequence[ColumnSummary], tables: Unprepared, sum_up: SumUp) -> Preprocessor:
+    """Select the usable columns, and fit their means and standard deviations with two sums over all sites."""
+    targets, features = ([one for one in summaries if one.target is which] for which in (True, False))
     remarks = []
 
-    def without(left_out: Iterable[str], why: str) -> None:
+    def note_dropped(left_out: Iterable[str], why: str) -> None:
         names = sorted(map(repr, left_out))
         remarks.extend([f"{few(names)}: {why}, and left out"] * bool(names))
 
     for missing in dict.fromkeys(one.missing for one in features if one.missing):
-        without((one.name for one in features if one.missing == missing), f"not in {few(missing)}")
-    there = [one for one in features if not one.missing and one.kinds]
-    without((one.name for one in features if not one.missing and not one.kinds), "empty in every row")
-    kept = [one for one in there if one.kinds != ("text",) or one.words]
-    without((one.name for one in there if one not in kept), "no text that enough rows share")
+        note_dropped((one.name for one in features if one.missing == missing), f"not in {few(missing)}")
+    present = [one for one in features if not one.missing and one.kinds]
+    note_dropped((one.name for one in features if not one.missing and not one.kinds), "empty in every row")
+    kept = [one for one in present if one.kinds != ("text",) or one.words]
+    note_dropped((one.name for one in present if one not in kept), "no text that enough rows share")
     target, *more = (_target(one, tables.task, alone=len(targets) == 1) for one in targets)
     recipe = Preprocessor(tuple(map(_feature, kept)), target, tables.task, more=tuple(more))
     counts, sums = sum_up(tables.sums(recipe, centred=False)).T
     counts = np.maximum(np.rint(counts), 1)
-    recipe = _with(
+    recipe = _with_statistics(
         recipe, [{"count": int(n), "mean": float(s / n)} for n, s in zip(counts, sums, strict=True)]
     )
-    deviations = np.sqrt(sum_up(tables.sums(recipe, centred=True))[:, 1] / counts)
-    recipe = _with(recipe, [{"deviation": float(one) if one > 0 else 1.0} for one in deviations])
+    stds = np.sqrt(sum_up(tables.sums(recipe, centred=True))[:, 1] / counts)
+    recipe = _with_statistics(recipe, [{"deviation": float(one) if one > 0 else 1.0} for one in stds])
     constant = {
         one.name
-        for one, column, deviation in zip(recipe.features, kept, deviations, strict=False)
-        if not one.gaps and (len(one.words) + column.others < 2 if one.words else not deviation > 0)
+        for one, column, std in zip(recipe.features, kept, stds, strict=False)
+        if not one.gaps and (len(one.words) + column.others < 2 if one.words else not std > 0)
     }
-    without(constant, "the same in every row")
+    note_dropped(constant, "the same in every row")
     used = tuple(one for one in recipe.features if one.name not in constant)
     if not used:
         raise DataError(f"no column is left to learn from ({'; '.join(remarks)})")
@@ -282,31 +307,33 @@ def _agreed(told: Sequence[ColumnSummary], tables: Unprepared, sum_up: SumUp) ->
     return replace(recipe, features=used, remarks=tuple(remarks))
 
 
-def _feature(told: ColumnSummary) -> Feature:
-    return Feature(told.name, told.kinds[0], gaps=told.gaps, words=order_of(told.words), order=told.order)
+def _feature(summary: ColumnSummary) -> Feature:
+    return Feature(
+        summary.name, summary.kinds[0], gaps=summary.gaps, words=order_of(summary.words), order=summary.order
+    )
 
 
-def _target(told: ColumnSummary, task: Task, *, alone: bool) -> Feature:
+def _target(summary: ColumnSummary, task: Task, *, alone: bool) -> Feature:
     if task == "classification":
-        words = order_of(told.words)
+        words = order_of(summary.words)
         if len(words) < 2:
-            raise DataError(f"target {told.name!r} has the same value in every row: {few(words)}")
+            raise DataError(f"target {summary.name!r} has the same value in every row: {few(words)}")
         if len(words) > 2 and not alone:
             raise DataError(
-                f"target {told.name!r} has {len(words)} classes ({few(words)}): with others it needs two"
+                f"target {summary.name!r} has {len(words)} classes ({few(words)}): with others it needs two"
             )
-        return Feature(told.name, "text", words=words)
-    if told.kinds != ("number",):
+        return Feature(summary.name, "text", words=words)
+    if summary.kinds != ("number",):
         several = "" if alone else "; of several targets all are numbers, or all yes and no"
-        raise DataError(f"target {told.name!r} holds no numbers, and data.task is regression{several}")
-    return Feature(told.name, "number")
+        raise DataError(f"target {summary.name!r} holds no numbers, and data.task is regression{several}")
+    return Feature(summary.name, "number")
 
 
-def _with(recipe: Preprocessor, found: Sequence[Mapping[str, Any]]) -> Preprocessor:
-    """The same with more known of each feature that is scaled, and of the targets."""
+def _with_statistics(recipe: Preprocessor, updates: Sequence[Mapping[str, Any]]) -> Preprocessor:
+    """Return ``recipe`` with ``updates``, one per feature and target, applied to its numeric columns."""
     described = [
-        one if one.kind == "text" else replace(one, **known)
-        for one, known in zip((*recipe.features, *recipe.targets), found, strict=True)
+        one if one.kind == "text" else replace(one, **values)
+        for one, values in zip((*recipe.features, *recipe.targets), updates, strict=True)
     ]
     target, *more = described[len(recipe.features) :]
     return replace(recipe, features=tuple(described[: len(recipe.features)]), target=target, more=tuple(more))

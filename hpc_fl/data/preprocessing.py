@@ -1,4 +1,4 @@
-"""How features are made of the columns of tables: the same at every site, for they have found it together."""
+"""The preprocessing that turns table columns into model inputs, identically at every site."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from hpc_fl.data.tables.names import plain
 from hpc_fl.data.tables.raw import Kind, Known, Order, RawColumn, RawTable
 from hpc_fl.errors import DataError, few
 
-_FAR: Final = 5.0
-"""Deviations from the mean, from which on the middle of a new table is odd."""
+_OUTLIER_STDS: Final = 5.0
+"""The distance from the training mean, in standard deviations, at which a new median is suspicious."""
 Task = Literal["classification", "regression"]
 _YES: Final = frozenset(
     ["yes", "ja", "oui", "si", "sí", "vero", "verdadero", "wahr", "vrai", "true", "y", "j", "o", "s", "1"]
@@ -24,20 +24,22 @@ _NO: Final = frozenset(["no", "nein", "non", "nee", "falso", "falsch", "faux", "
 
 
 def answers(words: Iterable[str]) -> bool:
-    """Whether these are yes and no, in any languages; written out, also among other words, as unknown. Two
-    different letters for yes are none, but for English and German.
+    """Return whether the categories are yes/no answers, in any of the supported languages.
+
+    Spelled-out answers may occur with other categories, such as "unknown". Two different letters for yes do
+    not count, except "y" and "j".
     """
-    said = {plain(word) for word in words}
-    letters = {word for word in said & _YES if len(word) == 1 and word.isalpha()}
-    if said <= _YES | _NO:
-        both = said & _YES and said & _NO and said != {"0", "1"}
+    normalised = {plain(word) for word in words}
+    letters = {word for word in normalised & _YES if len(word) == 1 and word.isalpha()}
+    if normalised <= _YES | _NO:
+        both = normalised & _YES and normalised & _NO and normalised != {"0", "1"}
         return bool(both) and (len(letters) < 2 or letters == {"y", "j"})
-    written = {word for word in said if len(word) > 1}
-    return bool(written & _YES and written & _NO) and not any(len(word) == 1 for word in said)
+    written = {word for word in normalised if len(word) > 1}
+    return bool(written & _YES and written & _NO) and not any(len(word) == 1 for word in normalised)
 
 
 def meaning(words: Iterable[str]) -> Callable[[str], str]:
-    """By what such words are compared: yes and no mean the same in all languages."""
+    """Return the function that normalises these categories for comparison, translating yes/no answers."""
     return _answer if answers(words) else plain
 
 
@@ -47,10 +49,18 @@ def _answer(word: str) -> str:
 
 @dataclass(frozen=True)
 class Feature:
-    """A column: numbers and dates are scaled by ``mean`` and ``deviation``, gaps filled by the mean, and
-    marked by a column of their own where there are ``gaps``; of text each of the ``words`` has a column.
-    Other words and gaps are 0 in all of them. ``count``: values at all sites; ``order``: of its dates, where
-    all have written them alike. ``bounds``: the declared range, to which values are clipped.
+    """The encoding of one column: standardisation for numbers and dates, or one-hot encoding for text.
+
+    Attributes:
+        name: The column's name.
+        kind: Whether it holds numbers, dates or text.
+        mean: The value that is subtracted, and that replaces missing values.
+        deviation: The divisor: the standard deviation, or half of the declared range.
+        gaps: Whether to add an indicator column for missing values.
+        words: The categories. Other and missing values are encoded as all zeros.
+        count: The number of training values at all sites.
+        order: The order of its dates, if all sites write them alike.
+        bounds: The declared range, to which values are clipped.
     """
 
     name: str
@@ -65,43 +75,51 @@ class Feature:
 
     @property
     def known(self) -> Known:
-        """As which a new table is to be read."""
+        """The type and date order with which to read this column from a new table."""
         return Known(self.kind, self.order)
 
     @property
     def columns(self) -> list[str]:
-        """The names of what it becomes."""
+        """The names of the model inputs that this column is encoded as."""
         if self.kind == "text":
             return [f"{self.name} is {word}" for word in self.words]
         return [self.name, *([f"{self.name} is missing"] if self.gaps else [])]
 
     def of(self, raw: RawColumn) -> Array:
-        """(n, columns) float32."""
+        """Encode a raw column as a float32 array of shape ``(n, len(self.columns))``."""
         if self.kind == "text":
             return np.asarray(self.codes(raw)[:, None] == np.arange(len(self.words)), np.float32)
         if raw.kind != self.kind and not raw.gaps.all():
             raise DataError(
                 f"column {self.name!r} holds a {raw.kind}, where the model learned from a {self.kind}"
             )
-        gaps = raw.gaps
+        missing = raw.gaps
         values = raw.values if self.bounds is None else raw.values.clip(*self.bounds)
-        scaled = np.where(gaps, 0.0, (values - self.mean) / self.deviation)
-        return np.stack([scaled, gaps][: len(self.columns)], 1).astype(np.float32)
+        scaled = np.where(missing, 0.0, (values - self.mean) / self.deviation)
+        return np.stack([scaled, missing][: len(self.columns)], 1).astype(np.float32)
 
     def codes(self, raw: RawColumn) -> Array:
-        """Of each cell the number of its word; -1 for others."""
-        raw, meant = raw.as_text(), meaning(self.words)
-        known = {meant(word): place for place, word in enumerate(self.words)}
-        places = np.array([*(known.get(meant(word), -1) for word in raw.words), -1])
-        found: Array = places[raw.values.astype(np.int64)]
+        """Return each cell's index in ``words``, or -1 for an unknown or missing value."""
+        raw, normalise = raw.as_text(), meaning(self.words)
+        known = {normalise(word): index for index, word in enumerate(self.words)}
+        indices = np.array([*(known.get(normalise(word), -1) for word in raw.words), -1])
+        found: Array = indices[raw.values.astype(np.int64)]
         return found
 
 
 @dataclass(frozen=True)
 class Preprocessor:
-    """``target``: its words are the classes, in their order; of a regression it is scaled. ``more`` targets:
-    a sample has or has not each of them, or a number. ``remarks``: what was left out, and why.
-    ``declared``: it comes from public ranges and categories, and holds nothing computed from the data.
+    """The fitted or declared encoding of a table's features and targets.
+
+    Attributes:
+        features: The encoding of each feature column.
+        target: The first target. Its categories are the classes in order, or it is standardised in a
+            regression.
+        task: Whether the targets are classes or numbers.
+        remarks: Notes on dropped columns and on the classes.
+        more: Any further targets, which are all binary or all numeric.
+        declared: Whether it comes from public ranges and categories, and holds nothing computed from the
+            data.
     """
 
     features: tuple[Feature, ...]
@@ -113,64 +131,73 @@ class Preprocessor:
 
     @property
     def targets(self) -> tuple[Feature, ...]:
-        """All of them."""
+        """The encodings of all targets."""
         return self.target, *self.more
 
     @property
     def classes(self) -> int | None:
-        """How many there are, of which a sample is in one; None for numbers, and for several targets."""
+        """The number of classes, or None for a regression or several targets."""
         return len(self.target.words) if self.task == "classification" and not self.more else None
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names of what a model gets."""
+        """The names of the model's inputs, in order."""
         return tuple(name for feature in self.features for name in feature.columns)
 
     def x(self, table: RawTable) -> Array:
-        """The features of a table (n, columns), whatever the order of its columns. Raises DataError for one
-        that it lacks.
-        """
-        there = {plain(column.name): column for column in table.features}
-        self._require(there)
-        return np.concatenate([one.of(there[plain(one.name)]) for one in self.features], 1)
+        """Encode a table's features as a float32 array (n, inputs), matching columns by name.
 
-    def _require(self, there: Mapping[str, RawColumn]) -> None:
-        if missing := [one.name for one in self.features if plain(one.name) not in there]:
-            names = few([column.name for column in there.values()])
+        Raises:
+            DataError: If a column is missing or has another type.
+        """
+        by_name = {plain(column.name): column for column in table.features}
+        self._require_columns(by_name)
+        return np.concatenate([one.of(by_name[plain(one.name)]) for one in self.features], 1)
+
+    def _require_columns(self, by_name: Mapping[str, RawColumn]) -> None:
+        if missing := [one.name for one in self.features if plain(one.name) not in by_name]:
+            names = few([column.name for column in by_name.values()])
             raise DataError(f"no column {missing[0]!r}, or it is empty; there are {names}")
 
     def strange(self, table: RawTable) -> Iterator[str]:
-        """What in a new table the model has not learned from."""
-        there = {plain(column.name): column for column in table.features}
-        self._require(there)
-        for one in self.features:
-            column = there[plain(one.name)]
+        """Yield warnings about a new table: empty columns, unknown categories and outlying medians."""
+        by_name = {plain(column.name): column for column in table.features}
+        self._require_columns(by_name)
+        for feature in self.features:
+            column = by_name[plain(feature.name)]
             filled = ~column.gaps
             if not filled.any():
-                yield f"warning: {one.name!r} is empty in every row, and counts as unknown"
-            elif one.kind == "text":
-                odd = filled & (one.codes(column) < 0)
+                yield f"warning: {feature.name!r} is empty in every row, and counts as unknown"
+            elif feature.kind == "text":
+                unknown = filled & (feature.codes(column) < 0)
                 words = column.as_text().words
-                said = dict.fromkeys(words[int(place)] for place in column.as_text().values[odd])
-                if odd.any():
-                    which = f"words that the model does not know: {few([*said])}"
-                    yield f"warning: {one.name!r}: {odd.sum()} rows have {which}"
+                unknown_words = dict.fromkeys(words[int(code)] for code in column.as_text().values[unknown])
+                if unknown.any():
+                    which = f"categories that the model does not know: {few([*unknown_words])}"
+                    yield f"warning: {feature.name!r}: {unknown.sum()} rows have {which}"
             else:
-                middle = float(np.median(column.values[filled]))
-                if abs(middle - one.mean) > _FAR * one.deviation:
+                median = float(np.median(column.values[filled]))
+                if abs(median - feature.mean) > _OUTLIER_STDS * feature.deviation:
                     yield (
-                        f"warning: {one.name!r}: the middle value is {middle:.4g}, and the model learned "
-                        f"from {one.mean:.4g} on average: is it in another unit?"
+                        f"warning: {feature.name!r}: the median is {median:.4g}, and the model learned "
+                        f"from {feature.mean:.4g} on average: is it in another unit?"
                     )
 
     def y(self, *raw: RawColumn) -> Array:
-        """The classes (n,) int64, or the scaled target (n,) float32; of several targets (n, k). Of rows
-        without gaps.
+        """Encode target columns that have no missing values.
+
+        Returns:
+            int64 classes or standardised float32 values, of shape (n,), or (n, k) for k targets.
+
+        Raises:
+            DataError: If a value is not one of the classes.
         """
-        found = [self._of(target, column) for target, column in zip(self.targets, raw, strict=True)]
+        found = [
+            self._encode_target(target, column) for target, column in zip(self.targets, raw, strict=True)
+        ]
         return np.stack(found, 1) if self.more else found[0]
 
-    def _of(self, target: Feature, raw: RawColumn) -> Array:
+    def _encode_target(self, target: Feature, raw: RawColumn) -> Array:
         if self.task == "regression":
             return target.of(raw)[:, 0]
         codes: Array = target.codes(raw).astype(np.int64)
@@ -180,37 +207,44 @@ class Preprocessor:
         return codes
 
     def dumps(self) -> str:
-        """As JSON."""
+        """Serialise the preprocessing as JSON."""
         return json.dumps(asdict(self), indent=2)
 
     @classmethod
     def loads(cls, text: str) -> Self:
-        """The inverse of :meth:`dumps`."""
+        """Rebuild a preprocessing from the JSON that :meth:`dumps` wrote."""
         tree: dict[str, Any] = json.loads(text)
-        features, target = tuple(map(_feature, tree["features"])), _feature(tree["target"])
-        more = tuple(map(_feature, tree.get("more", ())))
+        features, target = (
+            tuple(map(_feature_from_json, tree["features"])),
+            _feature_from_json(tree["target"]),
+        )
+        more = tuple(map(_feature_from_json, tree.get("more", ())))
         return cls(features, target, tree["task"], tuple(tree["remarks"]), more, tree.get("declared", False))
 
 
-def _feature(tree: dict[str, Any]) -> Feature:
+def _feature_from_json(tree: dict[str, Any]) -> Feature:
     bounds = tree.get("bounds")
     return Feature(**tree | {"words": tuple(tree["words"]), "bounds": bounds and tuple(bounds)})
 
 
 def order_of(words: Sequence[str]) -> tuple[str, ...]:
-    """Numbers by their size, text by the alphabet, but no before yes: the same at every site. Of yes and no
-    in several languages one word each.
+    """Deduplicate and sort categories, identically at every site.
+
+    Numbers come first by value, then "no" before "yes", then other text alphabetically. Yes/no answers in
+    several languages are merged.
     """
-    meant, said = meaning(words), dict[str, list[str]]()
+    normalise, spellings = meaning(words), dict[str, list[str]]()
     for word in words:
-        said.setdefault(meant(word), []).append(word)
-    answered = meant is _answer
+        spellings.setdefault(normalise(word), []).append(word)
+    answered = normalise is _answer
 
     def key(word: str) -> tuple[int, float, str]:
         try:
             return 0, float(word), ""
         except ValueError:
-            place = {"no": 0.0, "yes": 1.0}.get(meant(word), 2.0) if answered else 2.0
-            return 1, place, word.casefold()
+            position = {"no": 0.0, "yes": 1.0}.get(normalise(word), 2.0) if answered else 2.0
+            return 1, position, word.casefold()
 
-    return tuple(sorted((several[0] if len(several) == 1 else one for one, several in said.items()), key=key))
+    return tuple(
+        sorted((several[0] if len(several) == 1 else one for one, several in spellings.items()), key=key)
+    )

@@ -1,4 +1,4 @@
-"""How a data set's samples were made, as far as differential privacy depends on it."""
+"""The provenance of a data set: the data-dependent steps on which its differential privacy depends."""
 
 from __future__ import annotations
 

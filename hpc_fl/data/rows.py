@@ -1,4 +1,4 @@
-"""Which rows of a source each party holds, made when asked: a million parties need no million objects."""
+"""Lazy sequences of each party's row indices, so that a million parties do not need a million arrays."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from hpc_fl.data.source import Int64Array
 
 
 class Rows(Sequence[Int64Array], ABC):
-    """For each party the samples that it holds, int64, ascending. ``sizes`` (parties,): how many."""
+    """A sequence of each party's ascending int64 sample indices. ``sizes`` holds their lengths."""
 
     sizes: Int64Array
 
@@ -26,12 +26,12 @@ class Rows(Sequence[Int64Array], ABC):
     def __getitem__(self, party: int | slice) -> Int64Array | Sequence[Int64Array]:
         chosen = range(len(self))[party]
         if isinstance(chosen, int):
-            return np.sort(self._drawn(chosen)).astype(np.int64, copy=False)
+            return np.sort(self._unsorted(chosen)).astype(np.int64, copy=False)
         return [self[one] for one in chosen]
 
     @abstractmethod
-    def _drawn(self, party: int) -> Int64Array:
-        """The same in any order."""
+    def _unsorted(self, party: int) -> Int64Array:
+        """Return one party's sample indices, in any order."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,22 +44,22 @@ class Dealt(Rows):
 
     @classmethod
     def of(cls, order: Int64Array, sizes: Int64Array) -> Self:
-        """One party's after the other's."""
+        """Give the parties consecutive slices of ``order`` with the lengths ``sizes``."""
         return cls(order, np.cumsum(sizes) - sizes, sizes)
 
-    def _drawn(self, party: int) -> Int64Array:
+    def _unsorted(self, party: int) -> Int64Array:
         start = self.starts[party]
         return self.order[start : start + self.sizes[party]]
 
 
 @dataclass(frozen=True, eq=False)
 class Sampled(Rows):
-    """Each party draws of ``samples``, with replacement: a function of ``key`` and the party's id."""
+    """Rows drawn with replacement from ``range(samples)``, determined by ``key`` and the party's id."""
 
     key: int
     samples: int
     sizes: Int64Array
 
-    def _drawn(self, party: int) -> Int64Array:
+    def _unsorted(self, party: int) -> Int64Array:
         [drawn] = rng.below(self.samples, self.key, np.array([party]), int(self.sizes[party]))
         return np.asarray(drawn, np.int64)

@@ -1,7 +1,7 @@
-"""Where samples come from: the Source protocol, sources over arrays, and a data set as a pair of sources.
+"""The :class:`Source` protocol for reading samples, sources over arrays, and the :class:`Dataset`.
 
-A rank knows the labels and groups of every sample, which is what a partition needs, and asks for the rows of
-just the parties that it hosts. Nothing in this package keeps more than that.
+A rank knows the labels and groups of all samples, which a partition needs, but reads only the rows of the
+parties that it hosts.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,11 +20,12 @@ Float32Array = npt.NDArray[np.float32]
 
 
 class Source(Protocol):
-    """n samples that can be read row by row.
+    """A collection of n samples with random access by row index.
 
-    `shape`: that of one sample's x. `labels`: the class of each sample, (n,); None where y is not one label
-    a sample. `groups`: the natural owner (writer, hospital, ...) of each sample, (n,); None where there is
-    none.
+    Attributes:
+        shape: The shape of one sample's input.
+        labels: Each sample's class (n,), or None if the targets are not one label per sample.
+        groups: Each sample's natural owner (n,), such as a writer or a hospital, or None.
     """
 
     def __len__(self) -> int: ...
@@ -39,21 +40,35 @@ class Source(Protocol):
     def groups(self) -> Int64Array | None: ...
 
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
-        """Copies of just these rows, in the order asked for, both C-contiguous: x (len(indices), *shape),
-        float32 or int64; y int64 (labels, tokens) or float32 (targets). An index outside 0..n-1 raises
-        DataError.
+        """Return C-contiguous copies of the requested rows, in the requested order.
+
+        Args:
+            indices: The row indices, from 0 to n - 1.
+
+        Returns:
+            The inputs ``(len(indices), *shape)`` as float32 or int64, and the targets as int64 (labels or
+            tokens) or float32.
+
+        Raises:
+            DataError: If an index is out of range.
         """
         ...
 
 
 class ArraySource:
-    """A source over two arrays, memory maps included: only the rows asked for are read.
+    """A :class:`Source` over two arrays or memory maps, of which only the requested rows are read.
 
-    x: shape (n, ...), floating (served as float32) or integer of at least 16 bits (tokens, served as int64);
-    any dtype where `transform` is given, which turns the picked rows, in their stored dtype, into float32 or
-    int64. y: shape (n, ...), integer or bool (served as int64) or floating (served as float32). Floating y of
-    shape (n,) is served as (n, 1), the shape of the output of a model with one output. groups: integers of
-    shape (n,). Raises DataError where the arrays do not fit together or a label is negative.
+    Args:
+        x: The inputs (n, ...). Floats are served as float32, and integers of at least 16 bits (tokens) as
+            int64.
+        y: The targets (n, ...). Integers and booleans are served as int64, and floats as float32. Floats of
+            shape (n,) are served as (n, 1), to match a model with one output.
+        groups: Each sample's owner, as integers (n,).
+        transform: Converts the selected rows of ``x``, which may then have any dtype. Its result is served as
+            float32.
+
+    Raises:
+        DataError: If the shapes or dtypes are invalid, or a label is negative.
     """
 
     def __init__(
@@ -72,8 +87,8 @@ class ArraySource:
             )
         self._x = x
         self._y = y if y.dtype.kind != "f" or y.ndim > 1 else y[:, None]
-        self._x_dtype = np.dtype(np.float32) if transform else _served_x(x.dtype)
-        self._y_dtype = _served_y(y.dtype)
+        self._x_dtype = np.dtype(np.float32) if transform else _input_dtype(x.dtype)
+        self._y_dtype = _target_dtype(y.dtype)
         self._transform = transform
         self.shape: tuple[int, ...] = x.shape[1:]
         self.labels = _labels(self._y) if self._y_dtype == np.int64 and y.ndim == 1 else None
@@ -91,12 +106,12 @@ class ArraySource:
 
 
 class ConcatSource:
-    """Several sources of one sample shape as one, in order.
+    """The concatenation of several sources whose samples have the same shape.
 
     Args:
         parts: The sources.
         apart: Make each source a group, numbered from 0, in place of its samples' own groups.
-        groups: The same, with these group numbers.
+        groups: Make each source a group, with these group numbers.
     """
 
     def __init__(
@@ -108,10 +123,10 @@ class ConcatSource:
         self._parts = tuple(parts)
         self._ends = np.cumsum([len(part) for part in parts])
         self.shape = parts[0].shape
-        self.labels = _joined([part.labels for part in parts])
+        self.labels = _concatenate_or_none([part.labels for part in parts])
         numbers = range(len(parts)) if apart else groups
         if numbers is None:
-            self.groups = _joined([part.groups for part in parts])
+            self.groups = _concatenate_or_none([part.groups for part in parts])
         else:
             self.groups = np.repeat(np.array(numbers, np.int64), [len(part) for part in parts])
 
@@ -133,14 +148,22 @@ class ConcatSource:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """Training samples, held-out samples and the number of classes (None: regression).
+    """A data set with training and test samples. :func:`from_arrays` creates one from arrays.
 
-    Where y holds tokens, `classes` is the size of the vocabulary. notes: what was assumed to read the data, a
-    line each. columns: by party, the places of its features in a flattened sample, where each has its own.
-    party_test: test samples whose groups say to which party they belong, if `test` does not say it.
-    provenance: the data-dependent steps that made the samples.
-    Raises DataError where train and test do not have the same sample shape, where either is empty, or where
-    a label is not below `classes`.
+    Attributes:
+        name: The data set's name.
+        train: The training samples.
+        test: The test samples.
+        classes: The number of classes, or the vocabulary size for tokens. None for regression and multi-label
+            data.
+        notes: What was assumed to read the data, one line each.
+        columns: Each party's feature indices into a flattened sample, if parties own different features.
+        party_test: Test samples whose groups identify their party, if the groups of ``test`` do not.
+        provenance: The data-dependent steps that produced the samples.
+
+    Raises:
+        DataError: If the two parts differ in sample shape, a part is empty, or a label is not below
+            ``classes``.
     """
 
     name: str
@@ -166,7 +189,7 @@ class Dataset:
 
 
 def check_indices(indices: Int64Array, n: int) -> Int64Array:
-    """`indices` as a 1-d int64 array; DataError where one is outside 0..n-1 (numpy wraps negative ones)."""
+    """Return ``indices`` as a 1-d int64 array. Raise DataError if one is negative or not below ``n``."""
     indices = np.asarray(indices, np.int64)
     if indices.ndim != 1:
         raise DataError(f"row indices must be a 1-d array, not of shape {indices.shape}")
@@ -177,7 +200,7 @@ def check_indices(indices: Int64Array, n: int) -> Int64Array:
     return indices
 
 
-def _served_x(dtype: np.dtype[Any]) -> np.dtype[Any]:
+def _input_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
     if dtype.kind == "f":
         return np.dtype(np.float32)
     if dtype.kind in "iu" and dtype.itemsize > 1:
@@ -185,7 +208,7 @@ def _served_x(dtype: np.dtype[Any]) -> np.dtype[Any]:
     raise DataError(f"x is {dtype}: store features or images as float32 (images / 255), tokens as int64")
 
 
-def _served_y(dtype: np.dtype[Any]) -> np.dtype[Any]:
+def _target_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
     if dtype.kind == "f":
         return np.dtype(np.float32)
     if dtype.kind in "iub":
@@ -208,6 +231,6 @@ def _groups(groups: Array, n: int) -> Int64Array:
     return np.array(groups, np.int64)
 
 
-def _joined(arrays: Sequence[Int64Array | None]) -> Int64Array | None:
+def _concatenate_or_none(arrays: Sequence[Int64Array | None]) -> Int64Array | None:
     known = [array for array in arrays if array is not None]
     return np.concatenate(known) if len(known) == len(arrays) else None

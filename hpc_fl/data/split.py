@@ -15,7 +15,7 @@ from hpc_fl.data.source import Array, Int64Array, Source
 from hpc_fl.errors import DataError
 
 SplitRule = Literal["stratified", "position", "content"]
-"""What decides whether a row is held out.
+"""The rule that decides whether a row is held out.
 
 - ``stratified``: all labels of the table, so that both parts have the same class proportions.
 - ``position``: the row's number. Replacing a row moves no row.
@@ -49,7 +49,7 @@ def split_rows(
         source: The table's samples.
         share: The fraction to hold out. It is met only on average with ``content`` or ``grows``.
         rule: See :data:`SplitRule`.
-        grows: Rows may be appended later, and no row may then change sides.
+        grows: Rows may be appended later, and no row may then move between the two parts.
 
     Returns:
         The ascending indices of the training rows and of the held-out rows.

@@ -1,12 +1,12 @@
-"""Data made on the fly, of any size, which a model can learn: for benchmarks, tests and first tries.
+"""Learnable synthetic data of any size, generated on demand, for benchmarks and tests.
 
 Every sample is a function of (seed, part, row): a rank makes only the rows that it hosts, and the data do not
 depend on how many ranks there are. Tasks:
 
 - classification: x = mean of its class + noise; two class means are about 4.2 apart, so noise 1 leaves some
   overlap.
-- tokens: each token has four successors, taken with chances 1/2, 1/4, 1/8 and 1/8 (1.21 nats a token); with
-  probability `noise` the next token is any. y is x moved by one token.
+- tokens: each token has four successors, with probabilities 1/2, 1/4, 1/8 and 1/8 (1.21 nats a token); with
+  probability `noise` the next token is uniformly random. y is x shifted by one token.
 - regression: y = <w, x> + noise, with x of variance 1 in each feature and w of length about 1.
 """
 
@@ -25,13 +25,13 @@ from hpc_fl.errors import DataError
 _SEPARATION: Final = 3.0
 _BRANCHES: Final = np.array([0, 0, 0, 0, 1, 1, 2, 3], np.int64)
 _CHUNK: Final = 1 << 15
-"""Numbers made at a time: their 64-bit words stay in the cache."""
+"""The number of values generated at a time, small enough to stay in the CPU cache."""
 _MODEL, _LABELS, _FEATURES, _NOISE = range(4)
 _TRAIN, _TEST = 1, 2
 
 
 class _Synthetic(ABC):
-    """`samples` rows of a task, made when asked for; see Source."""
+    """Base class of sources that generate the rows of a synthetic task on demand."""
 
     default_noise: ClassVar[float]
     most_noise: ClassVar[float] = inf
@@ -61,14 +61,14 @@ class _Synthetic(ABC):
 
     @abstractmethod
     def _draw_model(self, key: int, classes: int | None) -> None:
-        """Draws what both parts have in common. Raises DataError for `classes` that the task cannot have."""
+        """Draw the ground truth that both splits share. Raise DataError for invalid ``classes``."""
 
     def _labels(self, rows: Int64Array) -> Int64Array | None:
         return None
 
     @abstractmethod
     def _make(self, rows: Int64Array) -> tuple[Array, Array]:
-        """x and y of these rows."""
+        """Generate the inputs and targets of these rows."""
 
 
 class _Classification(_Synthetic):
@@ -151,12 +151,24 @@ def synthetic(
     task: TaskName = "classification",
     noise: float | None = None,
 ) -> Dataset:
-    """`samples` rows to train on and `test_samples` to test on, of the same distribution.
+    """Create a synthetic data set whose rows are generated on demand.
 
-    x: (n, *shape), float32, or int64 tokens; y: int64 labels (n,), int64 tokens (n, length), or float32 (n,
-    1). classes: number of classes or of tokens; None for a regression. seed: of the data, apart from the
-    run's seed. noise: see the module; None: 1 for classification, 0 for tokens, 0.1 for regression. Raises
-    DataError naming the argument that cannot be used.
+    Args:
+        samples: The number of training samples.
+        shape: The shape of one input. For tokens, ``[length]``.
+        classes: The number of classes, or the vocabulary size. None for regression.
+        test_samples: The number of test samples, from the same distribution.
+        seed: The seed of the data.
+        task: "classification" (Gaussian clusters), "tokens" (a Markov chain) or "regression" (linear).
+        noise: The standard deviation of the noise or, for tokens, the probability of a random token. By
+            default 1 for classification, 0 for tokens and 0.1 for regression.
+
+    Returns:
+        A data set with float32 inputs or int64 tokens. Its targets are int64 labels (n,), int64 tokens (n,
+        length) or float32 values (n, 1).
+
+    Raises:
+        DataError: If an argument is invalid.
     """
     shape = tuple(shape)
     if task not in TASKS:

@@ -1,7 +1,7 @@
-"""Texts from which a language model learns: samples of tokens, and the same moved by one.
+"""Text data for language modelling: windows of tokens, whose targets are the next tokens.
 
-A document is a file, or a topic of Python's documentation. All are encoded once, one after the other, into a
-file in the user's cache folder, which the ranks of a machine map into memory.
+A document is a file, or a topic of Python's documentation. All documents are tokenised once into a file in
+the user's cache folder, which the ranks of a machine memory-map.
 """
 
 import os
@@ -26,15 +26,15 @@ from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.1
 _IGNORED: Final = -100
-"""The label of a position that does not count, as in torch."""
+"""The label of padding positions, which is the default ``ignore_index`` of torch's cross-entropy."""
 
 Documents = Mapping[str, Callable[[], str]]
-"""What reads the text of each, by name."""
+"""A function that reads each document's text, by the document's name."""
 
 
 @dataclass(frozen=True)
 class Tokenizer:
-    """``encode``: text -> tokens below ``classes``; ``vocabulary``: a short name that no other one has."""
+    """A tokenizer: ``encode`` maps text to ids below ``classes``, and ``vocabulary`` is its unique name."""
 
     encode: Callable[[str], npt.ArrayLike]
     classes: int
@@ -43,9 +43,7 @@ class Tokenizer:
 
 @dataclass(frozen=True)
 class Corpus:
-    """``tokens`` of all documents, one after the other; of each document ``sizes``, in tokens, and
-    ``lengths``, in bytes of UTF-8.
-    """
+    """The concatenated ``tokens`` of all documents, with each one's token count and its UTF-8 byte length."""
 
     tokens: Array
     sizes: Int64Array
@@ -53,10 +51,11 @@ class Corpus:
 
 
 class TextSource:
-    """Samples of ``length`` tokens, a new one every ``stride`` tokens of each of these ``documents`` (their
-    places in the corpus, which are the groups); what the last sample of a document lacks does not count.
+    """A source of token windows, with the next tokens as targets. Both are int64 arrays (n, length).
 
-    x, y: int64 (n, length). vocabulary: see :class:`Tokenizer`. tokens, text_bytes: of these documents.
+    A window starts every ``stride`` tokens of each of ``documents``, which are indices into the corpus and
+    serve as groups. A document's last window is padded with ignored labels. The attributes ``tokens`` and
+    ``text_bytes`` are the total size of these documents.
     """
 
     labels: Int64Array | None = None
@@ -79,9 +78,12 @@ class TextSource:
 
     def rows(self, indices: Int64Array) -> tuple[Array, Array]:
         indices = check_indices(indices, len(self))
-        places, ends = self._starts[indices, None] + np.arange(self.shape[0] + 1), self._ends[indices, None]
-        tokens = self._tokens[np.minimum(places, ends - 1)].astype(np.int64)
-        return tokens[:, :-1].copy(), np.where(places[:, 1:] < ends, tokens[:, 1:], _IGNORED)
+        positions, ends = (
+            self._starts[indices, None] + np.arange(self.shape[0] + 1),
+            self._ends[indices, None],
+        )
+        tokens = self._tokens[np.minimum(positions, ends - 1)].astype(np.int64)
+        return tokens[:, :-1].copy(), np.where(positions[:, 1:] < ends, tokens[:, 1:], _IGNORED)
 
 
 def text(
@@ -96,30 +98,41 @@ def text(
     grows: bool = False,
     split: SplitRule = "stratified",
 ) -> Dataset:
-    """The files that match ``train``, or else the topics of Python's documentation, as samples of ``length``
-    tokens, a new one every ``stride`` tokens (None: ``length``; not more); each document is a group.
+    """Load text files as a data set for next-token prediction. Each document is a group.
 
-    Held out are the files that match ``test`` (given with ``train`` only), or whole documents, always the
-    same, with about the share ``holdout`` of the text (None: a tenth). tokenizer: ``bytes``, or the name or
-    folder of a Hugging Face tokenizer. site: the name of the data set. grows: documents may be added later,
-    and none changes sides. split: any rule but "stratified" chooses the held-out files by their names alone,
-    not by their lengths. Notes say what was assumed. Raises DataError, naming the file or the key, for what
-    cannot be used.
+    Args:
+        train: A glob pattern of files. None uses the topics of Python's documentation.
+        test: A pattern of test files, only with ``train``. Without it, whole documents are held out, the same
+            ones in every run.
+        tokenizer: ``bytes``, or the name or folder of a Hugging Face tokenizer.
+        holdout: The approximate fraction of the text to hold out. By default a tenth.
+        length: The number of tokens per sample.
+        stride: The number of tokens between the starts of training samples. By default, and at most,
+            ``length``.
+        site: The data set's name.
+        grows: Documents may be added later, and none may then move between training and test data.
+        split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.
+
+    Returns:
+        The data set, with notes on what was assumed to read the files.
+
+    Raises:
+        DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
     """
     own, shared, notes = _documents(train, test)
-    names, known = [*own, *shared], _tokenizer(tokenizer)
-    corpus = _encoded({**own, **shared}, known)
+    names, encoder = [*own, *shared], _tokenizer(tokenizer)
+    corpus = _encoded({**own, **shared}, encoder)
     held_out = np.arange(len(names)) >= len(own)
     by_length = not shared and not grows and (train is None or split == "stratified")
     if not shared:
         share = _HOLDOUT if holdout is None else holdout
         held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
-    learned, judged = (
-        TextSource(corpus, np.flatnonzero(which), length, step, known.vocabulary)
+    train_source, test_source = (
+        TextSource(corpus, np.flatnonzero(which), length, step, encoder.vocabulary)
         for which, step in ((~held_out, stride or length), (held_out, length))
     )
-    if not len(learned) or not len(judged):
-        lacking = "test on" if len(learned) else "learn from"
+    if not len(train_source) or not len(test_source):
+        lacking = "test on" if len(train_source) else "learn from"
         raise DataError(
             f"{few(names, 4)}: no document with text is left to {lacking}, as each is held out whole or "
             "not at all; give more files, or others in data.test"
@@ -130,7 +143,7 @@ def text(
         notes.append(f"{short} of {len(names)} documents are shorter than data.length, {length} tokens")
     provenance = PUBLIC if train is None else _provenance(by_length, overlap=(stride or length) < length)
     named = tuple(f"{site or 'text'}: {note}" for note in notes)
-    return Dataset(site or "text", learned, judged, known.classes, named, provenance=provenance)
+    return Dataset(site or "text", train_source, test_source, encoder.classes, named, provenance=provenance)
 
 
 def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
@@ -145,7 +158,7 @@ def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
 
 
 def _documents(train: str | None, test: str | None) -> tuple[Documents, Documents, list[str]]:
-    """Those of ``train`` and of ``test``, and what was assumed to read them."""
+    """Return the training documents, the test documents, and notes on their encodings."""
     if train is None:
         from pydoc_data.topics import topics
 
@@ -200,10 +213,10 @@ def _tokenizer(name: str) -> Tokenizer:
             found = tokenizers.Tokenizer.from_file(str(Path(name) / "tokenizer.json"))
         else:
             found = tokenizers.Tokenizer.from_pretrained(name)
-    except Exception as error:  # tokenizers has none of its own
+    except Exception as error:  # tokenizers raises plain Exception
         raise DataError(
-            f"data.tokenizer: {name} cannot be had ({str(error).partition(chr(10))[0]}); expected bytes, or "
-            "the name or the folder of a Hugging Face tokenizer with a tokenizer.json"
+            f"data.tokenizer: {name} cannot be loaded ({str(error).partition(chr(10))[0]}); "
+            "expected bytes, or the name or the folder of a Hugging Face tokenizer with a tokenizer.json"
         ) from error
     found.no_truncation()
     found.no_padding()
@@ -215,35 +228,37 @@ def _tokenizer(name: str) -> Tokenizer:
 
 
 def _encoded(documents: Documents, tokenizer: Tokenizer) -> Corpus:
-    """From the cache folder, by a name made of their content; where it is missing, one rank of a machine
-    makes it while the others wait. Where nothing can be kept, each rank has its own.
+    """Tokenise the documents, or memory-map the result from a cache file named by a hash of their content.
+
+    One rank of a machine writes a missing file while the others wait. If the cache is not writable, each rank
+    uses a temporary file.
     """
     content, lengths = blake2b(tokenizer.vocabulary.encode(), digest_size=16), []
     for read in documents.values():
-        said = read().encode()
-        content.update(blake2b(said).digest())
-        lengths.append(len(said))
+        utf8 = read().encode()
+        content.update(blake2b(utf8).digest())
+        lengths.append(len(utf8))
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / "text"
-    kept = folder / content.hexdigest()
+    cache_file = folder / content.hexdigest()
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / "lock").open("a") as lock, TemporaryDirectory(dir=folder) as new:
             flock(lock, LOCK_EX)
-            if not kept.exists():
+            if not cache_file.exists():
                 with (Path(new) / "tokens").open("wb") as file:
                     _write(file, documents, tokenizer)
-                (Path(new) / "tokens").replace(kept)
-        whole = np.memmap(kept, np.uint8, "r")
+                (Path(new) / "tokens").replace(cache_file)
+        mapped = np.memmap(cache_file, np.uint8, "r")
     except OSError:
         with TemporaryFile() as file:
             _write(file, documents, tokenizer)
-            whole = np.memmap(file, np.uint8, "r")
-    sizes, tokens = np.split(np.asarray(whole), [8 * len(documents)])
+            mapped = np.memmap(file, np.uint8, "r")
+    sizes, tokens = np.split(np.asarray(mapped), [8 * len(documents)])
     return Corpus(tokens.view(_dtype(tokenizer)), sizes.view(np.int64), np.array(lengths))
 
 
 def _write(file: IO[bytes], documents: Documents, tokenizer: Tokenizer) -> None:
-    """How many tokens each document has, int64, and then all tokens."""
+    """Write each document's token count as int64, followed by the tokens of all documents."""
     file.seek(8 * len(documents))
     sizes = []
     for read in documents.values():
@@ -256,5 +271,5 @@ def _write(file: IO[bytes], documents: Documents, tokenizer: Tokenizer) -> None:
 
 
 def _dtype(tokenizer: Tokenizer) -> np.dtype[Any]:
-    """The smallest that holds every token."""
+    """Return the smallest integer dtype that holds every token id."""
     return np.min_scalar_type(tokenizer.classes - 1)

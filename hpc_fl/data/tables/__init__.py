@@ -1,10 +1,16 @@
-"""Tables as people save them: text in any usual form, Excel workbooks, Parquet -> columns of numbers.
+"""Readers for tabular files: delimited text, Excel workbooks and Parquet.
 
-What a person would read out of a table without a second look is read, and what was assumed is said; what can
-mean two things is refused with its line.
+The readers infer unambiguous conventions, such as the delimiter and the decimal mark, and report what they
+assumed. Ambiguous input is rejected with its line number.
 """
 
-from hpc_fl.data.tables.delimited import read_delimited as read_delimited
-from hpc_fl.data.tables.raw import RawTable as RawTable
-from hpc_fl.data.tables.table import Table as Table
-from hpc_fl.data.tables.table import read_parquet as read_parquet
+from hpc_fl.data.tables.delimited import read_delimited
+from hpc_fl.data.tables.raw import RawTable
+from hpc_fl.data.tables.table import Table, read_parquet
+
+__all__ = [
+    "RawTable",
+    "Table",
+    "read_delimited",
+    "read_parquet",
+]

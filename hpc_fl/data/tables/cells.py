@@ -1,11 +1,11 @@
-"""Cells of text as numbers: decimal marks, thousands, yes and no, percentages, units."""
+"""Parsing of text cells as numbers: decimal marks, thousands separators, yes/no, percentages and units."""
 
 import re
 from collections.abc import Sequence
 from typing import Final
 from unicodedata import normalize
 
-_ANSWERS: Final = (
+_BOOLEAN_WORDS: Final = (
     ("false", "true"),
     ("no", "yes"),
     ("nein", "ja"),
@@ -18,17 +18,17 @@ _ANSWERS: Final = (
     ("falso", "vero"),
     ("nee", "ja"),
 )
-"""What stands for 0 and for 1."""
-_LETTERS: Final = (("f", "t"), ("n", "y"), ("n", "j"), ("n", "o"), ("n", "s"))
-"""Short answers, which mean something only where both occur: all patients of a site may be F."""
+"""Pairs of words that are read as 0 and 1."""
+_BOOLEAN_LETTERS: Final = (("f", "t"), ("n", "y"), ("n", "j"), ("n", "o"), ("n", "s"))
+"""One-letter no/yes pairs. They count only if both letters occur, because a column of "F" may mean female."""
 _UNIT: Final = r"(?P<unit>[%€$£]|°?[^\W\d_]+(?:/[^\W\d_]+\d?)?)?"
-_AROUND: Final = " \t\r\n\"'"
+_PADDING: Final = " \t\r\n\"'"
 _MINUS: Final = str.maketrans("\u2212\u2013", "--")
-_FIGURES: Final = re.compile(r"[+-]?([\d.,]*\d[.,]?)([eE][+-]?\d+)?(?![\d.,:/-])")
+_DIGITS: Final = re.compile(r"[+-]?([\d.,]*\d[.,]?)([eE][+-]?\d+)?(?![\d.,:/-])")
 _GROUPED: Final = re.compile(r"[1-9]\d{0,2}([.,])\d{3}(\1\d{3})*")
 
 
-def _pattern(decimal: str) -> re.Pattern[str]:
+def _number_pattern(decimal: str) -> re.Pattern[str]:
     other = "." if decimal == "," else ","
     whole = rf"(?:\d{{1,3}}(?P<group>[ '\u2019{other}])\d{{3}}(?:(?P=group)\d{{3}})*|\d+)"
     fraction = rf"{re.escape(decimal)}\d*"
@@ -36,16 +36,17 @@ def _pattern(decimal: str) -> re.Pattern[str]:
     return re.compile(rf"(?P<number>{number})\s*{_UNIT}")
 
 
-_NUMBERS: Final = {decimal: _pattern(decimal) for decimal in ".,"}
+_NUMBERS: Final = {decimal: _number_pattern(decimal) for decimal in ".,"}
 
 
 def decimal_mark(cell: str) -> tuple[str, bool]:
-    """The sign before the decimals of a number, empty where there is none; and whether it can be nothing
-    else: 2,8 proves its comma, while 1.234 may be a number of thousands.
+    """Return a cell's decimal mark ("" if it has none), and whether that mark is unambiguous.
+
+    In "2,8" the comma must be a decimal mark, but the point in "1.234" may be a thousands separator.
     """
     if "." not in cell and "," not in cell:
         return "", False
-    found = _FIGURES.match(normalize("NFKC", cell).strip(_AROUND).replace(" ", "").replace("'", ""))
+    found = _DIGITS.match(normalize("NFKC", cell).strip(_PADDING).replace(" ", "").replace("'", ""))
     signs = "" if found is None else "".join(sign for sign in found[1] if sign in ".,")
     if found is None or not signs:
         return "", False
@@ -55,24 +56,33 @@ def decimal_mark(cell: str) -> tuple[str, bool]:
 
 
 def numbers(words: Sequence[str], decimal: str) -> tuple[list[float], str]:
-    """The number that each word stands for, NaN where it is none, and a remark on what was assumed."""
-    plain = [normalize("NFKC", word).strip(_AROUND).translate(_MINUS) for word in words]
-    answers = {word.casefold() for word in plain}
-    for pair in (*_ANSWERS, *_LETTERS):
-        if answers <= {*pair, "0", "1"} and answers & {*pair} and (pair in _ANSWERS or answers >= {*pair}):
+    """Parse cells as numbers with the given decimal mark.
+
+    Returns:
+        Each cell's value (NaN if it is not a number), and a remark on how yes/no, percentages or units were
+        read.
+    """
+    cleaned = [normalize("NFKC", word).strip(_PADDING).translate(_MINUS) for word in words]
+    answers = {word.casefold() for word in cleaned}
+    for pair in (*_BOOLEAN_WORDS, *_BOOLEAN_LETTERS):
+        if (
+            answers <= {*pair, "0", "1"}
+            and answers & {*pair}
+            and (pair in _BOOLEAN_WORDS or answers >= {*pair})
+        ):
             value = {pair[0]: 0.0, pair[1]: 1.0, "0": 0.0, "1": 1.0}
-            return [value[word.casefold()] for word in plain], f"{pair[1]} as 1"
-    found = [_NUMBERS[decimal].fullmatch(word) for word in plain]
-    unit = next((match["unit"] for match in found if match), None)
-    share = 100.0 if unit == "%" else 1.0
+            return [value[word.casefold()] for word in cleaned], f"{pair[1]} as 1"
+    matches = [_NUMBERS[decimal].fullmatch(word) for word in cleaned]
+    unit = next((match["unit"] for match in matches if match), None)
+    divisor = 100.0 if unit == "%" else 1.0
     remark = "" if unit is None else "12% as 0.12" if unit == "%" else f"numbers without their {unit}"
     return [
-        float("nan") if match is None or match["unit"] != unit else _value(match, decimal) / share
-        for match in found
+        float("nan") if match is None or match["unit"] != unit else _matched_number(match, decimal) / divisor
+        for match in matches
     ], remark
 
 
-def _value(match: re.Match[str], decimal: str) -> float:
+def _matched_number(match: re.Match[str], decimal: str) -> float:
     group = match["group"]
     text = match["number"] if group is None else match["number"].replace(group, "")
     return float(text.replace(decimal, "."))

@@ -1,4 +1,4 @@
-"""Text with something between its cells, as spreadsheets, R and pandas write it."""
+"""Reader for delimited text (CSV, TSV and similar), as written by spreadsheets, R and pandas."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _BLOCK: Final = 4 << 20
-_PLAIN: Final = re.compile(r"\s*[+-]?[\d.,]*([eE][+-]?\d+)?\s*")
+_NUMERIC_CELL: Final = re.compile(r"\s*[+-]?[\d.,]*([eE][+-]?\d+)?\s*")
 
 
 def read_delimited(path: Path, target: str, features: Sequence[str], decimal: str | None = None) -> Table:
-    """The same as :func:`open_delimited`, as numbers."""
+    """Read a delimited file or workbook as a numeric table. See :func:`open_delimited` for the arguments."""
     columns, remarks = open_delimited(path, target, features, decimal)
     return columns.table(remarks)
 
@@ -39,9 +39,18 @@ def open_delimited(
     as_text: Collection[str] = (),
     blank_rows: bool = False,
 ) -> tuple[Columns, Sequence[str]]:
-    """Columns by the names in the first line that has ``target``, and what was assumed. ``decimal``: the sign
-    before decimals; None: the one that the cells prove. ``as_text``: plain names of columns whose cells stay
-    as they are written. ``blank_rows``: whether rows of empty cells count.
+    """Read the feature and target columns of a delimited file or workbook, without converting text cells.
+
+    Args:
+        path: The file.
+        target: The target column. The first line that contains this name is the header.
+        features: The feature columns. If empty, all other columns.
+        decimal: The decimal mark. None infers it from the cells.
+        as_text: Normalised names of the columns to keep as text.
+        blank_rows: Keep rows in which every cell is empty.
+
+    Returns:
+        The columns, and remarks on what was assumed to read them.
     """
     text = read_text(path, target)
     form = find_form(text, target)
@@ -49,24 +58,24 @@ def open_delimited(
     if not form.sample:
         raise DataError(f"{path} has no rows")
     proven: dict[int, str] = {}
-    mark, remarks = _decimal(path, form, chosen, form.sample, proven, decimal)
-    words = frozenset(place for place in chosen if plain(form.names[place]) in as_text)
-    content = _parse(text, form, chosen, mark or ".", words)
+    mark, remarks = _infer_decimal(path, form, chosen, form.sample, proven, decimal)
+    text_columns = frozenset(place for place in chosen if plain(form.names[place]) in as_text)
+    content = _parse(text, form, chosen, mark or ".", text_columns)
     if not mark and any(map(has_fractions, content.columns)):
-        mark, remarks = _decimal(path, form, chosen, _rows(text, form), proven)
-        content = _parse(text, form, chosen, mark, words) if mark == "," else content
+        mark, remarks = _infer_decimal(path, form, chosen, _data_rows(text, form), proven)
+        content = _parse(text, form, chosen, mark, text_columns) if mark == "," else content
     if not blank_rows:
         content = _without_blank_rows(text, form, chosen, content)
 
     def place(row: int, column: int) -> tuple[str, str]:
-        line, cells = next(islice(_rows(text, form), row, None))
+        line, cells = next(islice(_data_rows(text, form), row, None))
         return f"line {line}", cells[column]
 
     remarks = [*filter(None, [text.remark]), *form.remarks, *remarks]
     return Columns(path, form.names, chosen, bool(features), content, place, mark or ".", proven), remarks
 
 
-def _decimal(
+def _infer_decimal(
     path: Path,
     form: Form,
     chosen: Sequence[int],
@@ -74,23 +83,24 @@ def _decimal(
     proven: dict[int, str],
     given: str | None = None,
 ) -> tuple[str, list[str]]:
-    """The sign before decimals, ``given`` or found, empty where none has any, and remarks on it; ``proven``
-    gets that of each place whose cells leave no doubt. Raises DataError where it could as well group
-    thousands.
+    """Return the decimal mark (``given``, inferred, or "" if no cell has one) and remarks about it.
+
+    Each column whose cells are unambiguous has its mark stored in ``proven``. Raise DataError if the mark
+    could also be a thousands separator.
     """
-    doubtful: dict[int, tuple[int, str]] = {}
+    ambiguous: dict[int, tuple[int, str]] = {}
     for line, row in rows:
-        for place in chosen:
-            sign, sure = decimal_mark(row[place] if place < len(row) else "")
-            if sure:
-                proven.setdefault(place, sign)
+        for column in chosen:
+            sign, unambiguous = decimal_mark(row[column] if column < len(row) else "")
+            if unambiguous:
+                proven.setdefault(column, sign)
             elif sign:
-                doubtful.setdefault(place, (line, row[place]))
+                ambiguous.setdefault(column, (line, row[column]))
     if given:
         return given, []
     signs = set(proven.values())
     mark = next(iter(proven.values()), "")
-    unclear = [found for place, found in doubtful.items() if place not in proven]
+    unclear = [found for column, found in ambiguous.items() if column not in proven]
     if unclear and len(signs) != 1:
         line, cell = unclear[0]
         if form.mark != "," or "," in cell:
@@ -109,8 +119,8 @@ def _decimal(
     return mark, [commas] * ("," in signs or mark == ",") + guessed[:1]
 
 
-class _Rest:
-    """What is left of a text, as the UTF-8 bytes that pyarrow reads."""
+class _Utf8Stream:
+    """A binary file object for pyarrow that re-encodes the rest of a text file as UTF-8."""
 
     closed = False
 
@@ -134,30 +144,32 @@ def _parse(
     form: Form,
     chosen: Sequence[int],
     decimal: str,
-    words: Collection[int] = (),
+    text_columns: Collection[int] = (),
     *,
-    expected: bool = True,
+    assume_numeric: bool = True,
 ) -> pa.Table:
-    """The chosen columns, with null for empty cells; numbers where all cells of a column are such, but for
-    those of ``words``. ``expected``: columns whose first cells are numbers are taken for numbers, which needs
-    half the memory.
+    """Parse the ``chosen`` columns with pyarrow, with null for empty cells.
+
+    Columns of numbers become numeric, except ``text_columns``. With ``assume_numeric``, a column whose first
+    cells are numbers is parsed as float64 directly, which halves the memory; on failure the file is parsed
+    again.
     """
     import pyarrow as pa
     from pyarrow import csv
 
-    whole = (
-        place
-        for place in chosen
-        if expected
-        and place not in words
-        and all(_PLAIN.fullmatch(row[place]) for _, row in form.sample if len(row) > place)
+    numeric_columns = (
+        column
+        for column in chosen
+        if assume_numeric
+        and column not in text_columns
+        and all(_NUMERIC_CELL.fullmatch(row[column]) for _, row in form.sample if len(row) > column)
     )
     with text.open() as file:
         for _ in range(form.start):
             file.readline()
         try:
             return csv.read_csv(
-                _Rest(file, form.mark),
+                _Utf8Stream(file, form.mark),
                 csv.ReadOptions(column_names=[*map(str, range(len(form.names)))], block_size=_BLOCK),
                 csv.ParseOptions(
                     delimiter=form.mark,
@@ -168,8 +180,8 @@ def _parse(
                 ),
                 csv.ConvertOptions(
                     include_columns=[*map(str, chosen)],
-                    column_types={str(place): pa.float64() for place in whole}
-                    | {str(place): pa.string() for place in words},
+                    column_types={str(column): pa.float64() for column in numeric_columns}
+                    | {str(column): pa.string() for column in text_columns},
                     null_values=[""],
                     strings_can_be_null=True,
                     true_values=["true", "True", "TRUE"],
@@ -178,16 +190,14 @@ def _parse(
                 ),
             )
         except pa.ArrowInvalid as error:
-            if not expected:
-                why = _uneven(text, form) or f"{text.path} cannot be read as a table: {error}"
+            if not assume_numeric:
+                why = _describe_ragged_row(text, form) or f"{text.path} cannot be read as a table: {error}"
                 raise DataError(why) from error
-    return _parse(text, form, chosen, decimal, words, expected=False)
+    return _parse(text, form, chosen, decimal, text_columns, assume_numeric=False)
 
 
 def _without_blank_rows(text: Text, form: Form, chosen: Sequence[int], content: pa.Table) -> pa.Table:
-    """Without the rows of empty cells that spreadsheets add; a row that is empty in chosen columns alone is
-    one with gaps.
-    """
+    """Drop the rows that are empty in every column of the file, not only in the ``chosen`` columns."""
 
     def blank(table: pa.Table) -> Any:
         return np.logical_and.reduce([column.is_null().to_numpy() for column in table.columns])
@@ -201,17 +211,17 @@ def _without_blank_rows(text: Text, form: Form, chosen: Sequence[int], content: 
     return content.filter(~empty)
 
 
-def _rows(text: Text, form: Form) -> Iterator[Row]:
-    """The rows of data, each with its line."""
+def _data_rows(text: Text, form: Form) -> Iterator[Row]:
+    """Yield (line number, cells) for each data row, skipping the header, comments and blank rows."""
     rows = text.rows(form.mark)
     width = len(form.names)
     return ((line, row) for line, row in rows if line > form.start and not is_beside(row, width))
 
 
-def _uneven(text: Text, form: Form) -> str:
-    """The first row that is not as long as the names; empty where all are."""
+def _describe_ragged_row(text: Text, form: Form) -> str:
+    """Describe the first row whose length differs from the header's, or return "" if there is none."""
     names = len(form.names)
-    for line, row in _rows(text, form):
+    for line, row in _data_rows(text, form):
         if len(row) == names:
             continue
         where = f"{text.path}, line {line}"

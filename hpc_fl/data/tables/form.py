@@ -1,4 +1,4 @@
-"""How a table is written as text: what separates its cells, and where the names of its columns are."""
+"""Detection of a text table's layout: its delimiter, its header and its first data row."""
 
 import re
 from collections import Counter
@@ -11,20 +11,26 @@ from hpc_fl.data.tables.names import as_named, plain
 from hpc_fl.data.tables.text import Text
 from hpc_fl.errors import DataError
 
-_MARKS: Final = {";": "semicolons", "\t": "tabs", "|": "bars", ",": "commas", " ": "blanks"}
+_DELIMITERS: Final = {";": "semicolons", "\t": "tabs", "|": "bars", ",": "commas", " ": "blanks"}
 _DECLARED: Final = re.compile(r'"?sep=(.)"?\W*')
-"""A first line by which Excel learns what separates the cells."""
-_LOOKED_AT: Final = 1 << 18
-"""Characters by which the form is found; but at least a few lines, however wide."""
-_FEWEST: Final = 10
+"""Excel's optional first line ``sep=;``, which declares the delimiter."""
+_SAMPLE_CHARACTERS: Final = 1 << 18
+"""The number of characters examined to detect the layout. At least ``_MIN_LINES`` lines are examined."""
+_MIN_LINES: Final = 10
 _BLANK: Final = " \t\"'\x1a"
 Row = tuple[int, list[str]]
 
 
 @dataclass(frozen=True)
 class Form:
-    """``names``: a name for each column, empty where it has none; ``start``: the lines before the first row
-    of data; ``sample``: the first rows, each with its line; ``remarks``: what was assumed.
+    """The layout of a delimited file.
+
+    Attributes:
+        mark: The delimiter.
+        names: Each column's name, empty if it has none.
+        start: The number of lines before the first data row.
+        sample: The first data rows, as (line number, cells).
+        remarks: What was assumed about the layout.
     """
 
     mark: str
@@ -35,48 +41,56 @@ class Form:
 
 
 def is_blank(row: Sequence[str]) -> bool:
-    """Whether nothing stands in any cell. The sign with which DOS ended a text is nothing."""
+    """Return whether all cells contain only whitespace, quotes or the DOS end-of-file character."""
     return not any(cell.strip(_BLANK) for cell in row)
 
 
 def is_beside(row: Sequence[str], width: int) -> bool:
-    """Whether the row is none of the table, whose rows have ``width`` cells: empty, or a comment."""
+    """Return whether a row is empty or a comment, and so is not data of a table with ``width`` columns."""
     return not any(row) or (len(row) != width and (is_blank(row) or row[0].startswith("#")))
 
 
 def find_form(text: Text, target: str) -> Form:
-    """The line that has the name ``target``, or else the first as wide as the table, has the names."""
+    """Detect the delimiter, the header and the first data row of a text table.
+
+    The header is the first line that contains ``target``, or else the first line that is as wide as the
+    table.
+    """
     with text.open() as file:
-        beginning = file.read(_LOOKED_AT)
-    declared, lines = _DECLARED.fullmatch(beginning.partition("\n")[0]), max(_FEWEST, beginning.count("\n"))
-    mark = declared[1] if declared else _likeliest(text, lines)
+        beginning = file.read(_SAMPLE_CHARACTERS)
+    declared, lines = (
+        _DECLARED.fullmatch(beginning.partition("\n")[0]),
+        max(_MIN_LINES, beginning.count("\n")),
+    )
+    mark = declared[1] if declared else _detect_delimiter(text, lines)
     rows = [(line, row) for line, row in text.rows(mark, lines) if not is_blank(row)][bool(declared) :]
     if not rows:
         raise DataError(f"{text.path} has no rows")
-    top = _header(rows, target)
+    top = _header_index(rows, target)
     (line, header), below = rows[top], rows[top + 1 :]
     units = len(below) > 1 and not _has_numbers(below[0][1]) and _has_numbers(below[1][1])
     body = below[units:]
     remarks = [
-        *([f"separated by {_MARKS.get(mark, repr(mark))}"] if mark != "," else []),
+        *([f"separated by {_DELIMITERS.get(mark, repr(mark))}"] if mark != "," else []),
         *([f"names in line {line}"] if top else []),
         *([f"line {below[0][0]} left out, which has no numbers"] if units else []),
     ]
     start = body[0][0] - 1 if body else 0
-    return Form(mark, _names(text, mark, header, body), start, body, tuple(remarks))
+    return Form(mark, _column_names(text, mark, header, body), start, body, tuple(remarks))
 
 
-def _likeliest(text: Text, lines: int) -> str:
-    """The mark that gives most rows the same number of cells, and then the one that gives most cells."""
+def _detect_delimiter(text: Text, lines: int) -> str:
+    """Return the delimiter that gives the most rows an equal width, preferring more columns in a tie."""
 
     def regular(mark: str) -> tuple[int, int]:
         widths = Counter(len(row) for _, row in text.rows(mark, lines) if len(row) > 1)
         return max(((rows, width) for width, rows in widths.items()), default=(0, 0))
 
-    return max(_MARKS, key=regular)
+    return max(_DELIMITERS, key=regular)
 
 
-def _header(rows: Sequence[Row], target: str) -> int:
+def _header_index(rows: Sequence[Row], target: str) -> int:
+    """Return the index of the header: the first row that contains ``target``, or else the first full row."""
     for place, (_, row) in enumerate(rows):
         if len(row) > 1 and plain(target) in map(plain, row):
             return place
@@ -89,8 +103,8 @@ def _has_numbers(row: Sequence[str]) -> bool:
     return any(cell.strip(_BLANK)[:2].lstrip("+-.,")[:1].isdigit() for cell in row)
 
 
-def _names(text: Text, mark: str, header: list[str], body: Sequence[Row]) -> tuple[str, ...]:
-    """A name for each cell of a row: spreadsheets add empty cells at the end, R gives row names none."""
+def _column_names(text: Text, mark: str, header: list[str], body: Sequence[Row]) -> tuple[str, ...]:
+    """Return one name per column, allowing for trailing empty cells and R's unnamed row names."""
     if header[0].strip() == "#":  # np.savetxt makes a comment of the names
         header = header[1:]
     width = Counter(len(row) for _, row in body).most_common(1)[0][0] if body else len(header)
@@ -105,8 +119,10 @@ def _names(text: Text, mark: str, header: list[str], body: Sequence[Row]) -> tup
 
 
 def _has_row_names(text: Text, mark: str, body: Sequence[Row]) -> bool:
-    """Whether the first cells are R's row names, and not a part of numbers with decimal commas: R quotes
-    them. Between commas there must be more to tell: they count the rows, or there are decimal points.
+    """Return whether the extra first column holds R's row names, rather than arising from decimal commas.
+
+    In a comma-separated file, the first cells must be quoted, and either count the rows or be followed by
+    cells with decimal points.
     """
     if mark != ",":
         return True

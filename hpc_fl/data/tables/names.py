@@ -1,4 +1,4 @@
-"""Names of columns, as people type them, and the choice of those to learn from."""
+"""Normalisation of column names, and selection of the feature and target columns."""
 
 import re
 from collections.abc import Sequence
@@ -7,56 +7,59 @@ from pathlib import Path
 from hpc_fl.errors import DataError, few
 
 _NAMELESS = re.compile(r"(Unnamed: \d+|__index_level_\d+__)?")
-"""What pandas calls a column without a name when it reads and when it writes one."""
-_NUMBER = re.compile(
+"""The placeholder names that pandas gives to unnamed columns."""
+_ID_NAME = re.compile(
     r"(.*[\W_])?(id|nr|no|num|number|\w*nummer|numéro|index|idx|row|case|obs|#|mrn|pid"
     r"|patient|patientin|person|proband|participant|subject)\.?",
     re.IGNORECASE,
 )
-_JOINED = re.compile(r".*[a-z](ID|Id|Nr|No)")
-"""patient_id, Lfd. Nr., Fallnummer, PatientID."""
+_CAMEL_CASE_ID_NAME = re.compile(r".*[a-z](ID|Id|Nr|No)")
+"""Identifier names in camel case, such as PatientID. ``_ID_NAME`` matches patient_id and Fallnummer."""
 
 
 ALL = ("*",)
-"""In place of names: all columns but the target, also those that only number the rows."""
+"""The value of ``features`` that selects every column but the target, including row numbers and ids."""
 
 
 def is_number(name: str) -> bool:
-    """Whether the name is that of a number by which rows are found, not of something measured."""
-    return bool(_NUMBER.fullmatch(name) or _JOINED.fullmatch(name))
+    """Return whether a column name suggests an identifier, such as ``patient_id``."""
+    return bool(_ID_NAME.fullmatch(name) or _CAMEL_CASE_ID_NAME.fullmatch(name))
 
 
 def plain(name: str) -> str:
-    """The name without what makes no difference to people: letter case, blanks, quotes, a comment's sign."""
-    return _shown(name.lstrip("#").casefold())
+    """Normalise a name for comparison: fold its case, and drop extra whitespace, quotes and a leading "#"."""
+    return _clean(name.lstrip("#").casefold())
 
 
 def as_named(names: Sequence[str]) -> tuple[str, ...]:
-    """Names as they are shown; empty for columns without one."""
-    shown = map(_shown, names)
+    """Clean up column names for display. Placeholder names become empty strings."""
+    shown = map(_clean, names)
     return tuple("" if _NAMELESS.fullmatch(name) else name for name in shown)
 
 
-def _shown(name: str) -> str:
-    """On one line, without quotes that are no such for CSV: single ones, and those after a blank."""
+def _clean(name: str) -> str:
+    """Strip surrounding quotes and collapse whitespace, including line breaks."""
     return " ".join(name.strip(" \"'").split())
 
 
 def choose(path: Path, present: Sequence[str], target: str, features: Sequence[str]) -> list[int]:
-    """The places of the features (all but the target if none, or ALL, are named) and then of the target."""
+    """Return the column indices of the features, followed by that of the target.
+
+    If ``features`` is empty or :data:`ALL`, every column but the target is a feature.
+    """
     named = () if tuple(features) == ALL else features
-    wanted = [_find(path, present, name) for name in (*named, target)]
-    return wanted if named else [place for place in range(len(present)) if place != wanted[-1]] + wanted
+    wanted = [_column_index(path, present, name) for name in (*named, target)]
+    return wanted if named else [index for index in range(len(present)) if index != wanted[-1]] + wanted
 
 
-def _find(path: Path, present: Sequence[str], name: str) -> int:
-    """Exactly this name, or else the only one that differs by letter case or blanks."""
+def _column_index(path: Path, present: Sequence[str], name: str) -> int:
+    """Return the index of the column ``name``: an exact match, or else the only match after normalisation."""
     for found in (
-        [place for place, other in enumerate(present) if other == name],
-        [place for place, other in enumerate(present) if plain(other) == plain(name)],
+        [index for index, other in enumerate(present) if other == name],
+        [index for index, other in enumerate(present) if plain(other) == plain(name)],
     ):
         if len(found) > 1:
-            places = " and ".join(str(place + 1) for place in found)
+            places = " and ".join(str(index + 1) for index in found)
             raise DataError(
                 f"{path}: columns {places} are both called {name!r}: give them names of their own"
             )

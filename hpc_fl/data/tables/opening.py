@@ -1,4 +1,4 @@
-"""A table of any form, by the name of its file, as columns with gaps, dates and text."""
+"""Reading a table of any supported file type into typed columns of numbers, dates and text."""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -17,12 +17,12 @@ from hpc_fl.data.tables.type_inference import Words
 from hpc_fl.errors import DataError
 
 TEXT: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xls", ".ods")
-"""How the names of files end that are text, or are read as such."""
-_SUMS: Final = frozenset(
+"""The suffixes of files that are delimited text, or workbooks that are converted to it."""
+_TOTAL_LABELS: Final = frozenset(
     ("total", "totals", "sum", "summe", "gesamt", "somme", "totale", "suma", "average", "mean")
 )
-"""What the last row of a table may be called that no row is."""
-_OPENED_BY: Final[dict[str, Callable[..., tuple[Columns, Sequence[str]]]]] = {
+"""Labels that mark the last row of a table as a row of totals."""
+_READERS: Final[dict[str, Callable[..., tuple[Columns, Sequence[str]]]]] = {
     **dict.fromkeys(TEXT, open_delimited),
     ".parquet": open_parquet,
 }
@@ -37,28 +37,37 @@ def open_table(
     *,
     blank_rows: bool = False,
 ) -> RawTable:
-    """The ``features`` (none: all columns but the targets) as they are in the file. ``known``: what is known
-    of some, by name; ``decimal``: the sign before decimals, None: the one that cells prove; ``blank_rows``:
-    whether empty rows count. Raises DataError, naming the file.
+    """Read a table into typed columns, keeping missing values.
+
+    Args:
+        path: The file, whose suffix selects the reader.
+        target: The target column.
+        features: The feature columns. If empty, all other columns but row names and ids.
+        decimal: The decimal mark. None infers it from the cells.
+        known: The types of some columns, by name. The other types are inferred.
+        blank_rows: Keep rows in which every cell is empty.
+
+    Raises:
+        DataError: If the file cannot be read, lacks a column, or has ambiguous cells.
     """
-    if (opened := _OPENED_BY.get(path.suffix.lower())) is None:
-        raise DataError(f"{path}: expected a name that ends with {', '.join(_OPENED_BY)}")
+    if (reader := _READERS.get(path.suffix.lower())) is None:
+        raise DataError(f"{path}: expected a name that ends with {', '.join(_READERS)}")
     if not path.is_file():
         raise DataError(f"{path.absolute()} is not there")
     known = {plain(name): one for name, one in (known or {}).items()}
-    words = [name for name, one in known.items() if one.kind == "text"]
-    columns, remarks = opened(path, target, features, decimal, as_text=words, blank_rows=blank_rows)
+    text_columns = [name for name, one in known.items() if one.kind == "text"]
+    columns, remarks = reader(path, target, features, decimal, as_text=text_columns, blank_rows=blank_rows)
 
     def again(names: Collection[str]) -> RawTable:
         return open_table(path, target, features, decimal, dict.fromkeys(names, Known("text")))
 
-    return _table(columns, remarks, known, again)
+    return _to_raw_table(columns, remarks, known, again)
 
 
 def open_targets(
     path: Path, targets: Sequence[str], features: Sequence[str] = (), decimal: str | None = None
 ) -> RawTable:
-    """The same with several targets, of which each is read by itself."""
+    """Read a table as :func:`open_table` does, but with one or more target columns."""
     first, *others = targets
     table = open_table(path, first, features, decimal, blank_rows=bool(others))
     if not others:
@@ -77,39 +86,43 @@ def open_targets(
     return joined(table)
 
 
-def _table(
+def _to_raw_table(
     columns: Columns,
     remarks: Sequence[str] = (),
     known: Mapping[str, Known] | None = None,
     again: Callable[[Collection[str]], RawTable] | None = None,
 ) -> RawTable:
-    """All columns that may be features, and the target. ``known``: by plain name; ``again``: see RawTable.
-    Raises DataError for a cell that can be read in two ways, two columns of one name, and a row of totals.
+    """Infer each column's type, and drop the columns that are not features.
+
+    ``known`` gives types by normalised name, and ``again`` is :attr:`RawTable.again`. Raise DataError for an
+    ambiguous cell, a duplicate column name, or a row of totals.
     """
-    said, features = list(remarks), list[RawColumn]()
+    notes, features = list(remarks), list[RawColumn]()
     *others, target = range(len(columns.chosen))
     for column in others:
         if not columns.asked and (reason := columns.no_feature(column)):
-            said.append(f"{columns.name(column)} {reason}")
+            notes.append(f"{columns.name(column)} {reason}")
             continue
-        found = _column(columns, column, known or {})
-        numbered = found.kind == "number" and is_number(found.name) and not columns.asked
-        if numbered and (why := numbering(found.values, named=True)) and why != REPEATS:
-            said.append(f"{columns.name(column)} {why} and is no feature")
+        parsed = _to_raw_column(columns, column, known or {})
+        numbered = parsed.kind == "number" and is_number(parsed.name) and not columns.asked
+        if numbered and (why := numbering(parsed.values, named=True)) and why != REPEATS:
+            notes.append(f"{columns.name(column)} {why} and is no feature")
             continue
-        said += [f"{columns.name(column)}: {found.remark}"] * bool(found.remark)
-        features.append(found)
-    twice = [name for name, number in Counter(plain(one.name) for one in features).items() if number > 1]
-    if twice:
-        raise DataError(f"{columns.path}: two columns are called {twice[0]!r}: give them names of their own")
-    found = _column(columns, target, known or {}, is_target=True)
-    said += [f"{columns.name(target)}: {found.remark}"] * bool(found.remark)
-    _refuse_totals(columns, [*features, found])
-    return RawTable(tuple(features), found, tuple(said), again, tuple(columns.names))
+        notes += [f"{columns.name(column)}: {parsed.remark}"] * bool(parsed.remark)
+        features.append(parsed)
+    duplicates = [name for name, number in Counter(plain(one.name) for one in features).items() if number > 1]
+    if duplicates:
+        raise DataError(
+            f"{columns.path}: two columns are called {duplicates[0]!r}: give them names of their own"
+        )
+    parsed = _to_raw_column(columns, target, known or {}, is_target=True)
+    notes += [f"{columns.name(target)}: {parsed.remark}"] * bool(parsed.remark)
+    _refuse_totals(columns, [*features, parsed])
+    return RawTable(tuple(features), parsed, tuple(notes), again, tuple(columns.names))
 
 
 def _refuse_totals(columns: Columns, found: Sequence[RawColumn]) -> None:
-    """A last row with the sums of those above it, or one that is called so."""
+    """Raise DataError if the last row holds the sums of the other rows, or is labelled as a total."""
     measured = [np.nan_to_num(one.values) for one in found if one.kind == "number"]
     if len(measured) > 1:
         *x, y = measured
@@ -118,26 +131,27 @@ def _refuse_totals(columns: Columns, found: Sequence[RawColumn]) -> None:
         word = column[-1].as_py()
         if (
             isinstance(word, str)
-            and word.casefold().strip(" :") in _SUMS
+            and word.casefold().strip(" :") in _TOTAL_LABELS
             and word not in column[:-1].to_pylist()
         ):
             where, _ = columns.place(len(column) - 1, columns.chosen[0])
             raise DataError(f"{columns.path}, {where} is called {word!r}: remove it")
 
 
-def _column(
+def _to_raw_column(
     columns: Columns, column: int, known: Mapping[str, Known], *, is_target: bool = False
 ) -> RawColumn:
+    """Convert one Arrow column to numbers, dates or text, using its ``known`` type if there is one."""
     from pyarrow import ArrowInvalid, compute, types
 
     content, name = columns.content.column(column), columns.title(column)
     if types.is_dictionary(content.type):
         content = content.cast(content.type.value_type)
-    if (wanted := known.get(plain(name))) is not None and wanted.kind == "text":
-        with suppress(ArrowInvalid):  # pandas makes decimals of whole numbers where there are gaps
+    if (declared := known.get(plain(name))) is not None and declared.kind == "text":
+        with suppress(ArrowInvalid):  # pandas stores integers as floats if some are missing
             if types.is_floating(content.type):
                 content = compute.if_else(compute.is_nan(content), None, content).cast("int64")
-        content = compute.cast(content, "string")  # long whole numbers stay what they are
+        content = compute.cast(content, "string")  # keeps every digit of long integers
     if types.is_date(content.type) or types.is_timestamp(content.type):
         seconds = compute.cast(content, "timestamp[s]", safe=False).cast("int64").cast("float64")
         return RawColumn(name, "date", seconds.to_numpy() / 86_400.0)
@@ -150,6 +164,6 @@ def _column(
         return RawColumn(name, "number", np.where(np.isfinite(values), values, np.nan))
     coded = content.fill_null("").dictionary_encode().unify_dictionaries()
     words = [" ".join(word.split()) for word in coded.chunk(0).dictionary.to_pylist()]
-    places = np.concatenate([chunk.indices.to_numpy() for chunk in coded.chunks])
-    reader = Words(str(columns.path), name, words, places, columns.sign(column), is_target)
-    return reader.read(wanted)
+    codes = np.concatenate([chunk.indices.to_numpy() for chunk in coded.chunks])
+    reader = Words(str(columns.path), name, words, codes, columns.sign(column), is_target)
+    return reader.read(declared)

@@ -1,4 +1,4 @@
-"""Columns as they are in a file, with gaps, dates and text: what a preparation makes features of."""
+"""Typed table columns before preprocessing: numbers, dates and text, with missing values."""
 
 from __future__ import annotations
 
@@ -11,13 +11,21 @@ from numpy.typing import NDArray
 
 Kind = Literal["number", "date", "text"]
 Order = Literal["ymd", "dmy", "mdy", ""]
-"""Which of year, month and day comes first; empty: not known."""
+"""The order of year, month and day in a column's dates, or "" if it is unknown."""
 
 
 @dataclass(frozen=True)
 class RawColumn:
-    """``values`` (n,): of numbers and dates (in days since 1970), NaN in gaps; of text the place of each
-    cell's word in ``words``, -1 in gaps. ``order``: of dates. ``remark``: what was assumed.
+    """One typed column before preprocessing.
+
+    Attributes:
+        name: The column's name.
+        kind: Whether it holds numbers, dates or text.
+        values: Shape (n,). Numbers, or dates as days since 1970, with NaN if missing. For text, indices into
+            ``words``, with -1 if missing.
+        words: The distinct values of a text column.
+        order: The order in which its dates were written.
+        remark: What was assumed to parse it.
     """
 
     name: str
@@ -29,28 +37,34 @@ class RawColumn:
 
     @property
     def gaps(self) -> NDArray[np.bool_]:
-        """Which cells say nothing."""
+        """A boolean mask of the missing values."""
         return self.values < 0 if self.kind == "text" else np.isnan(self.values)
 
     def as_text(self) -> RawColumn:
-        """The same as words: 3 for 3.0."""
+        """Return the column as categorical text, in which the number 3.0 becomes "3"."""
         if self.kind == "text":
             return self
-        distinct, places = np.unique(self.values[~self.gaps], return_inverse=True)
+        distinct, codes = np.unique(self.values[~self.gaps], return_inverse=True)
         values = np.full(len(self.values), -1.0)
-        values[~self.gaps] = places
+        values[~self.gaps] = codes
         return RawColumn(self.name, "text", values, tuple(f"{value:.15g}" for value in distinct))
 
     def rows(self, kept: NDArray[Any]) -> RawColumn:
-        """The same of these rows."""
+        """Return a column with only the rows that the indices or mask ``kept`` select."""
         return RawColumn(self.name, self.kind, self.values[kept], self.words, self.order, self.remark)
 
 
 @dataclass(frozen=True)
 class RawTable:
-    """``features`` and ``target`` as they are in the file, and ``more`` targets; ``remarks``: what was
-    assumed. ``again``: reads it anew, with the columns of these names as text. ``names``: of all columns in
-    the file.
+    """A table of typed columns before preprocessing.
+
+    Attributes:
+        features: The feature columns.
+        target: The first target column.
+        remarks: What was assumed to read the file.
+        again: Reads the file again, with the named columns as text.
+        names: The names of all columns in the file.
+        more: Any further target columns.
     """
 
     features: tuple[RawColumn, ...]
@@ -62,19 +76,19 @@ class RawTable:
 
     @property
     def targets(self) -> tuple[RawColumn, ...]:
-        """All of them."""
+        """All target columns."""
         return self.target, *self.more
 
     @property
     def unlabelled(self) -> NDArray[np.bool_]:
-        """The rows in which a target is missing."""
+        """A boolean mask of the rows in which any target is missing."""
         found: NDArray[np.bool_] = np.any([one.gaps for one in self.targets], 0)
         return found
 
 
 @dataclass(frozen=True)
 class Known:
-    """What is known of a column before it is read: its kind, and the order of its dates."""
+    """A column's type and date order, given to the reader so that it does not infer them."""
 
     kind: Kind
     order: Order = ""

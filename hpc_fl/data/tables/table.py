@@ -1,4 +1,4 @@
-"""Columns of a file as numbers, and what is refused of them, by row and name."""
+"""Conversion of a file's columns to a numeric table, with errors that name the row and the column."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 Place = Callable[[int, int], tuple[str, str]]
-"""Of a row and a column, both from 0: where that is, for a message, and what stands there."""
+"""Maps a zero-based (row, column) to its location for error messages, such as "line 7", and its text."""
 _ADVICE: Final = (
-    "make numbers of text, and fill in or leave out what is missing, the same way at every site; "
+    "encode text as numbers, and fill in or drop missing values, the same way at every site; "
     "data.features chooses columns"
 )
-_COUNTED: Final = 5
-"""Fewer rows may count up by chance."""
+_MIN_ROWS: Final = 5
+"""The minimum number of rows for detecting counters and totals. Fewer rows may match by chance."""
 _EMPTY: Final = "is empty and is no feature"
 REPEATS: Final = "is called a number, but is taken for a feature"
 
@@ -52,9 +52,17 @@ class Table:
 
 @dataclass(frozen=True)
 class Columns:
-    """Columns of a file. ``names``: of all that it has, empty without one; ``chosen``: the places of those in
-    ``content``, the target last; ``asked``: whether the user named the features. ``decimal``: the sign before
-    decimals in text, but for places whose cells prove another one, ``decimals``.
+    """The selected columns of a file as an Arrow table. Methods take indices into ``content``.
+
+    Attributes:
+        path: The file.
+        names: The names of all columns in the file, empty for unnamed ones.
+        chosen: The file's column index for each column of ``content``. The target is last.
+        asked: Whether the user named the features.
+        content: The cells.
+        place: Locates a cell for error messages.
+        decimal: The default decimal mark of text cells.
+        decimals: The decimal mark of each file column whose cells determine it.
     """
 
     path: Path
@@ -67,59 +75,71 @@ class Columns:
     decimals: Mapping[int, str] = field(default_factory=dict)
 
     def table(self, remarks: Sequence[str] = ()) -> Table:
-        """The columns that are features, and the target, as numbers. Raises DataError with the first cell
-        that is none.
+        """Convert features and target to numbers, dropping row names and ids unless requested.
+
+        Raises:
+            DataError: If a cell is not a finite number, there is no row or feature, or the last row holds
+                totals.
         """
         rows, (*others, target) = len(self.content), range(len(self.chosen))
         if not rows:
             raise DataError(f"{self.path} has no rows")
         x = np.empty((rows, len(others)), np.float32)
-        said, names = list(remarks), list[str]()
+        notes, names = list(remarks), list[str]()
         for column in others:
             if not self.asked and (reason := self.no_feature(column)):
-                said += [f"{self.name(column)} {reason}"] * bool(reason != _EMPTY or self._named(column))
+                notes += [f"{self.name(column)} {reason}"] * bool(
+                    reason != _EMPTY or self._header_name(column)
+                )
                 continue
             values, remark = self._values(column)
-            numbered = len(others) > 1 and is_number(self._named(column))
-            if not self.asked and (what := numbering(values, numbered)):
-                no_feature = numbered and what != REPEATS
+            numbered = len(others) > 1 and is_number(self._header_name(column))
+            if not self.asked and (id_evidence := numbering(values, numbered)):
+                no_feature = numbered and id_evidence != REPEATS
                 leave_out = "and is no feature" if no_feature else "(data.features leaves it out)"
-                said.append(f"{self.name(column)} {what} {leave_out}")
+                notes.append(f"{self.name(column)} {id_evidence} {leave_out}")
                 if no_feature:
                     continue
-            said += [f"{self.name(column)}: {remark}"] * bool(remark)
+            notes += [f"{self.name(column)}: {remark}"] * bool(remark)
             x[:, len(names)] = values
             names.append(self.title(column))
         y, remark = self._values(target)
-        said += [f"{self.name(target)}: {remark}"] * bool(remark)
+        notes += [f"{self.name(target)}: {remark}"] * bool(remark)
         if not names:
             raise DataError(f"{self.path} has no column but {self.name(target)}: nothing to learn from")
         x = x[:, : len(names)]
         self.refuse_totals(x, y)
-        guessed = not self.asked and any(not name or is_number(name) for name in map(self._named, others))
-        return Table(tuple(names), x, y, tuple(said), guessed, frozenset(map(self.sign, (*others, target))))
+        guessed = not self.asked and any(
+            not name or is_number(name) for name in map(self._header_name, others)
+        )
+        return Table(tuple(names), x, y, tuple(notes), guessed, frozenset(map(self.sign, (*others, target))))
 
-    def _named(self, column: int) -> str:
+    def _header_name(self, column: int) -> str:
         return self.names[self.chosen[column]]
 
     def title(self, column: int) -> str:
-        """Its name as it is in the file, or its place."""
-        return self._named(column) or self.name(column)
+        """Return a column's name, or "column N" if it has none."""
+        return self._header_name(column) or self.name(column)
 
     def name(self, column: int) -> str:
-        return repr(self._named(column)) if self._named(column) else f"column {self.chosen[column] + 1}"
+        """Return a column's quoted name for messages, or "column N" if it has none."""
+        return (
+            repr(self._header_name(column))
+            if self._header_name(column)
+            else f"column {self.chosen[column] + 1}"
+        )
 
     def sign(self, column: int) -> str:
-        """What stands before its decimals."""
+        """Return a column's decimal mark."""
         return self.decimals.get(self.chosen[column], self.decimal)
 
     def no_feature(self, column: int) -> str:
-        """Why a column is none, as far as its name and its kind tell; empty where they do not."""
+        """Return why a column is not a feature (empty, row names or text ids), or "" if it is one."""
         content = self.content.column(column)
         if content.null_count == len(content):
             return _EMPTY
-        if name := self._named(column):
-            all_differ = len(content) >= _COUNTED and len(content.unique()) == len(content)
+        if name := self._header_name(column):
+            all_differ = len(content) >= _MIN_ROWS and len(content.unique()) == len(content)
             names_rows = is_number(name) and str(content.type) == "string" and all_differ
             return "has another text in each row and is no feature" if names_rows else ""
         if str(content.type) == "string":
@@ -132,7 +152,7 @@ class Columns:
         return "has no name and is taken for the rows' names, no feature"
 
     def _values(self, column: int) -> tuple[Array, str]:
-        """All finite, also as float32, as which sources serve them; the remark says how text was read."""
+        """Return a column as numbers and a remark. Raise DataError unless all are finite as float32."""
         from pyarrow import types
 
         content, remark = self.content.column(column), ""
@@ -140,16 +160,16 @@ class Columns:
             content = content.cast(content.type.value_type)
         if types.is_string(content.type) or types.is_large_string(content.type):
             coded = content.fill_null("").dictionary_encode().unify_dictionaries()
-            known, remark = numbers(coded.chunk(0).dictionary.to_pylist(), self.sign(column))
-            values = np.array(known)[np.concatenate([chunk.indices.to_numpy() for chunk in coded.chunks])]
+            parsed, remark = numbers(coded.chunk(0).dictionary.to_pylist(), self.sign(column))
+            values = np.array(parsed)[np.concatenate([chunk.indices.to_numpy() for chunk in coded.chunks])]
         elif types.is_temporal(content.type):
             values = np.full(len(content), np.nan)
         else:
             values = content.cast("float64", safe=False).to_numpy()
         with np.errstate(over="ignore"):
-            odd = np.flatnonzero(~np.isfinite(values.astype(np.float32)))
-        if len(odd):
-            where, cell = self.place(int(odd[0]), self.chosen[column])
+            invalid = np.flatnonzero(~np.isfinite(values.astype(np.float32)))
+        if len(invalid):
+            where, cell = self.place(int(invalid[0]), self.chosen[column])
             raise DataError(
                 f"{self.path}, {where}, column {self.name(column)}: got {cell!r}, expected a number; "
                 f"{_ADVICE}"
@@ -157,8 +177,8 @@ class Columns:
         return values, remark
 
     def refuse_totals(self, x: Array, y: Array) -> None:
-        """A last row with the sums of those above it, which nothing but its numbers may tell."""
-        if len(y) < _COUNTED:
+        """Raise DataError if the last row holds the sums of the rows above it."""
+        if len(y) < _MIN_ROWS:
             return
         sums = [*x[:-1].sum(0, dtype=np.float64), y[:-1].sum()]
         larger = (x[-1] > x[:-1].max(0)).sum() + (y[-1] > y[:-1].max())
@@ -168,7 +188,7 @@ class Columns:
 
 
 def has_fractions(column: pa.ChunkedArray) -> bool:
-    """Whether a column of numbers has any that is not whole; of text it is not known, and counts as such."""
+    """Return whether a column may contain non-integers. A text column always may."""
     if str(column.type) != "double":
         return str(column.type) == "string"
     values = column.to_numpy()
@@ -176,11 +196,12 @@ def has_fractions(column: pa.ChunkedArray) -> bool:
 
 
 def numbering(values: Array, named: bool) -> str:
-    """What tells that the values may be numbers of rows or of patients, which measure nothing; empty where
-    nothing does. ``named``: whether the column is called so.
+    """Describe why the values look like row numbers or ids, or return "" if they do not.
+
+    ``named`` says whether the column's name suggests an identifier.
     """
     steps = len(values) - 1
-    if steps < _COUNTED - 1 or (values % 1).any():
+    if steps < _MIN_ROWS - 1 or (values % 1).any():
         return ""
     if values[-1] - values[0] == steps and (np.diff(values) == 1).all():
         return "only counts the rows"
@@ -190,7 +211,10 @@ def numbering(values: Array, named: bool) -> str:
 def open_parquet(
     path: Path, target: str, features: Sequence[str], decimal: str | None = None, **_: object
 ) -> tuple[Columns, Sequence[str]]:
-    """Columns by name, and what was assumed. ``decimal``: the mark before decimals in text."""
+    """Read the feature and target columns of a Parquet file, and return them with no remarks.
+
+    ``decimal`` is the decimal mark of text cells.
+    """
     from pyarrow import ArrowException, parquet
 
     try:
@@ -199,7 +223,7 @@ def open_parquet(
         chosen = choose(path, names, target, features)
         content = parquet.read_table(path, columns=[present[place] for place in chosen])
     except (ArrowException, OSError) as error:
-        raise DataError(f"{path} cannot be read as Parquet ({error}): write it anew") from error
+        raise DataError(f"{path} cannot be read as Parquet ({error}): write it again") from error
 
     def place(row: int, column: int) -> tuple[str, str]:
         return f"row {row + 1}", str(content.column(chosen.index(column))[row].as_py())
@@ -208,6 +232,6 @@ def open_parquet(
 
 
 def read_parquet(path: Path, target: str, features: Sequence[str], decimal: str | None = None) -> Table:
-    """The same as numbers."""
+    """Read a Parquet file as a numeric table. See :func:`open_parquet` for the arguments."""
     columns, remarks = open_parquet(path, target, features, decimal)
     return columns.table(remarks)

@@ -1,4 +1,4 @@
-"""A file as text: its encoding, whatever program wrote it."""
+"""Opening a file as text, with detection of its encoding."""
 
 import csv
 import io
@@ -14,30 +14,34 @@ from hpc_fl.data.tables.workbook import as_csv, is_workbook
 from hpc_fl.errors import DataError
 
 _BLOCK: Final = 1 << 20
-_AROUND: Final = 4096
-"""Bytes on both sides of the first that is not UTF-8, by which the encoding is recognised."""
-_MARKS: Final = {
+_CONTEXT_BYTES: Final = 4096
+"""The number of bytes on each side of the first invalid UTF-8 byte that are used to detect the encoding."""
+_BYTE_ORDER_MARKS: Final = {
     BOM_UTF32_LE: "utf-32",
     BOM_UTF8: "utf-8-sig",
     BOM_UTF16_LE: "utf-16",
     BOM_UTF16_BE: "utf-16",
 }
-_WEST: Final = "cp1252"
-_PACKED: Final = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
-_FOREIGN: Final = [
+_WESTERN: Final = "cp1252"
+_COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
+_OTHER_CODE_PAGES: Final = [
     *(f"cp{number}" for number in (1250, 1251, 1253, 1254, 1255, 1256, 1257, 932, 949)),
     "gb18030",
     "big5",
 ]
-"""What Windows writes elsewhere."""
+"""The Windows code pages to try if the text is not Western European."""
 _ACCENTS: Final = re.compile(r"[^\x00-\x7f°µ²³€]+")
 
 
 @dataclass(frozen=True)
 class Text:
-    """The text of a file, which :meth:`open` reads from the beginning; every line ends with a line feed.
+    """A text file with a known encoding.
 
-    quotes: whether it has any. remark: what was assumed to read it, empty for UTF-8 and UTF-16.
+    Attributes:
+        path: The file.
+        open: Opens the text at its beginning, with line endings converted to line feeds.
+        quotes: Whether the text may contain double quotes.
+        remark: What was assumed to read it. Empty for Unicode encodings.
     """
 
     path: Path
@@ -46,8 +50,9 @@ class Text:
     remark: str = ""
 
     def rows(self, mark: str, lines: int | None = None) -> Iterator[tuple[int, list[str]]]:
-        """The cells between ``mark`` of each row, and the line where the row begins; of the first ``lines``
-        alone, if given. Empty lines are passed over.
+        """Yield (line number, cells) for each non-empty row, split at the delimiter ``mark``.
+
+        If ``lines`` is given, only that many lines are read.
         """
         with self.open() as file:
             some = islice(file, lines)
@@ -63,31 +68,35 @@ class Text:
 
 
 def single_spaced(line: str) -> str:
-    """Columns that are aligned with several blanks or tabs, with one between them."""
+    """Collapse each run of spaces and tabs in a line to one space."""
     return " ".join(line.split()) + "\n"
 
 
 def read_text(path: Path, target: str) -> Text:
-    """``target``: a name by which the sheet of a workbook is found. Raises DataError for a file that is
-    neither a text nor a workbook.
+    """Open a text file with its detected encoding, or a workbook's sheet as CSV text.
+
+    ``target`` is a column name that selects the sheet. Raise DataError if the file is compressed or is not
+    text.
     """
     with path.open("rb") as file:
         start = file.read(8)
     if is_workbook(start):
         content, remark = as_csv(path, target)
         return Text(path, lambda: io.StringIO(content), '"' in content, remark)
-    if packed := next((name for magic, name in _PACKED.items() if start.startswith(magic)), ""):
+    if packed := next((name for magic, name in _COMPRESSED.items() if start.startswith(magic)), ""):
         raise DataError(f"{path} is packed ({packed}): unpack it")
-    encoding, quotes = _encoding(path, start)
+    encoding, quotes = _detect_encoding(path, start)
     remark = "" if encoding.startswith("utf") else f"encoded as {encoding}"
     return Text(path, lambda: path.open(encoding=encoding), quotes, remark)
 
 
-def _encoding(path: Path, start: bytes) -> tuple[str, bool]:
-    """The encoding, and whether there are quotes; reads the whole file, which takes about a second a
-    gigabyte, since a name with an accent may stand anywhere.
+def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
+    """Return the file's encoding, and whether it may contain double quotes.
+
+    This scans the whole file, at about a gigabyte per second, because a non-ASCII character may occur
+    anywhere.
     """
-    marked = next((name for mark, name in _MARKS.items() if start.startswith(mark)), "")
+    marked = next((name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), "")
     if not marked and b"\0" in start:
         marked = "utf-16-le" if start[1:2] == b"\0" else "utf-16-be"
     encoding = marked or "utf-8"
@@ -101,20 +110,23 @@ def _encoding(path: Path, start: bytes) -> tuple[str, bool]:
                 decoder.decode(block, final=not block)
             except UnicodeDecodeError as error:
                 if marked:
-                    raise DataError(f"{path} is no text in {marked}: write it anew") from error
-                around = error.object[max(0, error.start - _AROUND) : error.start + _AROUND]
-                return _recognised(path, around), True
+                    raise DataError(f"{path} is not valid {marked} text: write it again") from error
+                around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
+                return _guess_code_page(path, around), True
     return encoding, quotes
 
 
-def _recognised(path: Path, sample: bytes) -> str:
-    """Windows-1252 where letters with accents stand among others; statistics need longer texts for that."""
-    accents = _ACCENTS.findall(sample.decode(_WEST, "replace"))
+def _guess_code_page(path: Path, sample: bytes) -> str:
+    """Guess the code page of text that is not UTF-8.
+
+    Isolated accented letters mean Windows-1252, which statistical detection misses in short texts.
+    """
+    accents = _ACCENTS.findall(sample.decode(_WESTERN, "replace"))
     if all(run.isalpha() and len(run) < 3 for run in accents):
-        return _WEST
+        return _WESTERN
     from charset_normalizer import from_bytes
 
-    found = from_bytes(sample, cp_isolation=_FOREIGN).best()
+    found = from_bytes(sample, cp_isolation=_OTHER_CODE_PAGES).best()
     if found is None:
-        raise DataError(f"{path} is no text in a known encoding: save it as CSV in UTF-8")
+        raise DataError(f"{path} is not text in a known encoding: save it as CSV in UTF-8")
     return found.encoding

@@ -1,4 +1,4 @@
-"""Excel workbooks: a sheet as text, which is then read as a CSV file is."""
+"""Conversion of an Excel sheet to CSV text, which the delimited reader then parses."""
 
 import csv
 import io
@@ -10,22 +10,24 @@ from hpc_fl.errors import DataError, few
 
 _ZIP: Final = b"PK\x03\x04"
 _OLE: Final = b"\xd0\xcf\x11\xe0"
-"""How .xlsx and .xls files begin."""
+"""The magic bytes of .xls files. ``_ZIP`` holds those of .xlsx and .ods files."""
 
 
 def is_workbook(start: bytes) -> bool:
-    """Whether a file that begins so is one, whatever its name says."""
+    """Return whether a file's first bytes are those of a workbook."""
     return start.startswith((_ZIP, _OLE))
 
 
-def _typed(cell: object) -> object:
-    """As people type it: a workbook has 69.0 for 69, whose point would say how text in it has decimals."""
+def _int_if_whole(cell: object) -> object:
+    """Convert a whole float to int, so that "69.0" is not taken as evidence for a decimal point."""
     return int(cell) if isinstance(cell, float) and cell.is_integer() else cell
 
 
 def as_csv(path: Path, target: str) -> tuple[str, str]:
-    """The fullest sheet with a cell ``target`` (a list of the variables has one, too), or else the fullest of
-    all; and a remark that names it and the others with such a cell. Needs python-calamine.
+    """Return one sheet of a workbook as CSV text, and a remark that names the sheet.
+
+    The sheet is the one with the most cells among those that contain ``target``, or among all if none does.
+    This needs python-calamine.
     """
     try:
         from python_calamine import CalamineError, CalamineWorkbook
@@ -43,13 +45,17 @@ def as_csv(path: Path, target: str) -> tuple[str, str]:
     filled = {name: rows for name, rows in sheets.items() if rows}
     if not filled:
         raise DataError(f"{path} has no rows")
-    having = [
+    with_target = [
         name
         for name, rows in filled.items()
         if any(plain(target) in map(plain, map(str, row)) for row in rows)
     ]
-    sheet = max(having or filled, key=lambda name: sum(cell != "" for row in filled[name] for cell in row))
-    others = [repr(name) for name in having if name != sheet]
+    sheet = max(
+        with_target or filled, key=lambda name: sum(cell != "" for row in filled[name] for cell in row)
+    )
+    others = [repr(name) for name in with_target if name != sheet]
     text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows([_typed(cell) for cell in row] for row in filled[sheet])
+    csv.writer(text, lineterminator="\n").writerows(
+        [_int_if_whole(cell) for cell in row] for row in filled[sheet]
+    )
     return text.getvalue(), f"a workbook, sheet {sheet!r}" + (f" without {few(others)}" if others else "")

@@ -1,4 +1,4 @@
-"""More samples for parties that have few."""
+"""Data augmentation for parties with few samples."""
 
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ def store(counts: list[int], shape: tuple[int, ...] = (3,), *, real: bool = Fals
     return PartyStore(x, y.float()[:, None] if real else y, range(len(counts)), counts)
 
 
-def test_small_parties_grow_and_keep_their_own() -> None:
+def test_small_parties_are_topped_up_and_keep_their_original_samples() -> None:
     before, augment = store([4, 0, 30]), Augmentation(size=20, noise=0.1, seed=5)
     after = augment(before)
     assert after.counts.tolist() == [20, 0, 30]
@@ -69,12 +69,12 @@ def test_images_are_moved_and_mirrored() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"size": 5}, {"size": 0, "mix": True}])
-def test_what_makes_nothing_new_is_refused(wrong: dict[str, Any]) -> None:
+def test_augmentation_without_any_perturbation_is_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"data\.augment"):
         make_config({"data": {"name": "digits", "augment": wrong}})
 
 
-def test_samples_that_cannot_be_changed_so_are_refused() -> None:
+def test_augmentations_that_do_not_suit_the_samples_are_refused() -> None:
     with pytest.raises(DataError, match="for images"):
         Augmentation(size=9, flip=True)(store([2]))
     tokens = PartyStore(torch.zeros(2, 3, dtype=torch.int64), torch.zeros(2, 3, dtype=torch.int64), [0], [2])
@@ -98,7 +98,7 @@ def test_ranks_train_on_the_same_samples(tmp_path: Path) -> None:
     run_ranks(3, ranks)
 
 
-def test_every_number_of_partners_is_right() -> None:
+def test_mixing_partners_come_from_the_same_class() -> None:
     """A class with one sample has itself."""
     y = np.array([3, 1, 1, 7, 1])
     rng = np.random.default_rng(0)

@@ -97,7 +97,7 @@ def test_functions_may_return_arrays_tensors_or_a_data_set() -> None:
     assert function(lambda classes: from_arrays("own", *FOUR, classes=classes), {"classes": 6}).classes == 6
 
 
-def test_a_function_that_fails_fails_as_it_is() -> None:
+def test_an_error_of_the_data_function_propagates_unchanged() -> None:
     def fails() -> None:
         raise ZeroDivisionError("mine")
 
@@ -121,7 +121,7 @@ def test_anything_else_from_a_function_is_refused(made: object, says: str) -> No
         function(lambda: made, {})
 
 
-def test_classes_are_read_off() -> None:
+def test_the_number_of_classes_is_inferred_from_the_labels() -> None:
     x, y, x_test, y_test = FOUR
     tokens = np.arange(18).reshape(9, 2)
     assert from_arrays("d", tokens, tokens + 1, tokens[:5], tokens[:5]).classes == 19

@@ -1,4 +1,4 @@
-"""CIFAR-10's files: laws on small files, and one clear error for each way in which they can be wrong."""
+"""CIFAR-10's files: properties of small files, and one clear error for each kind of damage."""
 
 import tarfile
 from pathlib import Path

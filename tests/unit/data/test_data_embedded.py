@@ -1,4 +1,4 @@
-"""Laws of the data sets that scikit-learn carries."""
+"""The data sets bundled with scikit-learn."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ def everything(data: Dataset) -> tuple[np.ndarray, np.ndarray]:
     return np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
 
 
-def test_digits() -> None:
+def test_digits_have_the_documented_shapes_and_range() -> None:
     data = digits()
     x, y = everything(data)
     assert (len(data.train), len(data.test), data.classes) == (1437, 360, 10)

@@ -1,4 +1,4 @@
-"""MNIST's files: laws on small IDX files, and one clear error for each way in which they can be wrong."""
+"""MNIST's files: properties of small IDX files, and one clear error for each kind of damage."""
 
 import gzip
 import hashlib

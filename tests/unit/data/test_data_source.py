@@ -1,4 +1,4 @@
-"""Laws of sources: only the rows asked for, in order, as float32 or int64 copies."""
+"""Properties of sources: only the rows asked for, in order, as float32 or int64 copies."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Laws of synthetic data: a row depends on seed, part and number only; a model can learn it."""
+"""Properties of synthetic data: a row depends on seed, part and number only; a model can learn it."""
 
 import numpy as np
 import pytest

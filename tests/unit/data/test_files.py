@@ -105,7 +105,7 @@ def test_a_held_out_set_for_all_takes_the_place_of_the_parties_own(tmp_path: Pat
 
 
 BAD = {
-    "text": ("1,2,male,0", r"line 3, column 'smokes': got 'male', expected a number; make numbers of text"),
+    "text": ("1,2,male,0", r"line 3, column 'smokes': got 'male', expected a number; encode text as"),
     "missing": ("1,,0,0", r"line 3, column 'bmi': got '', expected a number"),
     "nan": ("nan,2,0,0", r"line 3, column 'age': got 'nan', expected a number"),
     "short": ("1,2,0", r"line 3, column 'y': got '', expected a number"),

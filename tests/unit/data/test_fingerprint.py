@@ -58,6 +58,6 @@ def test_other_targets_of_a_regression_are_noticed(tmp_path: Path) -> None:
         start(tmp_path / "run", lambda rank: dataset(y=Z if rank else -2 * Z), ranks=2)
 
 
-def test_the_last_bits_may_differ(tmp_path: Path) -> None:
+def test_rounding_differences_between_ranks_are_tolerated(tmp_path: Path) -> None:
     """Machines of two kinds standardise the same table a little differently."""
     start(tmp_path / "run", lambda rank: dataset(x=X * np.float32(1 + 1e-6 * rank)))

@@ -1,4 +1,4 @@
-"""Sites with other columns of the same people, who find their common rows without showing an id."""
+"""Vertical federated learning: sites align their rows by private set intersection, without revealing ids."""
 
 import json
 from copy import deepcopy
@@ -92,7 +92,7 @@ def whole(parties: list[Any]) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.cat([x for _, x, _, _ in parties], 1), y
 
 
-def test_the_weights_are_those_of_one_table(tmp_path: Path) -> None:
+def test_the_weights_equal_those_of_training_on_the_joined_table(tmp_path: Path) -> None:
     three_sites(tmp_path)
     before, parties = trained(tmp_path, SITES)
     x, y = whole(parties)
@@ -167,7 +167,7 @@ def own_towers(columns: Any) -> torch.nn.Module:
     return Towers(columns, layers, torch.nn.Sequential(torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2)))
 
 
-def test_layers_of_ones_own(tmp_path: Path) -> None:
+def test_sites_can_use_their_own_modules(tmp_path: Path) -> None:
     three_sites(tmp_path)
     _, parties = trained(tmp_path, SITES, model="test_linked:own_towers", rounds=10)
     assert [len(kept) for *_, kept in parties] == [2, 2, 9]
@@ -234,7 +234,7 @@ def test_ids_are_found_however_programs_write_them(tmp_path: Path) -> None:
     assert linked.ids == [str(int(one)) for one in ids]
 
 
-def test_a_run_goes_on_with_other_sites_in_another_order(tmp_path: Path) -> None:
+def test_a_run_resumes_with_the_sites_in_another_order(tmp_path: Path) -> None:
     three_sites(tmp_path)
 
     def run(folder: str, rounds: int, sites: tuple[str, ...], resume: bool) -> torch.Tensor:
@@ -252,7 +252,7 @@ def test_a_run_goes_on_with_other_sites_in_another_order(tmp_path: Path) -> None
     torch.testing.assert_close(run("cut", 4, ("lab", "scan", "ward"), True), whole)
 
 
-def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
+def test_incompatible_tables_and_settings_are_refused(tmp_path: Path) -> None:
     three_sites(tmp_path)
 
     def run(*sites: str, **changes: Any) -> None:
@@ -277,7 +277,7 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
         make_config({"data": {"name": "files", "local": True, "train": "a.csv"}, "partition": "vertical"})
 
 
-def test_a_site_sees_what_it_would_bring(tmp_path: Path) -> None:
+def test_a_site_can_inspect_its_table_alone(tmp_path: Path) -> None:
     three_sites(tmp_path)
     session = Session(make_config(tree(tmp_path, "ward")), solo(), run_dir=tmp_path / "run")
     assert 0.75 * 540 < session.parties.sizes[0] < 0.85 * 540
@@ -287,7 +287,7 @@ def test_a_site_sees_what_it_would_bring(tmp_path: Path) -> None:
     assert made.parties["lab"].columns == tuple(f"f{n}" for n in range(10))
 
 
-def test_rows_that_are_added_move_no_other_and_odd_ones_are_named(tmp_path: Path) -> None:
+def test_added_rows_keep_the_split_and_outliers_are_reported(tmp_path: Path) -> None:
     three_sites(tmp_path)
     lines = (tmp_path / "ward.csv").read_text().splitlines()
     found = {}
@@ -314,4 +314,4 @@ def test_rows_that_are_added_move_no_other_and_odd_ones_are_named(tmp_path: Path
             for one in cells
         )
     )
-    assert "warning: 'f0': the middle value is" in run(True)
+    assert "warning: 'f0': the median is" in run(True)

@@ -1,4 +1,4 @@
-"""Data that stay where they are: each rank brings its own parties, and only facts about them travel."""
+"""Local data: each rank loads its own parties, and only metadata about them is sent."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -66,7 +66,7 @@ def sites(*names: str) -> Callable[[], Mapping[str, Arrays]]:
     return lambda: {name: hospital(name) for name in names}
 
 
-def test_each_rank_trains_on_its_own_rows_as_if_they_lay_in_one_place(tmp_path: Path) -> None:
+def test_training_on_local_data_equals_training_on_pooled_data(tmp_path: Path) -> None:
     apart = train(tmp_path / "apart", [sites("mayo"), sites("charite"), sites("hug")], model=ZEROS)
     ids = {"charite": 0, "hug": 1, "mayo": 2}
     for session, name in zip(apart, SIZES, strict=True):

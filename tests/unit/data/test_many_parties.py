@@ -1,4 +1,4 @@
-"""Parties whose rows are read when they train: the same runs, and checkpoints that name them in few words."""
+"""Lazily loaded parties give the same results, and checkpoints store their ids compactly."""
 
 from pathlib import Path
 from typing import Any
@@ -28,12 +28,12 @@ SOME: dict[str, Any] = {
 
 
 @given(st.sets(st.integers(0, 60)))
-def test_progressions_are_the_numbers(numbers: set[int]) -> None:
+def test_party_ids_survive_encoding_as_arithmetic_progressions(numbers: set[int]) -> None:
     found = progressions(np.array(sorted(numbers), np.int64))
     assert [number for progression in found for number in range(*progression)] == sorted(numbers)
 
 
-def test_a_regular_million_is_one_progression() -> None:
+def test_a_million_evenly_spaced_ids_encode_as_one_progression() -> None:
     assert len(progressions(np.arange(3, 4_000_000, 4))) <= 2
 
 
@@ -57,23 +57,23 @@ def test_a_run_is_the_same_whether_rows_are_kept_or_read(
 ) -> None:
     training = {"executor": executor, "batch_size": 4}
     kept = run(solo(), tmp_path / "kept", training=training, **SOME)
-    monkeypatch.setattr(assembled, "_SMALL", 0)
+    monkeypatch.setattr(assembled, "_IN_MEMORY_BYTES", 0)
     read = run(solo(), tmp_path / "read", training=training, **SOME)
     assert (kept.parties.store.whole, read.parties.store.whole) == (True, False)
     assert torch.equal(params_of(kept), params_of(read))
 
 
-def test_a_run_goes_on_though_most_parties_have_no_state(
+def test_a_run_resumes_though_most_parties_have_no_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(assembled, "_SMALL", 0)
+    monkeypatch.setattr(assembled, "_IN_MEMORY_BYTES", 0)
     whole = run(solo(), tmp_path / "whole", **SOME)
     run(solo(), tmp_path / "cut", **SOME | {"rounds": 2})
     resumed = run(solo(), tmp_path / "cut", resume=True, **SOME)
     assert torch.equal(params_of(whole), params_of(resumed))
 
 
-def test_a_party_that_nobody_hosted_is_missed(tmp_path: Path) -> None:
+def test_a_party_missing_from_the_checkpoint_is_reported(tmp_path: Path) -> None:
     def go(transport: Transport) -> None:
         store = CheckpointStore(tmp_path)
         store.write(Snapshot(1, hosted=range(transport.rank, 10, 2)), transport)

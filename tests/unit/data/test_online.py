@@ -1,4 +1,4 @@
-"""Data that arrive while a run goes on."""
+"""Online data, which are reloaded during a run."""
 
 import csv
 from pathlib import Path
@@ -40,7 +40,7 @@ LOCAL: dict[str, Any] = {
 }
 
 
-def test_a_stream_is_drawn_anew(tmp_path: Path) -> None:
+def test_a_stream_is_reloaded_during_the_run(tmp_path: Path) -> None:
     SEEN.clear()
     data = {"name": f"{__name__}:stream", "local": True, "online": 2}
     session = run(solo(), tmp_path / "run", data=data, rounds=5, **LOCAL)
@@ -88,7 +88,7 @@ def test_a_table_may_grow(executor: str, cohort: Any, tmp_path: Path) -> None:
     assert session.parties.sizes.tolist() == session.parties.store.counts.tolist() == wanted
 
 
-def test_ranks_read_alike(tmp_path: Path) -> None:
+def test_all_ranks_reload_the_same_data(tmp_path: Path) -> None:
     """Data that are divided: every rank reads the same ones, and parties stay where they are."""
 
     def ranks(transport: Transport) -> None:
@@ -118,14 +118,14 @@ def test_a_resumed_run_has_what_was_read_last(tmp_path: Path) -> None:
     )
 
 
-def test_a_function_in_python_is_told_the_round(tmp_path: Path) -> None:
+def test_a_data_function_receives_the_round(tmp_path: Path) -> None:
     SEEN.clear()
     tree = {**LOCAL, "data": {"local": True, "online": 2}, "rounds": 5}
     Session(config(**tree), solo(), run_dir=tmp_path, dataset=cast(Any, stream)).run()
     assert SEEN == [0, 2, 4]
 
 
-def test_no_row_changes_sides_when_others_are_added(tmp_path: Path) -> None:
+def test_adding_rows_moves_none_between_train_and_test(tmp_path: Path) -> None:
     """Else the model would be measured on what it has learned."""
     rng, held = np.random.default_rng(0), list[set[bytes]]()
     rows = rng.normal(size=(300, 3)).round(3)

@@ -1,4 +1,4 @@
-"""Laws of the party store: a rank holds its parties' rows, and reads no others."""
+"""Properties of the party store: a rank holds its parties' rows, and reads no others."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Laws of partitions: cover, sizes, determinism, and what each one promises."""
+"""Properties of partitions: cover, sizes, determinism, and what each one promises."""
 
 from collections.abc import Callable
 from functools import partial

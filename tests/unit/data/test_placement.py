@@ -1,4 +1,4 @@
-"""Laws of the placement of parties on ranks."""
+"""Properties of the placement of parties on ranks."""
 
 import numpy as np
 import pytest
@@ -50,7 +50,7 @@ def test_more_ranks_than_parties_leave_ranks_empty() -> None:
     assert place([], 2) == ((), ())
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_invalid_sizes_and_rank_counts_are_refused() -> None:
     with pytest.raises(DataError, match="0 ranks"):
         place([1], 0)
     with pytest.raises(DataError, match="party 1 has the size -2"):

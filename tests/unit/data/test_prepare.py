@@ -1,4 +1,4 @@
-"""Tables as three sites save them, each in its own way, and what they make of them together."""
+"""Federated preprocessing of tables that three sites have saved in different formats."""
 
 import csv
 from pathlib import Path
@@ -70,7 +70,7 @@ def trained(folder: Path, target: str, lr: float = 1.0, **changes: Any) -> RunDi
 
 
 @pytest.mark.parametrize("gaps", [0.0, 0.1])
-def test_three_forms_are_as_good_as_one_clean_table(gaps: float, tmp_path: Path) -> None:
+def test_three_table_formats_train_as_well_as_one_clean_table(gaps: float, tmp_path: Path) -> None:
     bunch, rng = load_breast_cancer(), np.random.default_rng(0)
     x, y = np.array(bunch.data), np.array(bunch.target)
     x[rng.random(x.shape) < gaps] = np.nan
@@ -96,7 +96,7 @@ def test_three_forms_are_as_good_as_one_clean_table(gaps: float, tmp_path: Path)
     )
 
 
-def test_a_regression_is_scaled_and_back(tmp_path: Path) -> None:
+def test_regression_targets_are_standardised_and_predictions_unscaled(tmp_path: Path) -> None:
     bunch, rng = load_diabetes(scaled=False), np.random.default_rng(0)
     x, y, names = np.array(bunch.data), np.array(bunch.target), [*bunch.feature_names, "progress"]
     parts = np.split(rng.permutation(len(y)), [110, 220, 340])
@@ -127,7 +127,7 @@ ONE = "y,a,city,when,note,same\n" + "".join(
 )
 
 
-def test_what_becomes_of_each_column(tmp_path: Path) -> None:
+def test_each_column_type_gets_its_encoding(tmp_path: Path) -> None:
     made, recipe = recipe_of(tmp_path, ONE)
     assert recipe.columns == ("a", "city is Bonn", "when")
     assert recipe.target.words == ("no", "yes")
@@ -140,7 +140,7 @@ def test_what_becomes_of_each_column(tmp_path: Path) -> None:
     assert data.Preprocessor.loads(recipe.dumps()) == recipe
 
 
-def test_rare_words_stay_at_their_site(tmp_path: Path) -> None:
+def test_rare_categories_are_not_shared(tmp_path: Path) -> None:
     made = (
         data.files(str(tmp_path / "*.csv"), prepare="auto") if (tmp_path / "0.csv").write_text(ONE) else None
     )
@@ -197,7 +197,7 @@ def test_classes_of_all_sites_are_joined(
         (one_of(0.5, 1.5, rare="not done"), (0.5, 1.5)),
     ],
 )
-def test_measured_cells_with_more_than_their_number(
+def test_numbers_with_units_and_limits_are_parsed(
     cell: Any, found: tuple[float, ...], tmp_path: Path
 ) -> None:
     made, recipe = recipe_of(tmp_path, rows(a=cell, y=one_of(0, 1)))
@@ -230,7 +230,7 @@ def test_codes_and_counts_stay_what_they_are(tmp_path: Path) -> None:
         (rows(city=one_of("Ulm", "Bonn"), y=one_of(1)), "the same value in every row"),
     ],
 )
-def test_what_can_mean_two_things_is_refused(table: str, said: str, tmp_path: Path) -> None:
+def test_ambiguous_cells_are_refused(table: str, said: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=said):
         recipe_of(tmp_path, table)
 
@@ -242,17 +242,17 @@ def test_what_can_mean_two_things_is_refused(table: str, said: str, tmp_path: Pa
         ("y,b\n" + "1,2\n0,3\n" * 9, "no column is left"),
     ],
 )
-def test_what_cannot_go_together_is_refused(other: str, said: str, tmp_path: Path) -> None:
+def test_incompatible_columns_are_refused(other: str, said: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=said):
         recipe_of(tmp_path, "y,a\n" + "1,2.5\n0,3\n" * 9, other)
 
 
-def test_a_date_that_can_be_two_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="may be a day of two months"):
+def test_an_ambiguous_date_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="may be day/month or month/day"):
         recipe_of(tmp_path, "y,a\n" + "1,03/04/2024\n0,05/06/2024\n" * 9)
 
 
-def test_another_unit_is_named(tmp_path: Path) -> None:
+def test_a_column_in_another_unit_gets_a_warning(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     tables = [
         "y,kg,a\n"
@@ -271,14 +271,14 @@ def test_another_unit_is_named(tmp_path: Path) -> None:
     assert any("2: 'kg' has a mean of" in note for note in run_ranks(3, rank)[0])
 
 
-def test_what_gives_the_target_away_is_named(tmp_path: Path) -> None:
+def test_target_leakage_gets_a_warning(tmp_path: Path) -> None:
     table = rows(died=one_of("no", "yes"), autopsy=one_of("", "done"), ward=one_of("A", "B", "C"))
     made, _ = recipe_of(tmp_path, table, target="died")
-    (named,) = [note for note in made.notes if "alone tells" in note]
-    assert "'autopsy is done' alone tells 'died'" in named
+    (named,) = [note for note in made.notes if "alone predicts" in note]
+    assert "'autopsy is done' alone predicts 'died'" in named
     bill = rows(cost=lambda i: i * 1.19, net=lambda i: i, ward=one_of("A", "B"))
     made, _ = recipe_of(tmp_path, bill, target="cost", task="regression")
-    assert any("'net' alone tells 'cost'" in note for note in made.notes)
+    assert any("'net' alone predicts 'cost'" in note for note in made.notes)
 
 
 def test_new_tables_are_scored_by_the_command(tmp_path: Path) -> None:
@@ -329,7 +329,7 @@ def test_new_rows_are_read_as_those_of_the_training(tmp_path: Path) -> None:
         score(run, new)
 
 
-def test_names_of_columns_are_what_people_type(tmp_path: Path) -> None:
+def test_column_names_match_despite_case_and_spacing(tmp_path: Path) -> None:
     """With marks that Python would write in another way."""
     text = rows(**{"Patient's \\ weight": one_of(50.5, 60, 70), "y": one_of("a", "b")})
     (tmp_path / "train.csv").write_text(text)
@@ -341,7 +341,7 @@ def test_names_of_columns_are_what_people_type(tmp_path: Path) -> None:
     assert score(run, tmp_path / "train.csv").values.shape == (60, 2)
 
 
-def test_a_run_goes_on_with_the_scale_that_it_began_with(tmp_path: Path) -> None:
+def test_a_resumed_run_keeps_its_original_scaling(tmp_path: Path) -> None:
     path = tmp_path / "train.csv"
     path.write_text(ONE)
     config = {"data": {"name": "files", "local": True, "train": str(path)}, "model": "logistic", "rounds": 1,
@@ -353,7 +353,7 @@ def test_a_run_goes_on_with_the_scale_that_it_began_with(tmp_path: Path) -> None
     again.run()
 
 
-def test_tables_of_numbers_are_as_they_were(tmp_path: Path) -> None:
+def test_numeric_tables_are_not_preprocessed_by_default(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("y,a,b\n" + "1,200,3\n0,300,4\n" * 5)
     config = make_config({"data": {"name": "files", "train": str(tmp_path / "a.csv")}, "partition": "natural",
                           "parties": 1, "model": "logistic", "telemetry": QUIET})  # fmt: skip
@@ -365,7 +365,7 @@ def test_tables_of_numbers_are_as_they_were(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_two_classes_are_scored_as_people_ask(tmp_path: Path) -> None:
+def test_binary_classification_reports_auroc_and_related_metrics(tmp_path: Path) -> None:
     """The numbers are scikit-learn's, though only counts travel; and a rare class may count alike."""
     rng = np.random.default_rng(0)
     for site in range(3):
@@ -392,7 +392,7 @@ def test_two_classes_are_scored_as_people_ask(tmp_path: Path) -> None:
     assert "AUROC of mayo" in (tmp_path / "runFalse" / "report.html").read_text()
 
 
-def test_counts_say_what_all_chances_say() -> None:
+def test_metrics_from_histograms_match_those_from_exact_probabilities() -> None:
     rng = np.random.default_rng(0)
     y = rng.random(2000) < 0.3
     odds = rng.normal(size=2000) + 1.5 * y
@@ -406,7 +406,7 @@ def test_counts_say_what_all_chances_say() -> None:
 
 
 @pytest.mark.parametrize("task", ["classification", "regression"])
-def test_several_targets(task: str, tmp_path: Path) -> None:
+def test_several_targets_are_trained_and_scored(task: str, tmp_path: Path) -> None:
     """A table with gaps in one of them; two sites that write their classes in other words."""
     rng = np.random.default_rng(0)
     names = (("no", "yes"), ("nein", "ja"))
@@ -461,14 +461,14 @@ def columns_of(folder: Path, head: str, *rows: str) -> tuple[tuple[str, ...], st
     return recipe.columns, "\n".join(prepared.notes)
 
 
-def test_what_people_write_into_cells(tmp_path: Path) -> None:
+def test_irregular_cells_are_parsed_and_reported(tmp_path: Path) -> None:
     """Both decimal signs, dates in two ways with one unknown, a number that is a person's."""
     days = ["2024-03-12" if i % 2 else "12.04.2024" for i in range(39)] + ["unbekannt"]
     rows = [f"{700 - 3 * i};{i + 0.5};{i},5;{days[i]};{i % 2}" for i in range(40)]
     names, said = columns_of(tmp_path, "Patient;lab;temp;when;y", *rows)
     assert names == ("lab", "temp", "when", "when is missing")
     assert "decimal commas in some columns" in said
-    assert "1 cells without a date, as 'unbekannt', are gaps" in said
+    assert "1 cells without a date, as 'unbekannt', count as missing" in said
     assert "'Patient' numbers the rows and is no feature" in said
 
 
@@ -479,7 +479,7 @@ def test_yes_is_the_second_class_in_every_language() -> None:
     assert order_of(["10", "9", "b", "A"]) == ("9", "10", "A", "b")
 
 
-def test_words_of_some_sites_only_and_what_a_new_table_has_besides(tmp_path: Path) -> None:
+def test_unshared_categories_and_unfamiliar_new_values_get_warnings(tmp_path: Path) -> None:
     def table(no: str, yes: str, sex: str) -> str:
         return "y,age,sex\n" + "".join(
             f"{yes if i % 3 else no},{30 + i % 40},{'m' if i % 2 else sex}\n" for i in range(60)
@@ -487,7 +487,7 @@ def test_words_of_some_sites_only_and_what_a_new_table_has_besides(tmp_path: Pat
 
     _, recipe = recipe_of(tmp_path, table("no", "yes", "f"), table("nein", "ja", "w"))
     said = "\n".join(recipe.remarks)
-    assert "warning: 'sex': f, w stand in some tables only" in said
+    assert "warning: 'sex': f, w occur in some tables only" in said
     assert "'y': " not in said.replace("classes of 'y': ", "")
     new = data.tables.RawTable(
         (
@@ -497,5 +497,5 @@ def test_words_of_some_sites_only_and_what_a_new_table_has_besides(tmp_path: Pat
         data.tables.raw.RawColumn("y", "number", np.zeros(2)),
     )
     units, words = recipe.strange(new)
-    assert "'age': the middle value is 1.825e+04" in units
-    assert "1 rows have words that the model does not know: d" in words
+    assert "'age': the median is 1.825e+04" in units
+    assert "1 rows have categories that the model does not know: d" in words

@@ -1,4 +1,4 @@
-"""Tables as people save them: the same rows from every usual form, or one line that names the cause."""
+"""Every usual table format gives the same rows, or a one-line error that names the cause."""
 
 import zipfile
 from collections.abc import Callable
@@ -100,7 +100,7 @@ def test_the_same_rows_from_every_usual_form(tmp_path: Path, form: str) -> None:
     check(read(tmp_path, SAME[form], "UPPER.CSV"))
 
 
-def test_a_column_that_counts_is_a_feature_unless_its_name_says_that_it_is_a_number(tmp_path: Path) -> None:
+def test_a_counting_column_is_a_feature_unless_it_is_named_like_an_id(tmp_path: Path) -> None:
     """Parts of one table go on counting. A day may be one."""
     for name, columns in (("PatientID", 3), ("Lfd. Nr.", 3), ("day", 4)):
         table = numbered(f"{name},{HEADER}", "10{}")
@@ -132,7 +132,7 @@ def test_thousands_are_told_from_decimals_by_the_other_columns(tmp_path: Path, s
     check(read(tmp_path, THOUSANDS[sign]), [(a * 100, *rest) for a, *rest in ROWS])
 
 
-def test_what_may_be_thousands_or_decimals_is_asked_for(tmp_path: Path) -> None:
+def test_an_ambiguous_decimal_mark_must_be_configured(tmp_path: Path) -> None:
     """Also where the first such number comes late. Between commas a point stands before decimals."""
     doubtful = "age;died\n1.234;1\n950;0\n"
     late = "age;died\n" + "950;0\n" * 50_000 + "1.234;1\n"
@@ -180,7 +180,7 @@ REFUSED: dict[str, tuple[str | bytes, str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_cannot_be_read_is_named_with_its_line(tmp_path: Path, case: str) -> None:
+def test_unreadable_input_is_reported_with_its_line(tmp_path: Path, case: str) -> None:
     table, says = REFUSED[case]
     chosen = ("age", "dose") if "chosen" in case else ()
     with pytest.raises(DataError, match=rf"mayo\.csv.*{says}"):
@@ -253,7 +253,7 @@ def test_a_workbook_is_read_whatever_its_name(tmp_path: Path, need: Callable[[ob
         assert found.notes[0] == f"{name}: a workbook, sheet 'Patients' without 'Names'"
 
 
-def test_what_was_assumed_is_said_once_and_by_whom(tmp_path: Path) -> None:
+def test_reading_assumptions_are_reported_once_with_their_site(tmp_path: Path) -> None:
     """And that sites seem to number the same classes in two ways."""
     (tmp_path / "mayo.csv").write_text(GERMAN + GERMAN.partition("\n")[2])
     shifted = each(lambda a, b, c, d: f"{a},{b},{c},{d + 1}")
