@@ -1,4 +1,7 @@
-"""Batch jobs under Slurm: from a configuration to a checked script, and what became of the job.
+"""Slurm batch jobs: rendering and submitting job scripts, sweeps, and job status.
 
-``job.sh`` is what every job does; the templates in ``slurm/`` source it too.
+``job.sh`` is the body of every job, and the templates in ``slurm/`` source it too. The package has no public
+Python API: use ``hpc-fl submit``, ``status``, ``logs`` and ``cancel``.
 """
+
+__all__: list[str] = []

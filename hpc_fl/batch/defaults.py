@@ -1,4 +1,4 @@
-"""What all jobs of a site have in common: ``~/.config/hpc_fl/slurm.yaml``."""
+"""A user's defaults for all jobs on a cluster, from ``~/.config/hpc_fl/slurm.yaml``."""
 
 import os
 from pathlib import Path
@@ -12,17 +12,24 @@ from hpc_fl.config.section import Section
 from hpc_fl.errors import ConfigError
 
 _SHELL: Final = ("prolog", "launcher", "python")
-"""Keys whose values are bash, in which variables are the job's."""
+"""Keys whose values are bash. Their variables are expanded when the job runs."""
 _LISTS: Final = {"modules", "prolog"}
 
 
 class ClusterDefaults(Section):
-    """The keys of the file.
+    """The contents of ``slurm.yaml``.
 
-    ``sbatch``: any other of its long options, in place of ours, ``{constraint: a100, exclusive: true}``.
-    ``modules`` are loaded first, then come the lines of ``prolog``, in bash. ``launcher``: the command that
-    starts a process for each task, ``srun --mpi=pmix`` (default: mpirun). ``python``: the command of the
-    Python that has hpc_fl, ``apptainer exec hpc_fl.sif python3`` (default: the one that submits).
+    Attributes:
+        partition: The default ``--partition``.
+        account: The ``--account`` of every job.
+        qos: The ``--qos`` of every job.
+        sbatch: Other long options, which override ours, such as ``{constraint: a100, exclusive: true}``.
+        modules: Environment modules to load first.
+        prolog: Lines of bash to run after the modules are loaded.
+        launcher: The command that starts one process per task, such as ``srun --mpi=pmix``. The default is
+            mpirun.
+        python: The command of a Python with hpc_fl, such as ``apptainer exec hpc_fl.sif python3``. The
+            default is the interpreter that submits.
     """
 
     partition: str | None = None
@@ -36,20 +43,22 @@ class ClusterDefaults(Section):
 
 
 def read_site(path: Path | None = None) -> ClusterDefaults:
-    """The defaults of the file, which need not exist. ``$NAME`` in a value is the present environment's; but
-    what is bash is left to the job. Raises ConfigError with the file, the key and what is allowed.
+    """Read the cluster's defaults from ``slurm.yaml``. A missing file gives empty defaults.
+
+    ``$NAME`` is expanded from the current environment, except in the bash values. Raises ConfigError, naming
+    the file and the key, for an invalid value.
     """
     home = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     path = path or home / "hpc_fl" / "slurm.yaml"
     if not path.exists():
         return ClusterDefaults()
     try:
-        tree = {k: v if k in _SHELL else _filled(k, v) for k, v in read_yaml(path).items()}
+        tree = {k: v if k in _SHELL else _expand_variables(k, v) for k, v in read_yaml(path).items()}
         for key in _LISTS & tree.keys():
             if not isinstance(tree[key], list):
                 raise ConfigError(f"{key}: got {tree[key]!r}, expected a list: [{tree[key] or ''}]")
         site = make_section(ClusterDefaults, tree)
-        if isinstance(time := site.sbatch.get("time"), int):  # 8:00:00 is a number to YAML: of seconds
+        if isinstance(time := site.sbatch.get("time"), int):  # YAML reads an unquoted 8:00:00 as seconds
             raise ConfigError(f'sbatch.time: got {time}, expected a text in quotes: "8:00:00", "30"')
         return site
     except ConfigError as error:
@@ -59,11 +68,11 @@ def read_site(path: Path | None = None) -> ClusterDefaults:
         ) from error
 
 
-def _filled(key: str, value: Any) -> Any:
+def _expand_variables(key: str, value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _filled(f"{key}.{name}", inner) for name, inner in value.items()}
+        return {name: _expand_variables(f"{key}.{name}", inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return [_filled(key, inner) for inner in value]
+        return [_expand_variables(key, inner) for inner in value]
     if not isinstance(value, str):
         return value
     try:

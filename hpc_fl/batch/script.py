@@ -1,4 +1,4 @@
-"""The script of a job: its #SBATCH lines, the site's own lines, and the body that all jobs share."""
+"""Rendering of a job script: #SBATCH directives, the cluster's set-up lines, and the shared job body."""
 
 import math
 import shlex
@@ -14,36 +14,43 @@ from hpc_fl.errors import ConfigError
 
 BODY: Final = Path(__file__).with_name("job.sh")
 SETTINGS: Final = "submitted.yaml"
-"""The configuration of a run as it was submitted, in the run's folder: the file may change meanwhile."""
+"""The snapshot of the configuration in the run's folder. The original may change while the job is queued."""
 NUMBER: Final = "job.id"
-"""The file with the numbers of the run's jobs: a line whenever one is submitted, starts or ends."""
+"""The file of Slurm job ids. A line is appended whenever a job is submitted, starts or ends."""
 OUTPUT: Final = "slurm-"
-"""How the names of files begin to which jobs print."""
+"""The prefix of the jobs' output files."""
 _NOTICE: Final = 120
-"""Seconds before the time limit at which the run is asked to end its round; a quarter of a short time."""
+"""Seconds before the time limit at which the run is asked to stop, capped at a quarter of the limit."""
 
 
 def render(
     request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None = None
 ) -> str:
-    """The script, for ``sbatch``. ``folder``: of the run, an absolute path; of the sweep with ``array``, the
-    tasks as Slurm writes them, where each run has a folder ``TASK-...`` in it.
+    """Return the text of the sbatch script.
 
-    Raises ConfigError for a value that cannot stand on a line.
+    Args:
+        request: The resources to request.
+        site: The cluster's defaults.
+        name: The job's name.
+        folder: The absolute path of the run, or of a sweep with one ``TASK-...`` folder per run.
+        array: The value of ``--array`` for a sweep.
+
+    Raises:
+        ConfigError: If an option's value does not fit on one line.
     """
     where = shlex.quote(str(folder))
-    # As an array, for the sake of the asterisk: $run_dir is its first element.
+    # A bash array makes the glob expand, and $run_dir is its first element.
     run_dir = where if array is None else f'({where}/"$SLURM_ARRAY_TASK_ID"-*)'
     options = _options(request, site, name, folder, array)
     lines = [
         "#!/bin/bash",
-        "# Written by hpc-fl submit. `sbatch` this file again, from the same folder, to go on with the run.",
+        "# Written by hpc-fl submit. `sbatch` this file again, from the same folder, to resume the run.",
         *(_directive(key, value) for key, value in options.items() if value not in (None, False)),
         "",
         *(f"module load {shlex.quote(module)}" for module in site.modules),
         *site.prolog,
         f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{where}/{NUMBER}; }}',
-        "note && trap note EXIT  # the last line is then not that of a job that was refused meanwhile",
+        "note && trap note EXIT  # so that a job that was refused meanwhile is not the last line",
         f"run_dir={run_dir}",
         f"python=({site.python or shlex.quote(sys.executable)})",
         *([f"launcher=({site.launcher})"] if site.launcher else []),
@@ -55,8 +62,8 @@ def render(
 def _options(
     request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None
 ) -> Mapping[str, bool | int | str | None]:
-    """The long options of sbatch; those that are None or False are left out."""
-    # Of an array each task has a number of its own: %A_%a. In a path a percent sign is doubled.
+    """Return sbatch's long options. The caller omits those whose value is None or False."""
+    # Each array task gets its own output file (%A_%a). A literal percent sign in the path is doubled.
     notice = int(min(_NOTICE, (seconds(request.time or "0") or math.inf) / 4))
     output = f"{str(folder).replace('%', '%%')}/{OUTPUT}{'%j' if array is None else '%A_%a'}.out"
     return {

@@ -1,4 +1,4 @@
-"""Slurm's own commands: what a cluster has, whether a job could run there, and what became of jobs."""
+"""Wrappers of Slurm's commands (sinfo, squeue, sbatch and scancel)."""
 
 import math
 import re
@@ -14,22 +14,22 @@ from hpc_fl.errors import ConfigError, HpcFlError
 _TIME_LIMIT: Final = 60.0
 _GPUS: Final = re.compile(r"\bgpu:(?:[^:,()]+:)?(\d+)")
 _TIME: Final = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
-_OVER: Final = frozenset(
+_FINAL_STATES: Final = frozenset(
     (
         "BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "LAUNCH_FAILED", "NODE_FAIL",
         "OUT_OF_MEMORY", "PREEMPTED", "RECONFIG_FAIL", "REVOKED", "TIMEOUT",
     )
 )  # fmt: skip
-"""Slurm's states of a job that is over. There are more others, and new versions add some."""
-_HEARS: Final = ("RUNNING", "SIGNALING", "RESIZING")
-_IS_HALTED: Final = ("SUSPENDED", "STOPPED")
+"""The states of a finished job. Any other state counts as active, because new Slurm versions add states."""
+_SIGNALLABLE_STATES: Final = ("RUNNING", "SIGNALING", "RESIZING")
+_SUSPENDED_STATES: Final = ("SUSPENDED", "STOPPED")
 _NO_LIMIT: Final = ("INFINITE", "UNLIMITED", "-1")
-_OWN_WORDS: Final = re.compile(r"^\w+: (error: |fatal: )?")
+_MESSAGE_PREFIX: Final = re.compile(r"^\w+: (error: |fatal: )?")
 
 
 @dataclass(frozen=True)
 class Nodes:
-    """So many alike nodes of a partition; ``limit``: how long a job may take there, as Slurm writes it."""
+    """A group of `count` identical nodes in a partition. `limit` is the time limit in Slurm's format."""
 
     partition: str
     is_default: bool
@@ -44,9 +44,7 @@ class Nodes:
 
 @dataclass(frozen=True)
 class SlurmJob:
-    """What Slurm says of a job, or of one task of an array: ``number`` is 12 or 12_3. ``script``: what sbatch
-    was given.
-    """
+    """A job or array task as squeue reports it. `number` is "12" or "12_3", and `script` the sbatch file."""
 
     number: str
     state: str
@@ -57,18 +55,18 @@ class SlurmJob:
 
     @property
     def submitted_as(self) -> str:
-        """The number that sbatch printed: that of the array, for a task."""
+        """The job id that sbatch printed. For an array task, this is the array's id."""
         return self.number.partition("_")[0]
 
     @property
     def task(self) -> str | None:
-        """Its number within the array, if it is of one."""
+        """The index within the job array, or None for a plain job."""
         return self.number.partition("_")[2] or None
 
     @property
     def waits_or_runs(self) -> bool:
-        """Whether it will write its run's folder."""
-        return self.state not in _OVER
+        """Whether the job is still active, and so may write to its run's folder."""
+        return self.state not in _FINAL_STATES
 
 
 def installed() -> bool:
@@ -77,7 +75,10 @@ def installed() -> bool:
 
 
 def ask(*command: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a command of Slurm, with ``text`` as its input. Raises ConfigError where there is no Slurm."""
+    """Run a Slurm command with ``text`` on stdin, and return its result without checking the exit code.
+
+    Raises ConfigError if Slurm is not installed, and HpcFlError if the command takes more than a minute.
+    """
     if not installed():
         raise ConfigError(
             f"no Slurm on this machine ({command[0]} is not on PATH): submit from a login node of the "
@@ -94,16 +95,16 @@ def ask(*command: str, text: str | None = None) -> subprocess.CompletedProcess[s
 
 
 def said(done: subprocess.CompletedProcess[str]) -> str:
-    """What the command had to say, as one line without its own name."""
+    """Return a Slurm command's stderr (or else stdout) as one line, without the "sbatch: error:" prefixes."""
     lines = (done.stderr or done.stdout).splitlines()
-    return "; ".join(dict.fromkeys(_OWN_WORDS.sub("", line) for line in lines if line.strip()))
+    return "; ".join(dict.fromkeys(_MESSAGE_PREFIX.sub("", line) for line in lines if line.strip()))
 
 
 def cluster() -> list[Nodes]:
-    """The nodes of all partitions, alike ones together. Raises ConfigError and HpcFlError."""
+    """Return the node groups of all partitions, from sinfo. Raises ConfigError or HpcFlError on failure."""
     done = ask("sinfo", "--all", "--noconvert", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l")
     if done.returncode:
-        raise HpcFlError(f"Slurm cannot say which partitions there are: {said(done)}")
+        raise HpcFlError(f"cannot list Slurm's partitions: {said(done)}")
     return list(_nodes(done.stdout.splitlines()))
 
 
@@ -115,8 +116,9 @@ def _nodes(lines: Iterable[str]) -> Iterator[Nodes]:
 
 
 def seconds(text: str) -> float | None:
-    """A time limit as sbatch reads it: minutes, m:s, h:m:s, d-h, d-h:m, d-h:m:s; infinity where it is 0 or
-    says that there is none. None where the text is no time.
+    """Parse a Slurm time limit (minutes, m:s, h:m:s, d-h, d-h:m or d-h:m:s) into seconds.
+
+    Returns infinity for 0 or "UNLIMITED", and None if the text is not a time.
     """
     if text.upper() in _NO_LIMIT:
         return math.inf
@@ -128,12 +130,12 @@ def seconds(text: str) -> float | None:
 
 
 def jobs() -> dict[str, SlurmJob]:
-    """This user's jobs that Slurm still knows, by number; those over for some minutes are forgotten."""
+    """Return this user's jobs by id, from squeue. Slurm forgets a job some minutes after it has finished."""
     done = ask(
         "squeue", "--all", "--noheader", "--array", "--me", "--states=all", "--format=%i|%T|%r|%M|%N|%o"
     )
     if done.returncode:
-        raise HpcFlError(f"Slurm cannot say which jobs there are: {said(done)}")
+        raise HpcFlError(f"cannot list Slurm's jobs: {said(done)}")
     found = {}
     for line in done.stdout.splitlines():
         number, state, reason, elapsed, nodes, script = line.split("|", 5)
@@ -142,26 +144,30 @@ def jobs() -> dict[str, SlurmJob]:
 
 
 def end(number: str, *, now: bool) -> None:
-    """End a job, a task of an array, or all its tasks. Unless ``now``, those that run are asked to:
-    ``job.sh`` takes SIGTERM as that. Raises HpcFlError, and ConfigError where nothing is left to end, or a
-    job is suspended: it hears no signal.
+    """Cancel a job, an array task, or a whole array.
+
+    Unless ``now`` is set, a running job gets SIGTERM, on which ``job.sh`` stops it after the current round.
+
+    Raises:
+        ConfigError: If the job has already finished, or is suspended and so cannot handle the signal.
+        HpcFlError: If scancel fails.
     """
-    living = [
+    active = [
         job for job in jobs().values() if number in (job.number, job.submitted_as) and job.waits_or_runs
     ]
-    if not living:
+    if not active:
         raise ConfigError(
-            f"job {number} is over already; hpc-fl status {number} shows whether its run goes on in another"
+            f"job {number} is over already; hpc-fl status {number} shows whether another job resumed its run"
         )
-    deaf = [] if now else [job.number for job in living if job.state in _IS_HALTED]
-    # Each by its own number: for one task, scancel --state=PENDING would end all of the array that wait.
-    asked = [job.number for job in living if job.state in _HEARS and not now]
-    ended = [job.number for job in living if job.number not in (*asked, *deaf)]
-    for options, numbers in (([], ended), (["--signal=TERM", "--batch"], asked)):
+    suspended = [] if now else [job.number for job in active if job.state in _SUSPENDED_STATES]
+    # Cancel by id: given one task, scancel --state=PENDING would cancel all pending tasks of the array.
+    signalled = [job.number for job in active if job.state in _SIGNALLABLE_STATES and not now]
+    cancelled = [job.number for job in active if job.number not in (*signalled, *suspended)]
+    for options, numbers in (([], cancelled), (["--signal=TERM", "--batch"], signalled)):
         if numbers and (done := ask("scancel", *options, *numbers)).returncode:
             raise HpcFlError(f"job {number} cannot be ended: {said(done)}")
-    if deaf:
+    if suspended:
         raise ConfigError(
-            f"job {deaf[0]} is suspended, and cannot end its round: wait until it goes on, or end it at once "
-            f"with hpc-fl cancel --now {deaf[0]}; its newest checkpoint stays"
+            f"job {suspended[0]} is suspended, and cannot end its round: wait until it resumes, or end it "
+            f"at once with hpc-fl cancel --now {suspended[0]}; its newest checkpoint stays"
         )

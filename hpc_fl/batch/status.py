@@ -1,4 +1,4 @@
-"""Where the runs of a submission are, for people."""
+"""The table that ``hpc-fl status`` prints."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -16,7 +16,7 @@ from hpc_fl.telemetry.units import terminal
 
 
 def print_progress(submission: Submission) -> None:
-    """A line for each run: what Slurm says, how far it is, how well it does."""
+    """Print a table with each run's Slurm state, current round and latest accuracy or loss."""
     from rich.table import Table
 
     jobs = slurm.jobs()
@@ -24,8 +24,8 @@ def print_progress(submission: Submission) -> None:
     for column in ("job", "state", "why", "runs for", "on", "round", "score", "folder"):
         table.add_column(column, overflow="fold")
     for number, folder in submission.runs().items():
-        job = _job(submission, number, folder, jobs)
-        last = _last(RunDir(folder).metrics)
+        job = _current_job(submission, number, folder, jobs)
+        last = _latest_metrics(RunDir(folder).metrics)
         rounds = yaml.safe_load((folder / SETTINGS).read_text())["rounds"]
         score = next((f"{key} {last[key]:.3f}" for key in ("accuracy", "loss") if key in last), "")
         table.add_row(
@@ -35,10 +35,10 @@ def print_progress(submission: Submission) -> None:
     terminal().print(table)
 
 
-def _job(
+def _current_job(
     submission: Submission, number: str, folder: Path, jobs: Mapping[str, slurm.SlurmJob]
 ) -> slurm.SlurmJob:
-    """The job of this number; where it is over, the one that goes on with its run."""
+    """Return the job with this id or, if another job now writes to its run's folder, that job."""
     job = jobs.get(number) or slurm.SlurmJob(number, "ended", "", "", "", submission.script)
     one = replace(submission, job=number, task=job.task)
     if (writers := one.writers(jobs)) and job not in writers:
@@ -49,8 +49,8 @@ def _job(
     return replace(job, state="CANCELLED")
 
 
-def _last(metrics: Path) -> dict[str, Any]:
-    """The newest value of everything that the run has recorded."""
+def _latest_metrics(metrics: Path) -> dict[str, Any]:
+    """Return the latest value of every key in a metrics file."""
     newest: dict[str, Any] = {}
     for record in read_jsonl(metrics) if metrics.exists() else ():
         newest |= record

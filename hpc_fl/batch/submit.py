@@ -1,4 +1,4 @@
-"""From configurations to a job: every check first, then the files, then sbatch."""
+"""Job submission: validate everything, write the job's files, then call sbatch."""
 
 import subprocess
 import sys
@@ -26,11 +26,22 @@ def prepare(
     at_once: int | None = None,
     dry_run: bool = False,
 ) -> tuple[Submission, str]:
-    """Check everything; the job's folder, and the script. Nothing is written yet.
+    """Validate a submission and render its script, without writing any file.
 
-    ``runs``: the configuration of each run by the name of its folder; a single one whose name is empty has no
-    folder within the submission's. ``run_dir``: default: a new folder. ``resume``: there may be a run in it.
-    ``dry_run``: nothing is left behind, and Slurm is asked only where it is there. Raises ConfigError.
+    Args:
+        runs: Each run's configuration by folder name. A single run has the name "" and no subfolder.
+        request: The resources to request.
+        site: The cluster's defaults.
+        run_dir: The submission's folder. By default a new one is created.
+        resume: Whether the folder may already hold a run.
+        at_once: The maximum number of a sweep's runs that execute at the same time.
+        dry_run: Whether to remove the new folder again, and to tolerate a machine without Slurm.
+
+    Returns:
+        The submission and the text of its script.
+
+    Raises:
+        ConfigError: If the request does not fit the cluster or the configuration, or the folder is in use.
     """
     if slurm.installed() or not dry_run:
         request.check(slurm.cluster())
@@ -54,15 +65,17 @@ def prepare(
 
 
 def _remove_empty(folder: Path) -> None:
-    with suppress(OSError):  # there are files in them
+    with suppress(OSError):  # not empty
         folder.rmdir()
         folder.parent.rmdir()
 
 
 def send(submission: Submission, script: str, runs: Mapping[str, Config]) -> str:
-    """Write the job's files and give the script to Slurm; the number of the job.
+    """Write the script and configurations, submit the job with sbatch, and return its job id.
 
-    Raises HpcFlError, and ConfigError where Slurm does not take it: all files are then as they were.
+    Raises:
+        HpcFlError: If the files cannot be written.
+        ConfigError: If Slurm rejects the job. The previous files are then restored.
     """
     files = {submission.folder / name / SETTINGS: dump_config(config) for name, config in runs.items()}
     files[submission.script] = script
@@ -91,6 +104,7 @@ def send(submission: Submission, script: str, runs: Mapping[str, Config]) -> str
 
 
 def _check_free(submission: Submission) -> None:
+    """Raise ConfigError if an active job uses the submission's folder."""
     if slurm.installed() and (jobs := submission.writers(slurm.jobs())):
         job = jobs[0]
         raise ConfigError(
@@ -100,7 +114,7 @@ def _check_free(submission: Submission) -> None:
 
 
 def _check_parties(request: AllocationRequest, config: Config) -> None:
-    """As the ranks themselves do, but before the wait in the queue."""
+    """Raise ConfigError if the ranks cannot be divided into parties, before the job waits in the queue."""
     if request.ranks % (size := config.parallel.party_ranks):
         raise ConfigError(
             f"parallel.party_ranks: {request} cannot be divided into parties of {size}: ask for a "
@@ -109,29 +123,31 @@ def _check_parties(request: AllocationRequest, config: Config) -> None:
 
 
 def _check_run(folder: RunDir, config: Config, resume: bool) -> None:
+    """Raise ConfigError if the folder holds a run that may not or cannot be resumed with `config`."""
     if not folder.holds_run():
         return
     if not resume:
         raise ConfigError(
-            f"--run-dir: {folder.path} holds a run; add --resume to go on with it, or choose another"
+            f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another"
         )
     continued(folder, config)
-    from hpc_fl.resilience.lock import locked  # with torch
+    from hpc_fl.resilience.lock import locked  # imports torch
 
     with locked(folder.path):  # raises where a job is writing it
         pass
 
 
 def try_out(script: str) -> None:
-    """Say on stderr what keeps Slurm from planning the job. ``sbatch`` queues it all the same where only the
-    present state of the nodes is in the way.
+    """Run ``sbatch --test-only`` and warn on stderr if Slurm could not schedule the job now.
+
+    This is only a warning, because sbatch still queues a job that the nodes' current state holds up.
     """
     if slurm.installed() and (done := slurm.ask("sbatch", "--test-only", text=script)).returncode:
         print(f"hpc-fl submit: Slurm could not start this job now: {slurm.said(done)}", file=sys.stderr)
 
 
 def _check_script(script: str) -> None:
-    """Have bash read the script."""
+    """Raise ConfigError if the script has a bash syntax error."""
     read = subprocess.run(["bash", "-n"], input=script, capture_output=True, text=True, check=False)
     if read.returncode:
         raise ConfigError(f"the site's prolog, launcher or python is not bash: {read.stderr.splitlines()[0]}")

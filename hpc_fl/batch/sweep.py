@@ -14,15 +14,15 @@ from hpc_fl.errors import ConfigError
 
 _RANGE: Final = re.compile(r"(-?\d+)\.\.(-?\d+)")
 _AT_ONCE: Final = re.compile(r"%([1-9]\d*)")
-_ODD: Final = re.compile(r"[^\w,.+-]+")
-"""No equals sign either: on a command line that would be a setting."""
+_UNSAFE_IN_NAME: Final = re.compile(r"[^\w,.+-]+")
+"""Characters to replace in folder names. They include "=", which a command line would read as a setting."""
 _NAME_LENGTH: Final = 120
 _EXAMPLE: Final = "expected e.g. 'seed=0..4 exchange.codec=topk,onebit %8'"
 
 
 @dataclass(frozen=True)
 class SweepTask:
-    """A run of the sweep: its settings, ``key.sub=value``, and the name of its folder."""
+    """One run of a sweep: its folder's name and its ``key.sub=value`` overrides."""
 
     name: str
     settings: tuple[str, ...]
@@ -30,40 +30,41 @@ class SweepTask:
 
 @dataclass(frozen=True)
 class Sweep:
-    """``at_once``: so many runs at most side by side; None: as many as Slurm finds room for."""
+    """The runs of a sweep. `at_once` limits how many execute at the same time; None sets no limit."""
 
     tasks: tuple[SweepTask, ...]
     at_once: int | None = None
 
 
 ALONE: Final = Sweep((SweepTask("", ()),))
-"""A single run, without a folder of its own within that of the job."""
+"""The trivial sweep: a single run that uses the job's folder directly."""
 
 
 def read_sweep(text: str) -> Sweep:
-    """The sweep that ``seed=0..4 exchange.codec=topk,onebit %8`` describes: 10 runs, 8 at once.
+    """Parse an ``--array`` value into the grid of runs that it describes.
 
-    Values stand between commas, in YAML; ``a..b`` are the whole numbers from a to b. The last key changes
-    fastest. Raises ConfigError.
+    ``seed=0..4 exchange.codec=topk,onebit %8`` gives 10 runs, 8 at a time. Values are comma-separated YAML,
+    and ``a..b`` is an inclusive integer range. The last key varies fastest. Raises ConfigError if the text is
+    invalid.
     """
     try:
         words = shlex.split(text)
     except ValueError as error:
         raise ConfigError(f"--array: got {text!r} ({error}); {_EXAMPLE}") from error
     limits = [found[1] for word in words if (found := _AT_ONCE.fullmatch(word))]
-    axes = dict(_axis(word) for word in words if not _AT_ONCE.fullmatch(word))
+    axes = dict(_parse_axis(word) for word in words if not _AT_ONCE.fullmatch(word))
     if not axes or len(axes) + len(limits) != len(words) or len(limits) > 1:
         raise ConfigError(f"--array: got {text!r}; {_EXAMPLE}, each key once")
     tasks = []
     for number, values in enumerate(itertools.product(*axes.values())):
         pairs = list(zip(axes, values, strict=True))
-        name = _ODD.sub("_", ",".join(f"{key}-{_shown(value)}" for key, value in pairs))
+        name = _UNSAFE_IN_NAME.sub("_", ",".join(f"{key}-{_label(value)}" for key, value in pairs))
         settings = tuple(f"{key}={_setting(value)}" for key, value in pairs)
         tasks.append(SweepTask(f"{number}-{name}"[:_NAME_LENGTH], settings))
     return Sweep(tuple(tasks), int(limits[0]) if limits else None)
 
 
-def _axis(word: str) -> tuple[str, list[Any]]:
+def _parse_axis(word: str) -> tuple[str, list[Any]]:
     key, sign, text = word.partition("=")
     if not (key and sign and text):
         raise ConfigError(f"--array: got {word!r}; {_EXAMPLE}")
@@ -86,10 +87,10 @@ def _axis(word: str) -> tuple[str, list[Any]]:
     return key, values
 
 
-def _shown(value: Any) -> str:
+def _label(value: Any) -> str:
     return value if isinstance(value, str) else _setting(value)
 
 
 def _setting(value: Any) -> str:
-    """A value as YAML on one line."""
+    """Format a value as one line of YAML."""
     return value.text if isinstance(value, Written) else json.dumps(value)

@@ -1,4 +1,4 @@
-"""Checks of buffers that all transports share, and numpy views of tensors. Never imports torch."""
+"""Buffer validation that all transports share, and NumPy views of tensors. Never imports torch."""
 
 import sys
 from functools import lru_cache
@@ -13,7 +13,7 @@ from hpc_fl.errors import TransportError
 T = TypeVar("T")
 
 NUMBERS: Final = "fiubc"
-"""numpy's letters for the kinds of dtype that may travel."""
+"""The NumPy dtype kinds that can be sent."""
 REDUCIBLE: Final = frozenset(
     ["float32", "float64", *(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))]
 )
@@ -23,7 +23,7 @@ UNLIKE: Final = "the two ranks must give buffers of one length and dtype"
 
 
 class Operations(dict[str, T]):
-    """The operations of an allreduce, by name; another name is a TransportError."""
+    """A table of allreduce operations by name that raises TransportError for an unknown name."""
 
     def __missing__(self, op: str) -> NoReturn:
         raise TransportError(f"allreduce: unknown operation {op!r}; use one of {', '.join(self)}")
@@ -35,8 +35,8 @@ class DeviceBufferError(TransportError):
 
 def unusable(buf: object, why: str, kind: type[TransportError] = TransportError) -> TransportError:
     """Return the error for a buffer that cannot be sent, naming its type, dtype and shape."""
-    facts = [f"{k} {v}" for k in ("dtype", "shape") if (v := getattr(buf, k, None)) is not None]
-    return kind(f"cannot exchange a {' '.join([type(buf).__name__, *facts])}: {why}")
+    details = [f"{k} {v}" for k in ("dtype", "shape") if (v := getattr(buf, k, None)) is not None]
+    return kind(f"cannot exchange a {' '.join([type(buf).__name__, *details])}: {why}")
 
 
 def is_split(buf: object) -> bool:
@@ -77,24 +77,27 @@ def check_rank(rank: int, size: int, what: str) -> None:
         raise TransportError(f"{what} {rank} is not a rank of this group of {size} (0 to {size - 1})")
 
 
-def check_length(what: str, came: int, expected: int, shorter: Shorter) -> None:
-    """Raise TransportError unless a buffer of `expected` bytes may get a message of `came`."""
-    if came > expected or (came < expected and (shorter == "no" or (shorter == "empty" and came))):
-        raise TransportError(f"{what}: a message of {came} bytes, a buffer of {expected}; {UNLIKE}")
+def check_length(what: str, received: int, expected: int, shorter: Shorter) -> None:
+    """Raise TransportError if a message of `received` bytes is too long, or too short under `shorter`."""
+    if received > expected or (
+        received < expected and (shorter == "no" or (shorter == "empty" and received))
+    ):
+        raise TransportError(f"{what}: a message of {received} bytes, a buffer of {expected}; {UNLIKE}")
 
 
 def _check_counts(counts: Counts, size: int, buf: Buffer, what: str) -> None:
     """Raise TransportError unless there is one count >= 0 per rank and `buf` holds them all."""
     if len(counts) != size or min(counts) < 0:
-        raise TransportError(f"{what}: wanted {size} counts >= 0, one per rank, got {list(counts)[:16]}")
-    if sum(counts) > (there := elements(buf)):
-        raise TransportError(f"{what}: the counts sum to {sum(counts)}, the buffer has {there} elements")
+        raise TransportError(f"{what}: expected {size} counts >= 0, one per rank, got {list(counts)[:16]}")
+    if sum(counts) > (available := elements(buf)):
+        raise TransportError(f"{what}: the counts sum to {sum(counts)}, the buffer has {available} elements")
 
 
 def gather_counts(send: Buffer, recv: Buffer, counts: Counts | None, rank: int, size: int) -> Counts:
-    """The elements that each rank sends to be gathered in `recv`; without `counts` as many as this one.
+    """Validate the buffers of a gather and return the number of elements that each rank sends.
 
-    Raises TransportError unless they fit into `recv` and are right for this rank.
+    Without `counts`, every rank sends as many elements as this one. Raises TransportError if the total does
+    not fit into `recv`, or if `send` does not have this rank's count.
     """
     check_same_dtype(send, recv)
     mine = elements(send)
@@ -106,14 +109,14 @@ def gather_counts(send: Buffer, recv: Buffer, counts: Counts | None, rank: int, 
 
 
 def check_alltoall(send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts, size: int) -> None:
-    """Raise TransportError unless an alltoallv can take these buffers and counts."""
+    """Raise TransportError unless these buffers and counts are valid for an alltoallv."""
     check_same_dtype(send, recv)
     _check_counts(send_counts, size, send, "alltoall send")
     _check_counts(recv_counts, size, recv, "alltoall receive")
 
 
 def equal_parts(send: Buffer, recv: Buffer, size: int) -> list[int]:
-    """The counts of an alltoall. Raises TransportError unless both buffers have `size` equal parts."""
+    """Return the per-rank counts of an alltoall. Raises TransportError unless the buffers split evenly."""
     check_same_dtype(send, recv)
     sent, received = elements(send), elements(recv)
     if sent != received or sent % size:
@@ -132,13 +135,13 @@ def check_same_dtype(send: Buffer, recv: Buffer) -> None:
 
 
 def dtype_name(buf: Buffer) -> str:
-    """The name of the dtype, the same for numpy and torch."""
+    """Return the buffer's dtype name, such as "float32", spelled alike for NumPy and torch."""
     return _name_of(buf.dtype)
 
 
 @lru_cache(256)
 def _name_of(dtype: object) -> str:
-    """NumPy works a name out anew each time, which takes longer than a short message."""
+    """Return a dtype's name. Cached, because NumPy takes longer to format it than to send a short message."""
     return str(dtype).removeprefix("torch.")
 
 

@@ -1,4 +1,4 @@
-"""Small control data (numbers, JSON, names) over any transport."""
+"""Collectives for small control data (integers, bytes, JSON) over any transport."""
 
 import json
 from typing import Any
@@ -10,14 +10,14 @@ from hpc_fl.comm.transport import Transport
 
 
 def allgather_integers(transport: Transport, *mine: int) -> NDArray[np.int64]:
-    """Every rank's numbers, (ranks, numbers) (collective: every rank must call it with as many)."""
+    """Return all ranks' integers as a (ranks, len(mine)) array. Every rank must call this with as many."""
     table = np.empty((transport.size, len(mine)), np.int64)
     transport.allgather(np.array(mine, np.int64), table)
     return table
 
 
 def allgather_bytes(transport: Transport, data: bytes) -> list[bytes]:
-    """Every rank's `data`, by rank; lengths may differ and be zero (collective: every rank must call it)."""
+    """Return every rank's `data` in rank order. Lengths may differ or be zero. Every rank must call this."""
     lengths = allgather_integers(transport, len(data))[:, 0]
     everything = np.empty(lengths.sum(), np.uint8)
     transport.allgatherv(np.frombuffer(data, np.uint8), everything, lengths.tolist())
@@ -25,14 +25,17 @@ def allgather_bytes(transport: Transport, data: bytes) -> list[bytes]:
 
 
 def allgather_json(transport: Transport, value: object) -> list[Any]:
-    """Every rank's `value`, by rank, as JSON has it: tuples become lists (collective: all must call it)."""
+    """Return every rank's `value` in rank order. Every rank must call this.
+
+    The values pass through JSON, so tuples become lists.
+    """
     return [json.loads(text) for text in allgather_bytes(transport, json.dumps(value).encode())]
 
 
 def broadcast_bytes(transport: Transport, data: bytes | None, root: int = 0) -> bytes:
-    """The `data` of `root`, on every rank; that of the others is ignored (collective: all must call it).
+    """Return the root's `data` on every rank. Every rank must call this; only the root's `data` is used.
 
-    Raises ValueError when the root passes None; the other ranks then wait for ever.
+    Raises ValueError if the root passes None, which leaves the other ranks blocked.
     """
     if transport.rank != root:
         data = b""
@@ -40,6 +43,6 @@ def broadcast_bytes(transport: Transport, data: bytes | None, root: int = 0) -> 
         raise ValueError("broadcast_bytes: the root must pass its data")
     length = np.array([len(data)], np.int64)
     transport.broadcast(length, root)
-    buf = np.frombuffer(bytearray(data or int(length[0])), np.uint8)  # on the other ranks zeros, at first
+    buf = np.frombuffer(bytearray(data or int(length[0])), np.uint8)  # zeros on the other ranks
     transport.broadcast(buf, root)
     return buf.tobytes()

@@ -1,8 +1,9 @@
-"""How a job ends early: by one rank's failure, which ends them all, or by a signal that asks it to stop.
+"""Early termination of a job: aborting all ranks when one fails, and stopping gracefully on a signal.
 
-Standard library only at the top.
+Only the standard library is imported at module level.
 """
 
+import logging
 import os
 import signal
 import sys
@@ -24,31 +25,35 @@ from hpc_fl.errors import (
     TransportError,
 )
 from hpc_fl.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
+from hpc_fl.telemetry.log import log_displayed
 
 if TYPE_CHECKING:
     from hpc_fl.comm.transport import Transport
 
-_ASKING: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 _INTERRUPTED: Final = 130
-_AGREE_WITHIN: Final = 5.0
-_LAST_WORDS: Final = 0.3
+_AGREEMENT_SECONDS: Final = 5.0
+_FLUSH_SECONDS: Final = 0.3
 
 
 @contextmanager
 def guard(transport: "Transport", *, survives: bool = False) -> Iterator[None]:
-    """Let no failure inside it leave the other ranks waiting. Collective: every rank must enter it.
+    """End the whole job if the block fails, so that no rank is left waiting. Every rank must enter it.
 
-    `survives`: a DeadRanksError passes, for whoever goes on with the ranks that are alive.
+    An uncaught exception, in any thread, is printed once with its rank and ends the job with exit code 1 (2
+    for ConfigError, 130 for KeyboardInterrupt). An HpcFlError is printed as one line without a traceback. If
+    all ranks raise the same HpcFlError within 5 seconds, only rank 0 prints it (over TLS, every site does)
+    and all ranks raise SystemExit.
 
-    An uncaught exception is printed once, with the rank, and the whole job ends with exit code 1. Errors
-    raised on purpose (HpcFlError) are one line instead of a traceback; ConfigError ends with 2,
-    KeyboardInterrupt with 130. Where all ranks raise the same one within 5 seconds, rank 0 alone prints it
-    (each one that is read by people of its own) and all leave with SystemExit. SystemExit passes when its
-    code is 0, or when all ranks leave with the same code within 5 seconds; else it ends the job with that
-    code. Exceptions in other threads end the job too.
+    SystemExit propagates if its code is 0, or if all ranks exit with the same code within 5 seconds.
+    Otherwise it aborts the job with that code.
+
+    Args:
+        transport: The ranks of the job.
+        survives: Whether DeadRanksError propagates, so that the caller can continue with the surviving ranks.
     """
-    agreement, before = transport.dup(), threading.excepthook
-    if threading.current_thread() is threading.main_thread():  # ranks that are threads share their process
+    agreement, previous_hook = transport.dup(), threading.excepthook
+    if threading.current_thread() is threading.main_thread():  # in-process ranks share the hook
         threading.excepthook = lambda args: thread_failed(transport, args)
     try:
         yield
@@ -57,35 +62,36 @@ def guard(transport: "Transport", *, survives: bool = False) -> Iterator[None]:
             raise
         leave_job(transport, agreement, error)
     finally:
-        threading.excepthook = before
+        threading.excepthook = previous_hook
     agreement.close()
 
 
 def leave_job(transport: "Transport", agreement: "Transport", error: BaseException) -> NoReturn:
-    """End the job because of `error`, or this process where all ranks leave alike; see guard.
+    """Exit normally if all ranks raised the same `error`, and otherwise abort the job. See :func:`guard`.
 
-    `agreement`: a transport of the same ranks, on which no other collective is under way.
+    `agreement` is a transport over the same ranks with no other collective in flight.
     """
     if isinstance(error, SystemExit):
         code = error.code if isinstance(error.code, int | None) else EXIT_FAILURE
-        if code and not _agreed(agreement, code):
-            end_job(transport, f"left with exit code {error.code} while other ranks went on", code)
+        if code and not _all_ranks_agree(agreement, code):
+            end_job(transport, f"exited with code {error.code} while other ranks kept running", code)
         raise error
     if isinstance(error, KeyboardInterrupt):
         end_job(transport, "interrupted", _INTERRUPTED)
-    text, code = _described(error)
+    text, code = _describe_error(error)
     digest = int.from_bytes(blake2b(text.encode(), digest_size=7).digest())
-    if not isinstance(error, HpcFlError) or not _agreed(agreement, digest):
+    if not isinstance(error, HpcFlError) or not _all_ranks_agree(agreement, digest):
         end_job(transport, text, code)
     if transport.rank == 0 or getattr(transport, "apart", False):
+        log_displayed(__name__, logging.ERROR, text)
         sys.stderr.write(f"{text}\n")
         let_mpirun_read()
-    _agreed(agreement, digest)  # that all may leave: when the first does, mpirun ends rank 0
+    _all_ranks_agree(agreement, digest)  # a barrier: mpirun kills rank 0 as soon as any rank exits
     raise SystemExit(code) from error
 
 
-def _described(error: BaseException) -> tuple[str, int]:
-    """The text to print for an error, and the exit code."""
+def _describe_error(error: BaseException) -> tuple[str, int]:
+    """Return the text to print for an error, and the exit code."""
     if isinstance(error, HpcFlError):
         code = EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_FAILURE
         return f"{type(error).__name__}: {error}", code
@@ -93,82 +99,86 @@ def _described(error: BaseException) -> tuple[str, int]:
 
 
 def end_job(transport: "Transport", text: str, code: int) -> NoReturn:
-    """Print why, with the rank, and end all ranks."""
-    _explain(transport, text, code)
+    """Print `text` with this rank's number, then abort all ranks with exit code `code`."""
+    _report_failure(transport, text, code)
     transport.abort(code)
 
 
-def _explain(transport: "Transport", text: str, code: int) -> None:
-    """Print why this rank ends the job: by the launcher, if there is one, as mpirun loses last words."""
+def _report_failure(transport: "Transport", text: str, code: int) -> None:
+    """Print why this rank aborts, through our launcher if there is one: mpirun can lose the last output."""
     prefix = f"rank {transport.rank}: " if transport.size > 1 else ""
     lines = "".join(f"{prefix}{line}\n" for line in text.splitlines())
+    log_displayed(__name__, logging.ERROR, lines)
     sys.stdout.flush()
     if not leave_report(code, lines):
         sys.stderr.write(lines)  # in one piece, so that ranks do not mix their lines
     sys.stderr.flush()
     if ROLL_FOLDER in os.environ:
-        # Under ULFM mpirun drops what other ranks have printed just before an abort: on a loaded machine in 5
-        # of 75 jobs, without ULFM and after this time in none.
-        time.sleep(_LAST_WORDS)
+        # Under ULFM, mpirun on a loaded machine can drop what other ranks printed just before an abort.
+        time.sleep(_FLUSH_SECONDS)
 
 
 def thread_failed(transport: "Transport", args: threading.ExceptHookArgs) -> None:
-    """What threading.excepthook does in a job: end it."""
+    """Handle a thread's uncaught exception, as `threading.excepthook`, by printing it and ending the job."""
     if issubclass(args.exc_type, SystemExit):
-        return  # as Python has it: this ends the thread only
+        return  # as usual in Python, this ends only the thread
     error = args.exc_value if args.exc_value is not None else args.exc_type()
-    text, code = _described(error)
-    _explain(transport, text, code)
+    text, code = _describe_error(error)
+    _report_failure(transport, text, code)
     if transport.size == 1:
-        os._exit(code)  # nobody else can end a process whose main thread may wait for this one
+        os._exit(code)  # the main thread may be waiting for this thread, and no launcher would end it
     transport.abort(code)
 
 
-def _agreed(transport: "Transport", vote: int) -> bool:
-    """Whether all ranks leave with this vote: an exit code, or the digest of an error."""
+def _all_ranks_agree(transport: "Transport", vote: int) -> bool:
+    """Return whether all ranks cast the same vote (an exit code or an error's digest) within 5 seconds."""
     import numpy as np
 
     votes = np.array([vote, -vote], np.int64)
     try:
-        transport.iallreduce(votes, "min").wait(_AGREE_WITHIN)
+        transport.iallreduce(votes, "min").wait(_AGREEMENT_SECONDS)
     except TransportError:
         return False
     return bool(votes[0] == -votes[1])
 
 
 class StopSignals:
-    """Within it, SIGTERM, SIGUSR1 and SIGINT are only noted; a second SIGINT raises KeyboardInterrupt.
+    """A context manager that records SIGTERM, SIGUSR1 and SIGINT as a request to stop gracefully.
 
-    Python can take signals in its main thread only: entered in another thread (ranks as threads, in tests) it
-    leaves the signals alone, and `requested` stays None.
+    A second SIGINT raises KeyboardInterrupt. Python handles signals only in the main thread, so in any other
+    thread no handlers are installed.
+
+    Args:
+        heard: Called with the name of the first signal.
     """
 
     def __init__(self, heard: Callable[[str], object] = lambda _: None) -> None:
-        """`heard`: is called with the name of the first signal."""
-        self._heard = heard
+        self._on_signal = heard
         self.requested: str | None = None
-        """The name of the first signal that asked to stop ("SIGTERM"), or what else did."""
+        """The first reason to stop: a signal's name ("SIGTERM"), or the text given to `ask`."""
         self._interrupts = 0
-        self._before: dict[signal.Signals, Any] = {}
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def ask(self, what: str) -> None:
-        """Asks to stop as a signal does, from any thread; ``what`` has happened."""
+        """Request a stop from any thread, as a signal would. ``what`` is the reason."""
         self.requested = self.requested or what
 
-    def _note(self, signum: int, _frame: FrameType | None) -> None:
+    def _handle_signal(self, signum: int, _frame: FrameType | None) -> None:
         self._interrupts += signum == signal.SIGINT
         if self._interrupts > 1:
             raise KeyboardInterrupt
         if self.requested is None:
             self.requested = signal.Signals(signum).name
-            self._heard(self.requested)
+            self._on_signal(self.requested)
 
     def __enter__(self) -> "StopSignals":
         if threading.current_thread() is threading.main_thread():
-            self._before = {signum: signal.signal(signum, self._note) for signum in _ASKING}
+            self._previous_handlers = {
+                signum: signal.signal(signum, self._handle_signal) for signum in _STOP_SIGNALS
+            }
         return self
 
     def __exit__(self, *_: object) -> None:
-        for signum, handler in self._before.items():
+        for signum, handler in self._previous_handlers.items():
             signal.signal(signum, handler)
-        self._before = {}
+        self._previous_handlers = {}

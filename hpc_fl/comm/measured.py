@@ -1,4 +1,4 @@
-"""What ranks measure together, and answers that are kept: a run started again computes the same bits."""
+"""A disk cache of measurements, so that a repeated run makes the same choices and is bitwise identical."""
 
 import hashlib
 import json
@@ -15,24 +15,30 @@ from hpc_fl.comm.transport import Transport
 
 
 def slowest(transport: Transport, seconds: float) -> float:
-    """The largest of all ranks' ``seconds`` (collective)."""
+    """Return the maximum of ``seconds`` over all ranks. Every rank must call this."""
     found = np.array([seconds])
     transport.allreduce(found, "max")
     return float(found[0])
 
 
 def cache_path(question: str) -> Path:
-    """Where answers are kept: ``$XDG_CACHE_HOME/hpc_fl/QUESTION.json`` (default ``~/.cache``) of rank 0.
+    """Return the cache file ``$XDG_CACHE_HOME/hpc_fl/QUESTION.json`` (by default under ``~/.cache``).
 
-    Delete it to measure anew, as after a change of the network.
+    Only rank 0's file is used. Delete it to measure again, for example after the network has changed.
     """
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / f"{question}.json"
 
 
 class KeptAnswer:
-    """The answer to a ``question`` where these ``facts``, of rank 0, hold. Making one is collective.
+    """One entry of rank 0's measurement cache. Every rank must construct it.
 
-    ``known``: what an earlier run has kept, as JSON gives it back, the same on every rank; None: nothing.
+    Args:
+        transport: The ranks that share the measurement.
+        question: The name of the cache file.
+        facts: The conditions of the measurement. Rank 0's are hashed into the entry's key.
+
+    Attributes:
+        known: The JSON value that an earlier run stored, identical on all ranks, or None.
     """
 
     def __init__(self, transport: Transport, question: str, facts: Mapping[str, object]) -> None:
@@ -42,7 +48,7 @@ class KeptAnswer:
         self.known: Any = json.loads(broadcast_bytes(transport, here))
 
     def keep(self, answer: object) -> None:
-        """Rank 0 writes the answer, which must be JSON, for later runs; if it cannot, they measure anew."""
+        """Store a JSON-serialisable result for later runs. Only rank 0 writes, and it ignores I/O errors."""
         if self._transport.rank:
             return
         try:

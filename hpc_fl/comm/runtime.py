@@ -1,6 +1,6 @@
-"""The start of a run's ranks: who launched them, their transport, threads and memory.
+"""Start-up of a rank: launcher detection, the transport, thread counts and allocator settings.
 
-Imports the standard library only at its top, so that a launcher that asks `launched()` starts fast.
+Only the standard library is imported at module level, so that a launcher can call `launched()` cheaply.
 """
 
 import ctypes
@@ -27,7 +27,7 @@ __all__ = ["StopSignals", "available_cores", "guard", "launched", "set_threads",
 
 @dataclass(frozen=True)
 class Launch:
-    """Who started this process as one of several ranks, and which one it is."""
+    """The launcher that started this process (`by`), the process's rank and the number of ranks."""
 
     by: str
     rank: int
@@ -42,10 +42,10 @@ _LAUNCHERS: Final = (
 
 
 def launched() -> Launch | None:
-    """The launcher that started this process, from environment variables; None when started by hand.
+    """Detect the MPI launcher from environment variables. Return None if the process was started directly.
 
-    Several tasks of srun count. Its only one does not: `srun --pty bash` is the usual shell on a node, where
-    people start ranks of their own. Nor do the script of sbatch and the shell of salloc.
+    An srun step counts only if it has several tasks, because `srun --pty bash` is the usual interactive shell
+    from which users start their own ranks. An sbatch script and an salloc shell do not count.
     """
     for by, rank, size in _LAUNCHERS:
         if rank in os.environ and size in os.environ:
@@ -57,13 +57,13 @@ def launched() -> Launch | None:
 
 
 HEARS_OF_DEATHS: Final = frozenset(("mpi",))
-"""Transports that name dead ranks, under ULFM. With others mpirun, which names them, is to end the job."""
+"""The transports that report dead ranks under ULFM. With the others, mpirun must end the job."""
 
 _ULFM: Final = "OMPI_MCA_mpi_ft_enable"
 
 
 def ulfm() -> bool:
-    """Whether Open MPI started this rank under ULFM: its mpirun leaves the others alone when one dies."""
+    """Return whether Open MPI started this rank with ULFM, under which the job outlives a dead rank."""
     return os.environ.get(_ULFM) == "1"
 
 
@@ -121,45 +121,51 @@ def start(
 
 
 _TRIM_THRESHOLD: Final = -1, 128 << 20
-"""An option of mallopt(3): so much may lie free at the end of the heap before the system gets it back."""
+"""The mallopt(3) option and value for the free bytes at the heap's top that glibc may keep."""
 _MMAP_THRESHOLD: Final = -3, 32 << 20
-"""Another one: blocks from this size on, the largest that glibc takes here, are the system's."""
-_USERS_OWN: Final = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_TOP_PAD_", "GLIBC_TUNABLES")
+"""The mallopt(3) option and value (glibc's maximum) for the block size from which mmap is used."""
+_MALLOC_VARIABLES: Final = (
+    "MALLOC_TRIM_THRESHOLD_",
+    "MALLOC_MMAP_THRESHOLD_",
+    "MALLOC_TOP_PAD_",
+    "GLIBC_TUNABLES",
+)
 
 
 def keep_freed_memory() -> bool:
-    """Let freed memory stay with the process, so that the next round need not ask the system for it again.
+    """Tell glibc to keep freed memory in the process, which avoids page faults in every round.
 
-    glibc gives the end of its heap back as soon as twice the largest block is free there, and takes blocks of
-    up to 32 MB from the system one by one. Every round then touches new pages: 200 faults and a third of its
-    time where a round takes a millisecond, in one process of three (it depends on what lies behind).
+    By default glibc trims its heap as soon as twice the largest block is free, and maps blocks of up to 32 MB
+    one by one. Depending on the heap's layout, every round then touches new pages, which can take a third of
+    a round of one millisecond. A replacement allocator is not affected.
 
-    Returns False, and does nothing, where the user has set an option of malloc by the environment, and where
-    the C library has no mallopt. Another allocator in its place is not touched.
+    Returns:
+        Whether the options were set. They are not if the environment configures malloc, or if the C library
+        has no mallopt.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is None or any(name in os.environ for name in _USERS_OWN):
+    if mallopt is None or any(name in os.environ for name in _MALLOC_VARIABLES):
         return False
     mallopt.argtypes = (ctypes.c_int, ctypes.c_int)
     return bool(mallopt(*_MMAP_THRESHOLD) and mallopt(*_TRIM_THRESHOLD))
 
 
 EAGER_BYTES: Final = 264 << 10
-"""Over TCP a message up to this size is sent at once: a segment of our collectives (256 KB) and its header.
+"""The largest message that is sent over TCP without a handshake: a collective's 256 KB segment and header.
 
-Open MPI asks the receiver first from 64 KB on. Where two hosts send to each other, question and answer wait
-behind all that the sockets hold (4 MB are 34 ms at 1 Gbit/s), and one direction rests. Four hosts at
-1 Gbit/s, 25 million float32, without and with this: pairs that exchange 0.87 and 0.82 s (the link's limit is
-0.80), a ring both ways 1.79 and 1.66 (1.60), our ring allreduce 1.25 and 1.22 (1.20).
+Open MPI's default is 64 KB. When two hosts send to each other, the handshake queues behind the data in the
+sockets (4 MB take 34 ms at 1 Gbit/s) and one direction idles. With four hosts at 1 Gbit/s and 25 million
+float32, this limit took a pairwise exchange from 0.87 to 0.82 s (the link allows 0.80), a bidirectional ring
+from 1.79 to 1.66 s (1.60), and our ring allreduce from 1.25 to 1.22 s (1.20).
 """
 
 
 def open_mpi_defaults() -> dict[str, str]:
-    """Variables for Open MPI, which reads them as ``mpi4py.MPI`` is imported; none that the user has set."""
-    # Ranks that wait let others have the core: another job's too, which mpirun does not know of.
+    """Return our Open MPI environment defaults that the user has not set. Set them before importing MPI."""
+    # Idle ranks yield their core, also to other jobs, which mpirun knows nothing about.
     found = {"OMPI_MCA_btl_tcp_eager_limit": str(EAGER_BYTES), "OMPI_MCA_mpi_yield_when_idle": "1"}
     if not Path("/sys/class/infiniband").exists():
-        # Open MPI 5.0.11 else prints an error on every rank when the first window is made.
+        # Open MPI 5.0.11 otherwise prints an error on every rank when the first window is made.
         found["OMPI_MCA_osc"] = "^ucx"
     return {name: value for name, value in found.items() if name not in os.environ}
 
@@ -181,15 +187,24 @@ def _over_horovod(comm: "MPI.Comm", timeout: float | None) -> "Transport":
 
 
 TRANSPORTS: Final = {"mpi": _over_mpi, "horovod": _over_horovod}
-"""Makers of a run's transport, by the values of the key comm.transport."""
+"""The transport factories, by value of ``comm.transport``."""
 
 
 def set_threads(transport: "Transport", threads: int | None) -> int:
-    """Set the threads of torch and OpenMP in this process, and return their number.
+    """Set the number of torch and OpenMP threads in this process. Every rank must call this.
 
-    `threads`, else OMP_NUM_THREADS of the environment, else this rank's share: the cores it may use,
-    divided by the ranks on the same machine that may use the same ones. With torch not yet imported it is
-    left in the environment, where torch will find it. Collective: every rank must call it.
+    If torch is not imported yet, the number is left in OMP_NUM_THREADS.
+
+    Args:
+        transport: The ranks of the job.
+        threads: The number of threads. None uses OMP_NUM_THREADS, or else divides the available cores among
+            the ranks on this machine that have the same CPU affinity.
+
+    Returns:
+        The number that was set.
+
+    Raises:
+        ConfigError: If `threads` is less than 1.
     """
     import numpy as np
 

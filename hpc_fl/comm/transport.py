@@ -1,8 +1,8 @@
-"""What every transport offers: point-to-point messages and collectives on contiguous buffers; Calls.
+"""The transport interface: point-to-point messages and collectives on contiguous buffers.
 
-A buffer is a C-contiguous numpy array or torch tensor; its memory is read and written in place and nothing is
-pickled. Ranks are those of the transport at hand; counts are in elements, not bytes. A method whose docstring
-says "collective" must be called by every rank of the transport, in the same order on all.
+A buffer is a C-contiguous NumPy array or torch tensor. Its memory is read and written in place, without
+serialisation. Ranks are numbered within the transport's group, and counts are in elements, not bytes. Every
+rank must call the methods marked "collective", in the same order.
 
 The built-in transports also accept CUDA tensors, CuPy arrays and tensors that are split across devices
 (:mod:`hpc_fl.comm.staging`). Receiving into one of these is cheapest with `shorter="no"`.
@@ -24,32 +24,36 @@ from hpc_fl.errors import TransportTimeout
 if TYPE_CHECKING:
     import torch
 
-_LOOKS: Final = 200
-_FIRST_NAP: Final = 10e-6
+_BUSY_POLLS: Final = 200
+_FIRST_SLEEP: Final = 10e-6
 
 Buffer: TypeAlias = Union[npt.NDArray[Any], "torch.Tensor"]
 ReduceOp: TypeAlias = Literal["sum", "min", "max", "prod"]
 Shorter: TypeAlias = Literal["any", "empty", "no"]
-"""Which messages may be shorter than the buffer that receives them."""
+"""Whether a receive accepts a message shorter than its buffer: any, only an empty one, or none."""
 
 
 class Request(Protocol):
-    """A message or a collective under way; its buffers must be left alone until it is complete."""
+    """A handle of a nonblocking operation. Do not touch its buffers until it is complete."""
 
     def wait(self, timeout: float | None = None) -> None:
-        """Return when complete; calling it again is allowed and returns at once.
+        """Block until the operation is complete. Further calls return at once.
 
-        `timeout` is in seconds; None means the transport's own limit. Raises TransportTimeout when it passes
-        (the request stays under way and can be waited for again), TransportError when the operation failed.
+        Args:
+            timeout: The limit in seconds. None uses the transport's limit.
+
+        Raises:
+            TransportTimeout: If the limit passes. The request stays in flight and can be waited for again.
+            TransportError: If the operation failed.
         """
 
     def done(self) -> bool:
-        """Whether it is complete; drives progress and never blocks. Raises TransportError when it failed."""
+        """Drive progress without blocking, and return whether it is complete. Raises TransportError."""
 
 
 @dataclass(frozen=True)
 class Several:
-    """One request made of several, or of none: then it is complete."""
+    """A Request that is complete when all of `requests` are. With no requests it is complete at once."""
 
     requests: Sequence[Request]
 
@@ -63,58 +67,65 @@ class Several:
 
 
 Addressed: TypeAlias = Sequence[tuple[Buffer, int]]
-"""Buffers, each with the rank that it goes to, or comes from."""
+"""Pairs of a buffer and its destination or source rank."""
 Counts: TypeAlias = Sequence[int]
 """Numbers of elements, by rank."""
 
 
 class Persistent(NamedTuple):
-    """Messages that were prepared once, to be made any number of times."""
+    """A set of sends and receives that is prepared once and can be run any number of times."""
 
     run: Callable[[], None]
     """Sends, receives and waits for all. Raises TransportError."""
     close: Callable[[], None]
-    """Frees what was prepared; to be called once, before the transport is closed."""
+    """Frees the prepared requests. Call it once, before closing the transport."""
 
 
 class Repeated(NamedTuple):
-    """An allreduce that was prepared once, to be made any number of times: started, then waited for."""
+    """An allreduce that is prepared once and can be started and waited for any number of times."""
 
     start: Callable[[], None]
     done: Callable[[], bool]
-    """As of Request; after True the next one can be started."""
+    """Polls like `Request.done`. After it returns True, the next allreduce can be started."""
     wait: Callable[[], None]
     close: Callable[[], None]
-    """Frees what was prepared; to be called once, before the transport is closed."""
+    """Frees the prepared request. Call it once, before closing the transport."""
 
 
 class Transport(Protocol):
-    """A group of ranks that exchange buffers. They raise TransportError, also on unusable buffers.
+    """A group of ranks that exchange buffers, like an MPI communicator.
 
-    What can be made of other calls is made of them here, for transports that have nothing faster.
+    Methods raise TransportError if communication fails or a buffer is unusable. `recv`, `persistent`,
+    `allreduce` and `repeated_allreduce` have default implementations in terms of the other methods.
     """
 
     rank: int
     """This process's number in the group, 0 to size - 1."""
     size: int
-    """How many ranks the group has."""
+    """The number of ranks in the group."""
     local_rank: int
     """This process's number among the group's ranks on the same machine."""
     local_size: int
-    """How many of the group's ranks are on the same machine."""
+    """The number of the group's ranks on this machine."""
     name: str
-    """What carries the messages, for people: "Open MPI 5.0.11", "in-process"."""
+    """The display name of the underlying library, such as "Open MPI 5.0.11" or "in-process"."""
     concurrent: bool
     """Whether several threads of this rank may use its transports at the same time."""
 
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
-        """Send to `dest`; returns when `buf` may be changed, perhaps only after `dest` began to receive."""
+        """Send `buf` to rank `dest`. Returns once `buf` may be reused, which may wait for the receiver."""
 
     def recv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> None:
-        """Receive from `source` into the head of `buf`.
+        """Receive a message into the start of a buffer.
 
-        A message that is longer than `buf` is a TransportError, and so is a shorter one, unless `shorter` is
-        "any", or "empty" and nothing came.
+        Args:
+            buf: The buffer to fill.
+            source: The sending rank.
+            tag: The tag that the sender used.
+            shorter: Whether the message may be shorter than `buf`: "any", only if "empty", or "no".
+
+        Raises:
+            TransportError: If the message is longer than `buf`, or shorter than `shorter` allows.
         """
         self.irecv(buf, source, tag, shorter).wait()
 
@@ -122,26 +133,33 @@ class Transport(Protocol):
         """Start a send; `buf` must stay as it is until the request is complete."""
 
     def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
-        """Start a receive; those from one source with one tag are filled in the order of posting.
+        """Start a nonblocking `recv`. Receives with the same source and tag complete in posting order.
 
-        Where the message may be longer than `buf`, compare lengths first: Open MPI 5.0.11 writes on behind
-        `buf`, from 4 KB on, before it reports the error.
+        If the message may be longer than `buf`, compare the lengths first: from 4 KB on, Open MPI 5.0.11
+        writes past the end of `buf` before it reports the error.
         """
 
     def persistent(
         self, sends: Addressed, receives: Addressed, tag: int = 0, shorter: Shorter = "any"
     ) -> Persistent:
-        """Prepare to send each buffer to its rank and receive each from its rank, again and again.
+        """Prepare a set of sends and receives for repeated use, so that their set-up is paid only once.
 
-        As `isend` and `irecv` do, but what is around a message is done once, here. The buffers stay in place.
+        Args:
+            sends: Pairs of a buffer and its destination. Every run reuses the same buffers.
+            receives: Pairs of a buffer and its source.
+            tag: The tag of all messages.
+            shorter: As in `recv`.
+
+        Returns:
+            A handle that runs the exchange, and that the caller must close.
         """
         return Persistent(partial(exchange, self, sends, receives, tag, shorter), lambda: None)
 
     def allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> None:
-        """Reduce element by element over all ranks, in place; all ranks end with identical bits (collective).
+        """Reduce `buf` elementwise over all ranks, in place, with bitwise identical results (collective).
 
-        Takes 32- and 64-bit floats and integers of 8 to 64 bits; few MPI libraries add 16-bit floats. With
-        "min" and "max" the result for NaN, and the sign of a zero, are not defined.
+        It accepts 32- and 64-bit floats and integers of 8 to 64 bits; few MPI libraries add 16-bit floats.
+        With "min" and "max", the result for NaN and the sign of zero are undefined.
         """
         self.iallreduce(buf, op).wait()
 
@@ -149,16 +167,16 @@ class Transport(Protocol):
         """Start an allreduce (collective)."""
 
     def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
-        """Prepare allreduces of `buf`, which stays in place; a small one is faster then (collective)."""
-        under_way: list[Request] = []
+        """Prepare repeated in-place allreduces of `buf`, which speeds up small ones (collective)."""
+        in_flight: list[Request] = []
 
         def done() -> bool:
-            return under_way[-1].done() and bool(under_way.pop())
+            return in_flight[-1].done() and bool(in_flight.pop())
 
         def wait() -> None:
-            under_way.pop().wait()
+            in_flight.pop().wait()
 
-        return Repeated(lambda: under_way.append(self.iallreduce(buf, op)), done, wait, under_way.clear)
+        return Repeated(lambda: in_flight.append(self.iallreduce(buf, op)), done, wait, in_flight.clear)
 
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         """Concatenate `send` (n elements on every rank) of all ranks into `recv` (size * n) (collective)."""
@@ -182,32 +200,32 @@ class Transport(Protocol):
         """Return when every rank has called it (collective)."""
 
     def split(self, color: int, key: int = 0) -> "Transport":
-        """A new group of the ranks that gave the same `color` (>= 0), ordered by (key, rank) (collective)."""
+        """Return the subgroup of ranks with the same `color` (>= 0), ordered by (key, rank) (collective)."""
 
     def dup(self) -> "Transport":
-        """A new group of the same ranks whose messages never meet this one's (collective)."""
+        """Return a new transport over the same ranks whose messages never match this one's (collective)."""
 
     def window(self, elements: int) -> Window:
-        """Memory of `elements` float32 zeros on this rank, for all ranks to write into (collective).
+        """Allocate `elements` float32 zeros on this rank that every rank can write one-sidedly (collective).
 
-        Ranks may ask for different numbers. Raises TransportError where `concurrent` is False.
+        The size may differ between ranks. Raises TransportError if `concurrent` is False.
         """
 
     def revoke(self) -> None:
-        """Let all calls on this group and on those made of it fail, on every rank, with DeadRanksError.
+        """Make all calls on this group and its subgroups raise DeadRanksError on every rank.
 
-        Every rank that gets a DeadRanksError has to call it, before it turns to `shrink`: other living ranks
-        may wait for this one. Windows are not reached. What held the transport is to be made anew.
+        A rank that gets DeadRanksError must call this before `shrink`, because surviving ranks may be waiting
+        for it. Windows are not revoked. Objects that hold the transport must be rebuilt.
         """
 
     def agree(self, flags: int) -> int:
-        """The bits that the `flags` (0 to 2**31 - 1) of all living ranks have in common (collective).
+        """Return the bitwise AND of all living ranks' `flags` (0 to 2**31 - 1) (collective).
 
-        All get the same answer. Dead ranks do not matter, nor whether the transport was revoked.
+        All ranks get the same result, even if ranks have died or the transport was revoked.
         """
 
     def shrink(self) -> "Transport":
-        """A new group of the living ranks, in the old order; works as `agree` does (collective)."""
+        """Return a new group of the living ranks in their old order, even after `revoke` (collective)."""
 
     def abort(self, code: int) -> NoReturn:
         """End the whole job with exit code `code`, from any one rank, without waiting for the others."""
@@ -219,16 +237,17 @@ class Transport(Protocol):
 def exchange(
     transport: Transport, sends: Addressed, receives: Addressed, tag: int = 0, shorter: Shorter = "any"
 ) -> None:
-    """Send each buffer to its rank and receive each from its rank, as `isend` and `irecv` do; and wait."""
-    under_way = [transport.irecv(buf, source, tag, shorter) for buf, source in receives]
-    under_way += [transport.isend(buf, dest, tag) for buf, dest in sends]
-    Several(under_way).wait()
+    """Post all receives and sends, given as (buffer, rank) pairs, and wait until they are complete."""
+    requests = [transport.irecv(buf, source, tag, shorter) for buf, source in receives]
+    requests += [transport.isend(buf, dest, tag) for buf, dest in sends]
+    Several(requests).wait()
 
 
 class Calls:
-    """The calls of this rank on one group of ranks; `group` names it alike on all of them.
+    """Counters of this rank's calls on one group, which the stall detector reads.
 
-    Transports write the fields themselves around whatever may block, which takes some 30 ns a call.
+    `group` is an id that all members share. Transports update the fields inline around each call that may
+    block, which costs about 30 ns.
     """
 
     __slots__ = ("collectives", "group", "others", "under_way")
@@ -236,16 +255,16 @@ class Calls:
     def __init__(self, group: str) -> None:
         self.group = group
         self.collectives = 0
-        """Collectives started; a rank waits for ever for one that has ended after fewer."""
+        """The number of collectives started. A member that exited after fewer will never join this one."""
         self.others = 0
-        """Messages and waits started."""
+        """The number of blocking calls and waits started."""
         self.under_way: str | None = None
-        """The call that blocks now, for people."""
+        """The description of the call that is blocking now, if any."""
         KNOWN[group] = self
 
     @contextmanager
     def collective(self, what: str) -> Iterator[None]:
-        """Note a collective that takes so long that the few microseconds for this do not matter."""
+        """Record a collective as in flight during the block. It costs a few microseconds."""
         self.collectives += 1
         self.under_way = what
         try:
@@ -255,26 +274,24 @@ class Calls:
 
 
 KNOWN: Final[dict[str, Calls]] = {}
-"""By group; also those of closed transports, for other ranks may still wait there."""
+"""The Calls of every group by id, including closed groups, in which other ranks may still be waiting."""
 
 
 def naps(longest: float = 50e-6) -> Iterator[float]:
-    """Seconds to sleep between looks for what others do: first none, which only lets other threads have the
-    GIL, then ever more, up to `longest`, so that waiting burns no core.
-    """
-    yield from [0.0] * _LOOKS
-    nap = _FIRST_NAP
+    """Yield sleep times for a polling loop: zeros, which release the GIL, then a backoff up to `longest`."""
+    yield from [0.0] * _BUSY_POLLS
+    delay = _FIRST_SLEEP
     while True:
-        yield nap
-        nap = min(2 * nap, longest)
+        yield delay
+        delay = min(2 * delay, longest)
 
 
 def wait_until(done: Callable[[], bool], limit: float | None, what: str) -> None:
-    """Ask `done` until it says so. Raises TransportTimeout, naming `what`, after `limit` seconds."""
+    """Poll `done` until it returns True. Raises TransportTimeout, naming `what`, after `limit` seconds."""
     end = inf if limit is None else time.monotonic() + limit
-    for nap in naps():
+    for delay in naps():
         if done():
             return
         if time.monotonic() > end:
             raise TransportTimeout(f"{what}: not complete within {limit} s")
-        time.sleep(nap)
+        time.sleep(delay)

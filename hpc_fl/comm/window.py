@@ -1,7 +1,7 @@
-"""Memory that other ranks write into without the help of its owner: one-sided communication.
+"""One-sided communication: memory that other ranks write into without any call by its owner.
 
-The meaning is that of MPI's passive target (MPI 4.1, chapter 12) with exclusive locks: a write is one whole,
-and a reader who holds the lock sees all of it or nothing.
+The semantics are those of MPI's passive target with exclusive locks (MPI 4.1, chapter 12). Writes are atomic:
+a reader that holds the lock sees all of a write or none of it.
 """
 
 import threading
@@ -22,10 +22,7 @@ Floats: TypeAlias = npt.NDArray[np.float32]
 
 
 class Exclusive:
-    """A lock that refuses the thread that holds it already, which would wait for itself for ever.
-
-    `what` it guards is named in the error.
-    """
+    """A non-reentrant lock that raises instead of deadlocking. `what` names it in the error."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -34,7 +31,7 @@ class Exclusive:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Wait for the lock and hold it. Raises TransportError in the thread that holds it."""
+        """Acquire the lock for the block. Raises TransportError if this thread already holds it."""
         self.refuse_holder()
         with self._lock:
             self._holder = threading.get_ident()
@@ -44,17 +41,20 @@ class Exclusive:
                 self._holder = None
 
     def refuse_holder(self) -> None:
-        """Raise TransportError in the thread that holds it."""
+        """Raise TransportError if the calling thread holds the lock."""
         if self._holder == threading.get_ident():
             raise TransportError(f"{self._what}: this thread holds it; leave `with ... locked()` first")
 
 
 class Window(ABC):
-    """float32 memory of every rank, zeros at first, that all ranks can write; made by `Transport.window`.
+    """A float32 array on each rank, initially zero, that all ranks can write. See `Transport.window`.
 
-    A write is complete at its target when the method returns; the target need not call anything. Each rank
-    has one call under way at a time, and its other threads wait. Raises TransportError when a rank was lost,
-    TransportTimeout past the transport's limit. `sizes`: the elements of every rank's memory, by rank.
+    A write is complete at its target when the method returns. Each rank has one call in flight at a time, and
+    its other threads wait. Methods raise TransportError if a rank was lost, and TransportTimeout after the
+    transport's limit.
+
+    Attributes:
+        sizes: The number of elements on each rank.
     """
 
     _own: Floats
@@ -79,9 +79,9 @@ class Window(ABC):
 
     @contextmanager
     def locked(self) -> Iterator[Floats]:
-        """This rank's memory, for reading and writing; nobody writes into it meanwhile.
+        """Lock this rank's memory against remote writes, and yield it for reading and writing.
 
-        Be quick: others wait. Raises TransportError for another call of the window inside.
+        Keep the block short, because writers wait. Another window call inside it raises TransportError.
         """
         self._check_open()
         with self._turn.held():
@@ -92,7 +92,7 @@ class Window(ABC):
                 self._unlock()
 
     def close(self) -> None:
-        """Give the memory back when every rank is done with it; again does nothing (collective)."""
+        """Free the memory once all ranks have called this. Further calls do nothing (collective)."""
         if self._open:
             self._open = False
             self._close()
@@ -117,7 +117,7 @@ class Window(ABC):
 
     @abstractmethod
     def _write(self, values: Floats, target: int, offset: int, *, add: bool) -> None:
-        """Write, as one whole; returns when it is complete at its target."""
+        """Write or add `values` atomically, and return when the write is complete at its target."""
 
     @abstractmethod
     def _lock(self) -> None:
@@ -129,4 +129,4 @@ class Window(ABC):
 
     @abstractmethod
     def _close(self) -> None:
-        """Give the memory back; called once (collective)."""
+        """Free the memory. Called once (collective)."""

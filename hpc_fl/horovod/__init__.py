@@ -1,74 +1,151 @@
-"""Horovod's interface for PyTorch, over this project's transports, codecs and collectives.
+"""Horovod's PyTorch API, implemented on this project's transports, codecs and collectives.
 
-``import hpc_fl.horovod as hvd`` in place of ``import horovod.torch as hvd``: see ``docs/guide/horovod.md``.
+Write ``import hpc_fl.horovod as hvd`` instead of ``import horovod.torch as hvd``. Horovod itself is not
+needed. ``docs/guide/horovod.md`` lists the differences.
 """
 
-from hpc_fl.horovod import elastic as elastic
-from hpc_fl.horovod.combine import Adasum as Adasum
-from hpc_fl.horovod.combine import Average as Average
-from hpc_fl.horovod.combine import Max as Max
-from hpc_fl.horovod.combine import Min as Min
-from hpc_fl.horovod.combine import Product as Product
-from hpc_fl.horovod.combine import Sum as Sum
-from hpc_fl.horovod.compressors import Compression as Compression
-from hpc_fl.horovod.gather import allgather as allgather
-from hpc_fl.horovod.gather import allgather_async as allgather_async
-from hpc_fl.horovod.gather import alltoall as alltoall
-from hpc_fl.horovod.gather import alltoall_async as alltoall_async
-from hpc_fl.horovod.gather import broadcast as broadcast
-from hpc_fl.horovod.gather import broadcast_ as broadcast_
-from hpc_fl.horovod.gather import broadcast_async as broadcast_async
-from hpc_fl.horovod.gather import broadcast_async_ as broadcast_async_
-from hpc_fl.horovod.gather import grouped_allgather as grouped_allgather
-from hpc_fl.horovod.gather import grouped_allgather_async as grouped_allgather_async
-from hpc_fl.horovod.gather import sparse_allreduce_async as sparse_allreduce_async
-from hpc_fl.horovod.objects import allgather_object as allgather_object
-from hpc_fl.horovod.objects import broadcast_object as broadcast_object
-from hpc_fl.horovod.objects import broadcast_optimizer_state as broadcast_optimizer_state
-from hpc_fl.horovod.objects import broadcast_parameters as broadcast_parameters
-from hpc_fl.horovod.optimizer import DistributedOptimizer as DistributedOptimizer
-from hpc_fl.horovod.places import ccl_built as ccl_built
-from hpc_fl.horovod.places import cross_rank as cross_rank
-from hpc_fl.horovod.places import cross_size as cross_size
-from hpc_fl.horovod.places import cuda_built as cuda_built
-from hpc_fl.horovod.places import ddl_built as ddl_built
-from hpc_fl.horovod.places import gloo_built as gloo_built
-from hpc_fl.horovod.places import gloo_enabled as gloo_enabled
-from hpc_fl.horovod.places import is_homogeneous as is_homogeneous
-from hpc_fl.horovod.places import local_rank as local_rank
-from hpc_fl.horovod.places import local_size as local_size
-from hpc_fl.horovod.places import mpi_built as mpi_built
-from hpc_fl.horovod.places import mpi_enabled as mpi_enabled
-from hpc_fl.horovod.places import mpi_threads_supported as mpi_threads_supported
-from hpc_fl.horovod.places import nccl_built as nccl_built
-from hpc_fl.horovod.places import rank as rank
-from hpc_fl.horovod.places import rocm_built as rocm_built
-from hpc_fl.horovod.places import size as size
-from hpc_fl.horovod.reduce import allreduce as allreduce
-from hpc_fl.horovod.reduce import allreduce_ as allreduce_
-from hpc_fl.horovod.reduce import allreduce_async as allreduce_async
-from hpc_fl.horovod.reduce import allreduce_async_ as allreduce_async_
-from hpc_fl.horovod.reduce import grouped_allreduce as grouped_allreduce
-from hpc_fl.horovod.reduce import grouped_allreduce_ as grouped_allreduce_
-from hpc_fl.horovod.reduce import grouped_allreduce_async as grouped_allreduce_async
-from hpc_fl.horovod.reduce import grouped_allreduce_async_ as grouped_allreduce_async_
-from hpc_fl.horovod.request import HorovodInternalError as HorovodInternalError
-from hpc_fl.horovod.request import HostsUpdatedInterrupt as HostsUpdatedInterrupt
-from hpc_fl.horovod.request import poll as poll
-from hpc_fl.horovod.request import synchronize as synchronize
-from hpc_fl.horovod.scatter import grouped_reducescatter as grouped_reducescatter
-from hpc_fl.horovod.scatter import grouped_reducescatter_async as grouped_reducescatter_async
-from hpc_fl.horovod.scatter import reducescatter as reducescatter
-from hpc_fl.horovod.scatter import reducescatter_async as reducescatter_async
-from hpc_fl.horovod.sync_batch_norm import SyncBatchNorm as SyncBatchNorm
-from hpc_fl.horovod.world import ProcessSet as ProcessSet
-from hpc_fl.horovod.world import add_process_set as add_process_set
-from hpc_fl.horovod.world import barrier as barrier
-from hpc_fl.horovod.world import global_process_set as global_process_set
-from hpc_fl.horovod.world import init as init
-from hpc_fl.horovod.world import is_initialized as is_initialized
-from hpc_fl.horovod.world import join as join
-from hpc_fl.horovod.world import remove_process_set as remove_process_set
-from hpc_fl.horovod.world import shutdown as shutdown
-from hpc_fl.horovod.world import start_timeline as start_timeline
-from hpc_fl.horovod.world import stop_timeline as stop_timeline
+from hpc_fl.horovod import elastic
+from hpc_fl.horovod.combine import Adasum, Average, Max, Min, Product, Sum
+from hpc_fl.horovod.compressors import Compression
+from hpc_fl.horovod.gather import (
+    allgather,
+    allgather_async,
+    alltoall,
+    alltoall_async,
+    broadcast,
+    broadcast_,
+    broadcast_async,
+    broadcast_async_,
+    grouped_allgather,
+    grouped_allgather_async,
+    sparse_allreduce_async,
+)
+from hpc_fl.horovod.objects import (
+    allgather_object,
+    broadcast_object,
+    broadcast_optimizer_state,
+    broadcast_parameters,
+)
+from hpc_fl.horovod.optimizer import DistributedOptimizer
+from hpc_fl.horovod.places import (
+    ccl_built,
+    cross_rank,
+    cross_size,
+    cuda_built,
+    ddl_built,
+    gloo_built,
+    gloo_enabled,
+    is_homogeneous,
+    local_rank,
+    local_size,
+    mpi_built,
+    mpi_enabled,
+    mpi_threads_supported,
+    nccl_built,
+    rank,
+    rocm_built,
+    size,
+)
+from hpc_fl.horovod.reduce import (
+    allreduce,
+    allreduce_,
+    allreduce_async,
+    allreduce_async_,
+    grouped_allreduce,
+    grouped_allreduce_,
+    grouped_allreduce_async,
+    grouped_allreduce_async_,
+)
+from hpc_fl.horovod.request import HorovodInternalError, HostsUpdatedInterrupt, poll, synchronize
+from hpc_fl.horovod.scatter import (
+    grouped_reducescatter,
+    grouped_reducescatter_async,
+    reducescatter,
+    reducescatter_async,
+)
+from hpc_fl.horovod.sync_batch_norm import SyncBatchNorm
+from hpc_fl.horovod.world import (
+    ProcessSet,
+    add_process_set,
+    barrier,
+    global_process_set,
+    init,
+    is_initialized,
+    join,
+    remove_process_set,
+    shutdown,
+    start_timeline,
+    stop_timeline,
+)
+
+__all__ = [
+    "Adasum",
+    "Average",
+    "Compression",
+    "DistributedOptimizer",
+    "HorovodInternalError",
+    "HostsUpdatedInterrupt",
+    "Max",
+    "Min",
+    "ProcessSet",
+    "Product",
+    "Sum",
+    "SyncBatchNorm",
+    "add_process_set",
+    "allgather",
+    "allgather_async",
+    "allgather_object",
+    "allreduce",
+    "allreduce_",
+    "allreduce_async",
+    "allreduce_async_",
+    "alltoall",
+    "alltoall_async",
+    "barrier",
+    "broadcast",
+    "broadcast_",
+    "broadcast_async",
+    "broadcast_async_",
+    "broadcast_object",
+    "broadcast_optimizer_state",
+    "broadcast_parameters",
+    "ccl_built",
+    "cross_rank",
+    "cross_size",
+    "cuda_built",
+    "ddl_built",
+    "elastic",
+    "global_process_set",
+    "gloo_built",
+    "gloo_enabled",
+    "grouped_allgather",
+    "grouped_allgather_async",
+    "grouped_allreduce",
+    "grouped_allreduce_",
+    "grouped_allreduce_async",
+    "grouped_allreduce_async_",
+    "grouped_reducescatter",
+    "grouped_reducescatter_async",
+    "init",
+    "is_homogeneous",
+    "is_initialized",
+    "join",
+    "local_rank",
+    "local_size",
+    "mpi_built",
+    "mpi_enabled",
+    "mpi_threads_supported",
+    "nccl_built",
+    "poll",
+    "rank",
+    "reducescatter",
+    "reducescatter_async",
+    "remove_process_set",
+    "rocm_built",
+    "shutdown",
+    "size",
+    "sparse_allreduce_async",
+    "start_timeline",
+    "stop_timeline",
+    "synchronize",
+]

@@ -1,4 +1,4 @@
-"""How ranks' tensors become one: sums, means, the smallest, Adasum."""
+"""The reduction operations (sum, average, min, max, product and Adasum) and their implementation."""
 
 from collections.abc import Sequence
 from enum import IntEnum
@@ -15,7 +15,7 @@ from hpc_fl.horovod.world import ProcessSet
 
 
 class Op(IntEnum):
-    """How an allreduce combines the ranks' tensors."""
+    """The reduction operation of an allreduce."""
 
     Average = 0
     Sum = 1
@@ -28,14 +28,14 @@ class Op(IntEnum):
 Average, Sum, Adasum, Min, Max, Product = Op
 _OTHERS: Final[dict[Op, ReduceOp]] = {Min: "min", Max: "max", Product: "prod"}
 WIDER: Final = {torch.float16: torch.float32, torch.bfloat16: torch.float32, torch.bool: torch.uint8}
-"""What is added up in another type, and rounded once."""
+"""The dtypes that are reduced in a wider dtype and converted back once."""
 
 SMALL: Final = 1 << 14
-"""Elements up to which a call takes as long as its overhead: MPI's own allreduce, without a measurement."""
+"""The element count up to which latency dominates, so that MPI's own allreduce is used without tuning."""
 
 
 class ReduceOptions(NamedTuple):
-    """How a call reduces; factors come before and after."""
+    """The operation, the prescale (`before`) and postscale (`after`) factors, and the process set."""
 
     op: Op
     before: float
@@ -43,16 +43,17 @@ class ReduceOptions(NamedTuple):
     members: ProcessSet
 
     def factor(self, ranks: int) -> float:
-        """What each rank's part of a sum or mean can be multiplied by at once."""
+        """Return one factor that combines prescaling, postscaling and, for Average, division by `ranks`."""
         return self.before * self.after / (ranks if self.op is Average else 1)
 
     @property
     def facts(self) -> Facts:
+        """The options that must match on all ranks, as (label, value) pairs."""
         return ("op", self.op.name), ("factors", (self.before, self.after))
 
 
 def scaled(tensor: Tensor, factor: float) -> Tensor:
-    """``tensor`` times ``factor``, in place; integers are cut towards zero."""
+    """Multiply ``tensor`` by ``factor`` in place and return it. Integers are truncated towards zero."""
     if factor != 1.0:
         if tensor.is_floating_point():
             tensor.mul_(factor)
@@ -65,15 +66,15 @@ def sum_up(
     engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor], options: ReduceOptions
 ) -> None:
     """Reduce ``sources``, which have one dtype, over all ranks into ``targets``. The two may be identical."""
-    kind, op, ranks = sources[0].dtype, options.op, engine.transport.size
+    dtype, op, ranks = sources[0].dtype, options.op, engine.transport.size
     before, after = options.before, options.after / ranks if op is Average else options.after
-    if kind.is_floating_point and op in (Sum, Average):
+    if dtype.is_floating_point and op in (Sum, Average):
         before, after = options.factor(ranks), 1.0  # one pass in place of two
-    if len(sources) == 1 and kind not in WIDER:
+    if len(sources) == 1 and dtype not in WIDER:
         flat = targets[0]
-        if before != 1.0 and kind == torch.float32 and flat.is_cpu and flat.numel() <= SMALL:
+        if before != 1.0 and dtype == torch.float32 and flat.is_cpu and flat.numel() <= SMALL:
             np.multiply(sources[0].numpy(), before, out=flat.numpy())  # torch takes 5 us more
-        elif kind.is_floating_point and before != 1.0:
+        elif dtype.is_floating_point and before != 1.0:
             torch.mul(sources[0], before, out=flat)
         elif flat is not sources[0]:
             flat.copy_(sources[0])
@@ -81,8 +82,8 @@ def sum_up(
         rows = [one.reshape(-1) for one in sources]
         if not all(row.is_cpu for row in rows):  # A group may span the devices of a model-parallel module.
             rows = [row.to(rows[0].device) for row in rows]
-        flat = torch.cat(rows).to(WIDER.get(kind, kind))
-    if flat is not targets[0] or not kind.is_floating_point:
+        flat = torch.cat(rows).to(WIDER.get(dtype, dtype))
+    if flat is not targets[0] or not dtype.is_floating_point:
         scaled(flat, before)
     if ranks > 1 and flat.dtype == torch.float32 and op in (Sum, Average) and flat.numel() > SMALL:
         engine.dense.allreduce(flat if flat.dim() == 1 else flat.view(-1))
@@ -95,10 +96,10 @@ def sum_up(
 
 
 def adasum(transport: Transport, tensor: Tensor) -> None:
-    """Overwrites ``tensor`` by the ranks' adaptive sum; their number must be a power of two.
+    """Replace ``tensor`` by the Adasum of all ranks' tensors. The number of ranks must be a power of two.
 
-    Pairs of ranks combine a and b to (1 - ab / 2aa) a + (1 - ab / 2bb) b, then pairs of pairs: the sum where
-    they are orthogonal, the mean where they are parallel. Maleki et al.: Scaling Distributed Training with
+    Pairs of ranks combine a and b to (1 - ab / 2aa) a + (1 - ab / 2bb) b, then pairs of pairs. That is the
+    sum of orthogonal vectors and the mean of parallel ones. Maleki et al.: Scaling Distributed Training with
     Adaptive Summation, MLSys 2021.
     """
     theirs, distance = torch.empty_like(tensor), 1
@@ -109,8 +110,8 @@ def adasum(transport: Transport, tensor: Tensor) -> None:
         incoming.wait()
         low, high = (tensor, theirs) if transport.rank < partner else (theirs, tensor)
         a, b = low.double().reshape(-1), high.double().reshape(-1)
-        both, of_a, of_b = float(a @ b), float(a @ a), float(b @ b)
-        share_a = 1 - both / (2 * of_a) if of_a else 1.0
-        share_b = 1 - both / (2 * of_b) if of_b else 1.0
+        dot, a_squared, b_squared = float(a @ b), float(a @ a), float(b @ b)
+        share_a = 1 - dot / (2 * a_squared) if a_squared else 1.0
+        share_b = 1 - dot / (2 * b_squared) if b_squared else 1.0
         tensor.copy_((share_a * a + share_b * b).view(tensor.shape))
         distance *= 2

@@ -1,4 +1,4 @@
-"""How tensors travel: as they are, as 16-bit floats, or encoded by one of this project's codecs."""
+"""Gradient compression for the Horovod API: none, fp16, or one of this project's codecs."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,21 +17,21 @@ Shapes: TypeAlias = Sequence[tuple[int, ...]]
 
 
 class Compressor:
-    """As it is. A class of the user's own with these two functions can take its place."""
+    """The identity compressor. Any class with these two static methods can be used instead."""
 
     @staticmethod
     def compress(tensor: Tensor) -> tuple[Tensor, Any]:
-        """What travels, and what :meth:`decompress` has to know."""
+        """Return the tensor to send, and the context that :meth:`decompress` needs."""
         return tensor, None
 
     @staticmethod
-    def decompress(tensor: Tensor, ctx: Any) -> Tensor:  # noqa: ARG004 - for others
-        """The tensor again."""
+    def decompress(tensor: Tensor, ctx: Any) -> Tensor:  # noqa: ARG004 - used by subclasses
+        """Restore a tensor from its compressed form and context."""
         return tensor
 
 
 class HalfCompressor(Compressor):
-    """Floating-point tensors as float16."""
+    """A compressor that sends floating-point tensors as float16."""
 
     @staticmethod
     def compress(tensor: Tensor) -> tuple[Tensor, Any]:
@@ -44,14 +44,15 @@ class HalfCompressor(Compressor):
 
 @dataclass(frozen=True)
 class Encoding:
-    """How an optimiser's gradients are encoded, with error feedback where the codec needs it; None: as is
-    expected to be the fastest here, after a measurement of the network and the kernels.
+    """A codec for an optimiser's gradients, with error feedback if the codec needs it.
+
+    If `codec` is None, the network and kernels are measured and the fastest predicted codec is used.
     """
 
     codec: Codec | LowRankSpec | None
 
     def choose(self, transport: Transport, shapes: Shapes) -> Codec:
-        """The codec for a bucket that holds tensors of these shapes (collective)."""
+        """Return the codec for a bucket of tensors with these shapes. Every rank must call this."""
         if isinstance(self.codec, Codec):
             return self.codec
         if self.codec is not None:
@@ -59,42 +60,46 @@ class Encoding:
         n = sum(map(prod, shapes))
         chosen = choose_codec(measure_world(transport), n, shapes)
         options = {"block": 256} if chosen.codec == OneBit.name else chosen.options
-        made = Candidate(chosen.codec, options).made(n, shapes)
-        assert made is not None
-        return made
+        codec = Candidate(chosen.codec, options).made(n, shapes)
+        assert codec is not None
+        return codec
 
     def compress(self, tensor: Tensor) -> tuple[Tensor, Any]:
-        """Raises ValueError: what an encoding leaves out has to be added to the next gradient."""
+        """Raise ValueError: a codec keeps state between steps, so only DistributedOptimizer can use it."""
         raise ValueError("this compression is for DistributedOptimizer; allreduce takes none and fp16")
 
 
 class Compression:
-    """What travels in place of the gradients; all but ``none`` change the optimisation a little."""
+    """The values for the ``compression`` argument. All except ``none`` are lossy.
+
+    ``none`` and ``fp16`` work with every reduction. The methods return codecs for
+    :func:`DistributedOptimizer` only.
+    """
 
     none: Final = Compressor
     fp16: Final = HalfCompressor
 
     @staticmethod
     def topk(ratio: float = 0.01) -> Encoding:
-        """The largest elements of each bucket."""
+        """Return top-k sparsification, which sends the fraction ``ratio`` of each bucket, by magnitude."""
         return Encoding(TopK(ratio=ratio))
 
     @staticmethod
     def onebit(block: int = 256) -> Encoding:
-        """Signs, and a mean magnitude for each ``block`` elements: layers differ much in theirs."""
+        """Return 1-bit quantisation, which sends signs and one mean magnitude per ``block`` elements."""
         return Encoding(OneBit(block=block))
 
     @staticmethod
     def lowrank(rank: int = 4) -> Encoding:
-        """PowerSGD: two thin matrices of ``rank`` columns for each matrix."""
+        """Return PowerSGD compression, which sends each matrix as two factors with ``rank`` columns."""
         return Encoding(LowRankSpec(rank))
 
     @staticmethod
     def qsgd(width: int = 4) -> Encoding:
-        """``width`` bits an element, rounded at random."""
+        """Return QSGD quantisation to ``width`` bits per element, with stochastic rounding."""
         return Encoding(QSGD(width))
 
     @staticmethod
     def auto() -> Encoding:
-        """What a short measurement at the start finds the fastest; as they are, where nothing is faster."""
+        """Return the compression that a short measurement at the start predicts to be fastest, if any."""
         return Encoding(None)

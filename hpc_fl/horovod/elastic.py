@@ -1,7 +1,7 @@
-"""Training that goes on without the ranks that die.
+"""Elastic training, which continues without the ranks that die.
 
-The others keep their processes: they go back to the last commit, agree on who is left, and call the training
-function again. Needs ULFM: start the job with ``hpc-fl run --elastic``. Ranks do not join a running job.
+The surviving processes agree on who is left, roll back to the last commit, and call the training function
+again. This needs ULFM: start the job with ``hpc-fl run --elastic``. Ranks cannot join a running job.
 """
 
 import copy
@@ -24,10 +24,15 @@ T = TypeVar("T")
 
 
 class ElasticSampler(torch.utils.data.Sampler[int]):
-    """Shares out what is not done yet in this epoch of ``dataset``, anew after each change of ranks.
+    """A distributed sampler that repartitions the epoch's unprocessed samples when the ranks change.
 
     Call :meth:`record_batch` after each batch, and :meth:`set_epoch` after each epoch. A few samples are
-    repeated, so that all ranks have the same number. ``seed``: of the order, the same on all ranks.
+    repeated, so that all ranks have the same number.
+
+    Args:
+        dataset: The data set to sample from.
+        shuffle: Whether to shuffle each epoch.
+        seed: The seed of the shuffle. It must be equal on all ranks.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0) -> None:
@@ -36,12 +41,12 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.reset()
 
     def set_epoch(self, epoch: int) -> None:
-        """Begins another epoch, in another order."""
+        """Start an epoch: forget the processed samples and reshuffle."""
         self.epoch, self.processed_num = epoch, 0
         self.reset()
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
-        """Notes that every rank has done a batch of this size."""
+        """Record that every rank has processed a batch of ``batch_size`` samples."""
         self.processed_num += batch_size * self.num_replicas
 
     def state_dict(self) -> dict[str, int]:
@@ -52,7 +57,7 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
         self.reset()
 
     def reset(self) -> None:
-        """Shares out what is left among the present ranks."""
+        """Partition the unprocessed samples among the current ranks."""
         self.rank, self.num_replicas = rank(), size()
         order = list(range(len(self.dataset)))
         if self.shuffle:
@@ -70,38 +75,41 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
 
 
 class StateHandler:
-    """Keeps ``value`` by its ``state_dict``. :func:`set_handler_registry` takes subclasses of your own."""
+    """Saves, restores and broadcasts ``value`` through its ``state_dict``.
+
+    Register subclasses for your own types with :func:`set_handler_registry`.
+    """
 
     def __init__(self, value: Any) -> None:
         self.value = value
 
     def save(self) -> None:
-        """Keeps the value as it is now, in memory."""
+        """Take an in-memory snapshot of the value."""
         self._saved = copy.deepcopy(self.value.state_dict())
 
     def restore(self) -> None:
-        """Goes back to what was saved."""
+        """Load the last snapshot."""
         self.value.load_state_dict(copy.deepcopy(self._saved))
 
     def sync(self) -> None:
-        """Takes over rank 0's state. Every rank must call it."""
+        """Load rank 0's state. Every rank must call this."""
         self.value.load_state_dict(broadcast_object(self.value.state_dict()))
 
     def set_value(self, value: Any) -> None:
-        """Keeps another object from now on."""
+        """Track another object, and take a snapshot of it."""
         self.value = value
         self.save()
 
 
 class ModelStateHandler(StateHandler):
-    """For modules, whose tensors travel as they are."""
+    """The handler of modules, which broadcasts their tensors directly instead of pickling them."""
 
     def sync(self) -> None:
         broadcast_parameters(self.value.state_dict(), 0)
 
 
 class OptimizerStateHandler(StateHandler):
-    """For optimisers, whose state may not be there yet."""
+    """The handler of optimisers, which also works on ranks that have no optimiser state yet."""
 
     def sync(self) -> None:
         broadcast_optimizer_state(self.value, 0)
@@ -116,18 +124,19 @@ _registry: Final[Registry] = [
 
 
 def get_handler_registry() -> Registry:
-    """Types, and the handlers of their objects; the first that fits counts."""
+    """Return the list of (type, handler class) pairs. The first matching type is used."""
     return _registry
 
 
 def set_handler_registry(registry: Registry) -> None:
-    """Uses these from now on, for states that are made later."""
+    """Replace the list of (type, handler class) pairs, for states that are created afterwards."""
     _registry[:] = registry
 
 
 def handler_of(value: object) -> StateHandler | None:
-    """The registered handler for ``value``, or one that keeps it by its ``state_dict``: what refers to the
-    optimiser, as schedules do, still refers to it then. None for objects that have none.
+    """Return the registered handler for ``value``, else a ``state_dict`` handler, else None.
+
+    Restoring through ``state_dict`` keeps references intact, such as a scheduler's to its optimiser.
     """
     for kind, handler in _registry:
         if isinstance(value, kind):
@@ -137,9 +146,10 @@ def handler_of(value: object) -> StateHandler | None:
 
 
 class ObjectState:
-    """Objects that can go back to what they were at the last :meth:`commit`, as attributes of this one.
+    """Training state that can be rolled back to the last :meth:`commit`.
 
-    Those with a ``state_dict`` are kept by it, others by a copy; both may refer to each other.
+    Each keyword argument becomes an attribute. Objects with a ``state_dict`` are saved through it, and the
+    others are deep-copied. They may refer to each other.
     """
 
     def __init__(self, **objects: Any) -> None:
@@ -161,22 +171,22 @@ class ObjectState:
             self._handlers[name].set_value(value)
 
     def register_reset_callbacks(self, callbacks: list[Callable[[], None]]) -> None:
-        """Functions to be called after each change of ranks: to scale the learning rate, for instance."""
+        """Register functions to call after each change of ranks, for example to rescale the learning rate."""
         self._reset_callbacks.extend(callbacks)
 
     def save(self) -> None:
-        """Keeps everything as it is now, in memory."""
+        """Take an in-memory snapshot of all objects."""
         for handler in self._handlers.values():
             handler.save()
         self._saved = self._copy({name: getattr(self, name) for name in self._copied})
 
     def _shared(self) -> dict[str, Any]:
-        """What others may refer to, by name: the objects that have a handler, and what is theirs."""
+        """Return, by name, the objects that must not be copied: handled ones and their parameters."""
         found = {name: handler.value for name, handler in self._handlers.items()}
         for name, value in tuple(found.items()):
             if isinstance(value, nn.Module):
                 found |= {f"{name}.{key}": parameter for key, parameter in value.named_parameters()}
-            if hasattr(value, "_given"):  # schedules may know the optimiser as it was before
+            if hasattr(value, "_given"):  # a scheduler may refer to the unwrapped optimiser
                 found[f"{name}, given"] = value._given
         return found
 
@@ -184,20 +194,20 @@ class ObjectState:
         return copy.deepcopy(objects, {id(value): value for value in self._shared().values()})
 
     def commit(self) -> None:
-        """Like :meth:`save`: what is done after it is lost with a rank, and done again."""
+        """Save the state. After a rank dies, training repeats from the last commit."""
         self.save()
 
     def check_host_updates(self) -> None:
-        """Does nothing: ranks do not join a running job."""
+        """Do nothing, because ranks cannot join a running job."""
 
     def restore(self) -> None:
-        """Goes back to what was saved."""
+        """Roll all objects back to the last snapshot."""
         for handler in self._handlers.values():
             handler.restore()
         vars(self).update(self._copy(self._saved))
 
     def sync(self) -> None:
-        """Takes over everything from rank 0. Every rank must call it."""
+        """Load all objects from rank 0, and save them. Every rank must call this."""
         for handler in self._handlers.values():
             handler.sync()
         copied = {name: getattr(self, name) for name in self._copied}
@@ -205,7 +215,7 @@ class ObjectState:
         self.save()
 
     def on_reset(self) -> None:
-        """Calls what was registered, and shares out samples anew."""
+        """Repartition the samplers and call the reset callbacks, after a change of ranks."""
         for handler in self._handlers.values():
             if isinstance(handler.value, ElasticSampler):
                 handler.value.reset()
@@ -214,7 +224,7 @@ class ObjectState:
 
 
 class TorchState(ObjectState):
-    """An :class:`ObjectState` of a ``model``, an ``optimizer`` and whatever else has to go back with them."""
+    """An :class:`ObjectState` with a ``model``, an ``optimizer`` and any further objects."""
 
     def __init__(
         self, model: nn.Module | None = None, optimizer: torch.optim.Optimizer | None = None, **objects: Any
@@ -223,33 +233,39 @@ class TorchState(ObjectState):
 
 
 def run(func: Callable[..., T]) -> Callable[..., T]:
-    """A training function, called again after a collective has failed; its first argument is the state.
+    """Decorate a training function so that it restarts from the last commit when a collective fails.
 
-    Every rank must call it. State is rank 0's at first. Of a call that fails only what it committed is kept.
+    Every rank must call the decorated function. The state is first broadcast from rank 0.
+
+    Args:
+        func: The training function. Its first argument is an :class:`ObjectState`.
+
+    Returns:
+        A function with the same arguments and result.
     """
 
     @wraps(func)
-    def whole(state: Any, *args: Any, **more: Any) -> T:
-        synchronous = False
+    def wrapper(state: Any, *args: Any, **kwargs: Any) -> T:
+        skip_sync = False
         while True:
             try:
-                if not synchronous:
+                if not skip_sync:
                     state.sync()
-                return func(state, *args, **more)
-            except HostsUpdatedInterrupt as interrupt:  # the script's own, on all ranks
-                synchronous = interrupt.skip_sync
+                return func(state, *args, **kwargs)
+            except HostsUpdatedInterrupt as interrupt:  # raised by the script on all ranks
+                skip_sync = interrupt.skip_sync
                 restart()
                 state.on_reset()
             except HorovodInternalError as error:
-                synchronous = False
+                skip_sync = False
                 restart()
                 if rank() == 0:
                     print_and_log(
                         __name__,
                         logging.WARNING,
-                        f"{error}; going on from the last commit with {size()} ranks",
+                        f"{error}; continuing from the last commit with {size()} ranks",
                     )
                 state.restore()
                 state.on_reset()
 
-    return whole
+    return wrapper

@@ -1,16 +1,15 @@
-"""Collectives by name: the ranks of a process set find one order for them, in whatever order each one asks.
+"""Matching of named collectives: the ranks of a process set agree on one order, however each submits them.
 
-A rank keeps the requests that it has not carried out yet. All ranks that have any compare their first ones,
-by one small allreduce::
+Each rank queues its pending requests. The ranks compare the heads of their queues with one small allreduce::
 
-    rank 0   a b c     a = a     all carry out a
+    rank 0   a b c     a = a     all execute a
     rank 1   a c       a = a
 
-    rank 0   b c       b / c     all send their lists, and carry out what is on every one: c
+    rank 0   b c       b / c     all exchange their queues, and execute what is in every one: c
     rank 1   c
 
-A rank that has none comes later, and the others wait for it in the allreduce. So being early or late costs
-nothing, and lists are sent only where ranks ask in different orders.
+A rank with an empty queue enters the allreduce later, and the others wait for it there. Queues are therefore
+exchanged only when ranks submit in different orders.
 """
 
 import threading
@@ -35,23 +34,27 @@ from hpc_fl.telemetry.spans import Trace
 
 _JOINED: Final = 1
 _LEAVING: Final = 2
-"""What a rank that has joined, or that leaves, compares in place of a request's digest."""
+"""_JOINED and _LEAVING are the votes of a rank that has joined or is closing, instead of a digest."""
 _LONGEST_NAP: Final = 200e-6
-"""Seconds between two looks of the engine's own thread."""
+"""The longest sleep between two polls of the background thread, in seconds."""
 _SHUT_DOWN: Final = (
-    "a rank has shut down, or has come to its end, and takes part in nothing any more; where ranks have "
+    "a rank has shut down or exited, and takes no further part in collectives; if ranks have "
     "different numbers of batches, call join()"
 )
 
 FOR_ABSENT: Final[dict[str, Callable[[Sequence[Sequence[Any]]], object]]] = {}
-"""By operation: what a rank that has joined does for the others' call, which has these facts."""
+"""By operation, the function with which a joined rank takes part in the others' call, given its facts."""
 
 
 class Engine:
-    """Carries out the requests of one process set; ``transport`` is its own. Making one is collective.
+    """The executor of one process set's collectives. Every rank of the set must construct it.
 
-    ``name``: of the set, the same on all ranks. A request of the only thread that asks is carried out in that
-    thread, the others in a thread of the engine, which needs MPI_THREAD_MULTIPLE.
+    A blocking request runs in the calling thread if the engine is idle. All others run in a background
+    thread, which needs MPI_THREAD_MULTIPLE.
+
+    Args:
+        transport: The set's transport, which the engine closes.
+        name: The set's name, equal on all ranks.
     """
 
     def __init__(self, transport: Transport, name: str) -> None:
@@ -59,36 +62,36 @@ class Engine:
         self.calls = Calls(f"Horovod, {name}")
         self.for_absent = dict(FOR_ABSENT)
         self.dense = AutoDense(transport, Ledger())
-        self._nameless: Counter[str] = Counter()
+        self._unnamed_counts: Counter[str] = Counter()
         self.optimizers = count(1)
-        """Their numbers, the same on all ranks."""
+        """Yields an id for each optimiser, equal on all ranks."""
         self._pending: dict[str, CollectiveRequest] = {}
         self._changed = threading.Condition()
-        self._turn = threading.Lock()
+        self._executor_lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._state, self._over = 0, False
+        self._state, self._closed = 0, False
         self.joinable, self.lost = True, False
-        """Whether others can go on without this rank; whether one has died."""
+        """Whether join() is allowed, and whether a rank has died."""
         self._vote, self._votes = np.zeros(2, np.int64), 0
-        self._smallest = transport.repeated_allreduce(self._vote, "min")
+        self._vote_allreduce = transport.repeated_allreduce(self._vote, "min")
         self._naps = naps(_LONGEST_NAP)
-        """Between two comparisons of lists that have nothing in common."""
+        """The backoff between exchanges of queues that have nothing in common."""
         self.held = ExitStack()
-        """Frees what was made over the transport, in the same order on all ranks, and then the transport."""
-        for close in (transport.close, self.dense.close, self._smallest.close):
+        """Closes the transport's users, in the same order on all ranks, and then the transport."""
+        for close in (transport.close, self.dense.close, self._vote_allreduce.close):
             self.held.callback(close)
         self.trace: Trace | None = None
-        """Notes, for each request, how long it waited for other ranks and how long it took."""
+        """The timeline, which records each request's waiting and execution time."""
 
     def named(self, kind: str, name: str | None) -> str:
-        """The name of a call: what was given, else the number of calls of that kind without a name so far."""
+        """Return a request's full name: ``kind`` and ``name``, or a running number if ``name`` is None."""
         if name is not None:
             return f"{kind} {name}"
-        self._nameless[kind] += 1
-        return f"{kind} {self._nameless[kind]}"
+        self._unnamed_counts[kind] += 1
+        return f"{kind} {self._unnamed_counts[kind]}"
 
     def start(self, request: CollectiveRequest) -> CollectiveRequest:
-        """Queues the request; returns at once. Raises ValueError where one of that name is under way."""
+        """Queue a request and return it at once. Raises ValueError if one with its name is in flight."""
         if not self.transport.concurrent:
             raise HorovodInternalError(
                 "asynchronous calls need MPI_THREAD_MULTIPLE; leave mpi4py's thread level as it is"
@@ -103,21 +106,21 @@ class Engine:
         return request
 
     def run(self, request: CollectiveRequest) -> Any:
-        """The result of the request; waits for it."""
-        if self._pending or not self._turn.acquire(blocking=False):
+        """Execute a request, blocking until it is complete, and return its result."""
+        if self._pending or not self._executor_lock.acquire(blocking=False):
             return self.wait(self.start(request))
         try:
             self._add(request)
             self.calls.under_way = request.name
             while not request.complete:
-                self._round(patient=False)
+                self._negotiate(polling=False)
         finally:
             self.calls.under_way = None
-            self._turn.release()
+            self._executor_lock.release()
         return self._result(request)
 
     def wait(self, request: CollectiveRequest) -> Any:
-        """The result of a request that was started."""
+        """Block until a started request is complete, and return its result or raise its error."""
         if not request.complete:
             self.calls.under_way = request.name
             with self._changed:
@@ -133,59 +136,59 @@ class Engine:
         return request.result[0] if request.single else request.result
 
     def _add(self, request: CollectiveRequest) -> None:
-        if self._over:
+        if self._closed:
             raise HorovodInternalError(_SHUT_DOWN)
         if self._pending.setdefault(request.name, request) is not request:
             raise ValueError(
-                f"{request.name}: a collective of that name is under way on this rank; wait for it with "
+                f"{request.name}: a collective of that name is in flight on this rank; wait for it with "
                 "synchronize(), or give each its own name"
             )
         self.calls.collectives += 1
 
     def _serve(self) -> None:
-        """The engine's thread: carries out what is asked for until the engine closes."""
+        """Execute queued requests until the engine closes. This is the background thread's loop."""
         while True:
             with self._changed:
-                while not self._pending and not self._over:
+                while not self._pending and not self._closed:
                     self._changed.wait()
-            with self._turn:
+            with self._executor_lock:
                 while self._pending:
-                    self._round(patient=True)
-                if self._over:
+                    self._negotiate(polling=True)
+                if self._closed:
                     return
 
-    def _round(self, *, patient: bool) -> bool:
-        """Carries out a request that all ranks have, if any. Whether all ranks have joined, or leave."""
+    def _negotiate(self, *, polling: bool) -> bool:
+        """Vote once and execute what all ranks have queued. Return whether all have joined or are closing."""
         head = next(iter(list(self._pending.values())), None)  # a copy: other threads may add some now
         word = self._state if head is None else head.digest
         vote = self._vote
         vote[0], vote[1] = word, ~word
         try:
-            self._compare(patient=patient)
+            self._reduce_votes(polling=polling)
             if vote[0] != ~vote[1]:
-                self._compare_lists()
+                self._match_queues()
             elif head is None:
                 return True
             else:
-                self._carry_out(head)
+                self._execute(head)
         except Exception as error:
             self._fail_all(error)
         return False
 
-    def _compare(self, *, patient: bool) -> None:
-        """The smallest of all ranks' votes; ``patient``: while the training goes on in another thread."""
-        smallest = self._smallest
+    def _reduce_votes(self, *, polling: bool) -> None:
+        """Take the minimum of all ranks' votes. With ``polling``, sleep between checks."""
+        allreduce = self._vote_allreduce
         self._votes += 1
-        smallest.start()
-        if not patient:
-            smallest.wait()
+        allreduce.start()
+        if not polling:
+            allreduce.wait()
             return
         for nap in naps(_LONGEST_NAP):
-            if smallest.done():
+            if allreduce.done():
                 return
             time.sleep(nap)
 
-    def _carry_out(self, request: CollectiveRequest) -> None:
+    def _execute(self, request: CollectiveRequest) -> None:
         began = time.perf_counter()
         try:
             request.result = request.carry()
@@ -194,16 +197,16 @@ class Engine:
         if self.trace is not None:
             self.trace.add(f"{request.name}: wait", request.began, began - request.began)
             self.trace.add(request.name, began, time.perf_counter() - began)
-        self._end(request)
+        self._complete(request)
 
-    def _end(self, request: CollectiveRequest) -> None:
+    def _complete(self, request: CollectiveRequest) -> None:
         with self._changed:
             self._pending.pop(request.name, None)
             request.complete = True
             self._changed.notify_all()
 
     def explained(self, error: Exception) -> Exception:
-        """What is raised for an error of a collective; notes that a rank has died."""
+        """Convert a TransportError to HorovodInternalError, noting a rank's death. Return others as is."""
         self.lost |= isinstance(error, DeadRanksError)
         return HorovodInternalError(str(error)) if isinstance(error, TransportError) else error
 
@@ -211,12 +214,12 @@ class Engine:
         found = self.explained(error)
         for request in list(self._pending.values()):
             request.error = found
-            self._end(request)
+            self._complete(request)
         if self._state:
             raise found
 
-    def _compare_lists(self) -> None:
-        """Carries out what every rank has asked for, in the order of the first one that has not joined."""
+    def _match_queues(self) -> None:
+        """Exchange the queues, and execute their common requests in the first active rank's order."""
         mine = [self._state, {one.name: (one.facts, one.own) for one in list(self._pending.values())}]
         everyone = allgather_json(self.transport, mine)
         if any(state == _LEAVING for state, _ in everyone):
@@ -227,14 +230,14 @@ class Engine:
         wanted: list[dict[str, Described]] = [everyone[rank][1] for rank in active]
         common = [name for name in wanted[0] if all(name in theirs for theirs in wanted)]
         for name in common:
-            self._agree_on(name, [theirs[name] for theirs in wanted], active)
+            self._execute_if_consistent(name, [theirs[name] for theirs in wanted], active)
         if common:
             self._naps = naps(_LONGEST_NAP)
         else:
             time.sleep(next(self._naps))
 
-    def _agree_on(self, name: str, asked: Sequence[Described], ranks: Sequence[int]) -> None:
-        """Carries out a request that all of ``ranks`` have, or fails it on all of them alike."""
+    def _execute_if_consistent(self, name: str, asked: Sequence[Described], ranks: Sequence[int]) -> None:
+        """Execute a request that all ``ranks`` have queued, or fail it everywhere if their facts differ."""
         request = self._pending.get(name)
         facts = [theirs for theirs, _ in asked]
         why = ""
@@ -244,53 +247,56 @@ class Engine:
         absent = len(ranks) < self.transport.size
         kind = str(facts[0][0][1])
         if absent and not why and kind not in self.for_absent:
-            why = f"{name}: {kind} cannot be done while ranks have joined; of all calls only allreduce can"
+            why = f"{name}: {kind} cannot be done while ranks have joined; only allreduce can"
         if why:
             if request is not None:
                 request.error = HorovodInternalError(why)
-                self._end(request)
+                self._complete(request)
         elif request is not None:
             request.everyone = [own for _, own in asked]
-            self._carry_out(request)
+            self._execute(request)
         else:
             self.for_absent[kind](facts[0])
 
     def join(self) -> int:
-        """Takes part in the others' reductions, with zeros, until all have joined. The last one's rank."""
+        """Contribute zeros to the others' reductions until all ranks have joined. Return the last to join."""
         if not self.joinable:
-            raise ValueError("join: neighbours wait for each step by gossip; give all ranks as many batches")
-        last = self._until_all(_JOINED)
-        self._nameless.clear()  # ranks have made different numbers of calls
+            raise ValueError(
+                "join: gossip neighbours wait for every step; give all ranks the same number of batches"
+            )
+        last = self._wait_for_all(_JOINED)
+        self._unnamed_counts.clear()  # ranks have made different numbers of calls
         return last
 
-    def _until_all(self, state: int) -> int:
+    def _wait_for_all(self, state: int) -> int:
+        """Keep voting ``state`` (joined or leaving) until all ranks do. Return the rank that came last."""
         with self._changed:
             while self._pending:
                 self._changed.wait()
-        with self._turn:
+        with self._executor_lock:
             self._state = state
             try:
-                came = self._votes
-                while not self._round(patient=True):
+                votes_before = self._votes
+                while not self._negotiate(polling=True):
                     pass
-                # Who joined last did so after most votes, which all ranks count alike.
-                votes = allgather_integers(self.transport, came)
+                # All ranks count votes alike, so the last to join had seen the most.
+                votes = allgather_integers(self.transport, votes_before)
                 return int(np.flatnonzero(votes == votes.max())[-1])
             finally:
                 self._state = 0
 
     def abandon(self) -> None:
-        """Ends the thread, when collectives have failed and nobody can be waited for."""
+        """Stop the background thread without waiting for other ranks, as needed after a failure."""
         with self._changed:
-            self._over = True
+            self._closed = True
             self._changed.notify_all()
         if self._thread is not None:
             self._thread.join()
 
     def close(self) -> None:
-        """Waits until all ranks close, and frees the transport. What others ask for meanwhile fails there."""
+        """Wait until all ranks close, then free the transport. Requests that others still make fail."""
         try:
-            self._until_all(_LEAVING)
+            self._wait_for_all(_LEAVING)
         finally:
             self.abandon()
         self.held.close()

@@ -1,6 +1,6 @@
-"""Collectives that bring tensors from rank to rank as they are: allgather, broadcast, alltoall.
+"""Collectives that move tensors without reducing them: allgather, broadcast and alltoall.
 
-See :mod:`hpc_fl.horovod.reduce` for what all functions raise, and who must call them.
+Every rank of the process set must call them. See :mod:`hpc_fl.horovod.reduce` for their errors.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,7 +24,7 @@ Splits: TypeAlias = Tensor | Sequence[SupportsInt] | NDArray[Any] | None
 def _allgather(
     tensors: Sequence[Tensor], name: str | None, members: ProcessSet, lengths: list[list[int]]
 ) -> CollectiveRequest:
-    """A request for the joined tensors; ``lengths`` gets the entries that each rank has of each."""
+    """Build an allgather request. Running it appends each tensor's per-rank row counts to ``lengths``."""
     if not tensors:
         raise ValueError("grouped_allgather: give at least one tensor")
     if any(sendable(tensor).dim() == 0 for tensor in tensors):
@@ -33,31 +33,37 @@ def _allgather(
     facts = (("operation", "allgather"), *described(kinds_of(tensors), 1))
     transport = engine.transport
 
-    def whole(tensor: Tensor) -> Tensor:
+    def gather(tensor: Tensor) -> Tensor:
         entries = allgather_integers(transport, tensor.shape[0])[:, 0]
-        found = tensor.new_empty((int(entries.sum()), *tensor.shape[1:]))
-        transport.allgatherv(tensor.detach(), found, (entries * tensor.shape[1:].numel()).tolist())
+        result = tensor.new_empty((int(entries.sum()), *tensor.shape[1:]))
+        transport.allgatherv(tensor.detach(), result, (entries * tensor.shape[1:].numel()).tolist())
         lengths.append(entries.tolist())
-        return found
+        return result
 
     return CollectiveRequest(
-        engine.named("allgather", name), facts, lambda: [whole(tensor) for tensor in tensors]
+        engine.named("allgather", name), facts, lambda: [gather(tensor) for tensor in tensors]
     )
 
 
 def grouped_allgather_async(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> CollectiveRequest:
-    """Starts a :func:`grouped_allgather`; :func:`synchronize` has the result."""
+    """Start a :func:`grouped_allgather` and return a handle for :func:`synchronize`."""
     return engine_of(process_set).start(_allgather(tensors, name, process_set, []))
 
 
 def grouped_allgather(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> list[Tensor]:
-    """For each tensor, those of all ranks joined in their first dimension, in which they may differ.
+    """Run :func:`allgather` on several tensors as one request. Every rank of the set must call this.
 
-    The gradient for a rank's part is the ranks' mean of what arrives for it, as Horovod has it.
+    Args:
+        tensors: This rank's tensors.
+        name: The name that matches the ranks' calls. None matches them by order.
+        process_set: The ranks that take part.
+
+    Returns:
+        For each tensor, the concatenation of all ranks' tensors along dimension 0.
     """
     engine, lengths = engine_of(process_set), list[list[int]]()
 
@@ -73,19 +79,30 @@ def grouped_allgather(
 def allgather_async(
     tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> CollectiveRequest:
-    """Starts an :func:`allgather`."""
+    """Start an :func:`allgather` and return a handle for :func:`synchronize`."""
     return grouped_allgather_async([tensor], name, process_set).alone()
 
 
 def allgather(
     tensor: Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Tensor:
-    """The tensors of all ranks, joined in their first dimension, in which they may differ."""
+    """Concatenate all ranks' tensors along dimension 0. Every rank of the set must call this.
+
+    It is differentiable. As in Horovod, a rank's gradient is its slice of the ranks' mean output gradient.
+
+    Args:
+        tensor: This rank's tensor. Only dimension 0 may differ between ranks.
+        name: The name that matches the ranks' calls. None matches them by order.
+        process_set: The ranks that take part.
+
+    Returns:
+        A new tensor with the rows of all ranks, in rank order.
+    """
     return grouped_allgather([tensor], name, process_set)[0]
 
 
 def _broadcast(tensor: Tensor, root_rank: int, name: str | None, members: ProcessSet) -> CollectiveRequest:
-    """A request that overwrites ``tensor`` by that of ``root_rank``."""
+    """Build a request that overwrites ``tensor`` with that of ``root_rank``."""
     engine = engine_of(members)
     root = members.position(root_rank)
     facts = (("operation", "broadcast"), ("root rank", root_rank), *described(kinds_of([sendable(tensor)])))
@@ -100,16 +117,25 @@ def _broadcast(tensor: Tensor, root_rank: int, name: str | None, members: Proces
 def broadcast_async(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> CollectiveRequest:
-    """Starts a :func:`broadcast`."""
+    """Start a :func:`broadcast` and return a handle for :func:`synchronize`."""
     return engine_of(process_set).start(_broadcast(tensor.detach().clone(), root_rank, name, process_set))
 
 
 def broadcast(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Tensor:
-    """The tensor that ``root_rank``, numbered as in the whole job, has given; ``tensor`` stays as it is.
+    """Return a copy of the root's tensor on every rank. Every rank of the set must call this.
 
-    The gradient for the root's tensor is the ranks' mean of what arrives; that of the others is zero.
+    It is differentiable: the root gets the ranks' mean output gradient, and the others get zeros.
+
+    Args:
+        tensor: The tensor to send, or one of the same shape and dtype. It is not modified.
+        root_rank: The sender's rank in the whole job.
+        name: The name that matches the ranks' calls. None matches them by order.
+        process_set: The ranks that take part.
+
+    Returns:
+        A new tensor with the root's values.
     """
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
@@ -126,20 +152,20 @@ def broadcast(
 def broadcast_async_(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> CollectiveRequest:
-    """Starts a :func:`broadcast_`."""
+    """Start an in-place :func:`broadcast_` and return a handle for :func:`synchronize`."""
     return engine_of(process_set).start(_broadcast(tensor, root_rank, name, process_set))
 
 
 def broadcast_(
     tensor: Tensor, root_rank: int, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Tensor:
-    """Overwrites ``tensor`` by that of ``root_rank``, and returns it."""
-    found: Tensor = engine_of(process_set).run(_broadcast(tensor, root_rank, name, process_set))
-    return found
+    """Overwrite ``tensor`` with that of ``root_rank`` and return it. See :func:`broadcast`."""
+    result: Tensor = engine_of(process_set).run(_broadcast(tensor, root_rank, name, process_set))
+    return result
 
 
 def _splits(tensor: Tensor, splits: Splits, ranks: int) -> list[int]:
-    """How many entries go to each rank. Raises ValueError where ``tensor`` cannot be cut so."""
+    """Return the number of rows to send to each rank, after validating ``splits`` against ``tensor``."""
     entries = tensor.shape[0] if tensor.dim() else 0
     if not tensor.dim():
         raise ValueError("alltoall: a tensor without dimensions was given; pass x.reshape(1)")
@@ -166,7 +192,7 @@ def _splits(tensor: Tensor, splits: Splits, ranks: int) -> list[int]:
 
 
 def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: ProcessSet) -> CollectiveRequest:
-    """A request for what this rank gets, and how many entries of it come from each rank."""
+    """Build an alltoall request. Its result is the received rows and their number from each rank."""
     engine = engine_of(members)
     transport = engine.transport
     counts = np.array(_splits(sendable(tensor), splits, transport.size), np.int64)
@@ -175,9 +201,9 @@ def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: Process
     def carry() -> tuple[Tensor, Tensor]:
         incoming = np.zeros_like(counts)
         transport.alltoall(counts, incoming)
-        found = tensor.new_empty((int(incoming.sum()), *tensor.shape[1:]))
-        transport.alltoallv(tensor.detach(), (counts * row).tolist(), found, (incoming * row).tolist())
-        return found, torch.from_numpy(incoming).int()
+        result = tensor.new_empty((int(incoming.sum()), *tensor.shape[1:]))
+        transport.alltoallv(tensor.detach(), (counts * row).tolist(), result, (incoming * row).tolist())
+        return result, torch.from_numpy(incoming).int()
 
     facts = (("operation", "alltoall"), *described(kinds_of([tensor]), 1))
     return CollectiveRequest(engine.named("alltoall", name), facts, carry)
@@ -189,7 +215,7 @@ def alltoall_async(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> CollectiveRequest:
-    """Starts an :func:`alltoall`; :func:`synchronize` returns both tensors, also without ``splits``."""
+    """Start an :func:`alltoall`. :func:`synchronize` returns (tensor, counts), even without ``splits``."""
     return engine_of(process_set).start(_alltoall(tensor, splits, name, process_set))
 
 
@@ -199,16 +225,23 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Tensor | tuple[Tensor, Tensor]:
-    """What the ranks send to this one, joined in the first dimension.
+    """Send a slice of rows to each rank, and concatenate the received slices. Every rank must call this.
 
-    ``splits``: how many entries go to each rank, and a second result has how many came; None: as many to all.
+    Args:
+        tensor: The rows to send, ordered by destination.
+        splits: The number of rows for each rank. None splits them evenly.
+        name: The name that matches the ranks' calls. None matches them by order.
+        process_set: The ranks that take part.
+
+    Returns:
+        The received rows. If ``splits`` is given, a pair of those and the number from each rank.
     """
     received: list[Tensor] = []
 
     def call(given: Sequence[Tensor]) -> list[Tensor]:
-        found, counts = engine_of(process_set).run(_alltoall(given[0], splits, name, process_set))
+        result, counts = engine_of(process_set).run(_alltoall(given[0], splits, name, process_set))
         received.append(counts)
-        return [found]
+        return [result]
 
     def gradient(grads: Sequence[Tensor]) -> list[Tensor]:
         back, _ = alltoall(grads[0], received[0], process_set=process_set)
@@ -216,16 +249,26 @@ def alltoall(
         return [torch.cat([back, unsent])]
 
     shape = tensor.shape
-    (found,) = differentiable(call, gradient, [tensor])
-    return found if splits is None else (found, received[0])
+    (result,) = differentiable(call, gradient, [tensor])
+    return result if splits is None else (result, received[0])
 
 
 def sparse_allreduce_async(
     tensor: Tensor, name: str | None, op: int, process_set: ProcessSet = global_process_set
 ) -> Callable[[], Tensor]:
-    """Starts the sum, or mean, of sparse tensors, by gathering all entries; a call has the result."""
-    found = tensor.coalesce()
-    parts = [found.indices().t().contiguous(), found.values().contiguous()]
+    """Start an allreduce of sparse COO tensors by gathering their entries. Every rank must call this.
+
+    Args:
+        tensor: This rank's sparse tensor.
+        name: The name that matches the ranks' calls. None matches them by order.
+        op: Average or Sum.
+        process_set: The ranks that take part.
+
+    Returns:
+        A function that waits and returns the coalesced result.
+    """
+    coalesced = tensor.coalesce()
+    parts = [coalesced.indices().t().contiguous(), coalesced.values().contiguous()]
     request = grouped_allgather_async(parts, None if name is None else f"{name}.sparse", process_set)
 
     def wait() -> Tensor:

@@ -1,4 +1,4 @@
-"""Steps without a collective of all ranks: each steps by itself, and mixes parameters with its neighbours.
+"""Decentralised training: each rank takes a local step, then averages parameters with its neighbours.
 
 Lian et al.: Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017 (D-PSGD). Ying et
 al.: Exponential Graph is Provably Efficient for Decentralized Deep Training, NeurIPS 2021.
@@ -29,19 +29,19 @@ from hpc_fl.strategies import DPSGD
 from hpc_fl.topology import exponential, one_peer_exponential, ring, torus
 
 TOPOLOGIES: Final = {make.__name__: make for make in (exponential, one_peer_exponential, ring, torus)}
-"""By name, the topology of so many ranks."""
+"""The topology constructors by name. Each takes the number of ranks."""
 
 
 def trained(optimizer: Optimizer) -> list[nn.Parameter]:
-    """Its parameters that are not frozen. Raises ValueError for complex ones, which no exchange here adds."""
-    found = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-    if any(parameter.is_complex() for parameter in found):
+    """Return the optimiser's parameters that require gradients. Raises ValueError for complex ones."""
+    parameters = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+    if any(parameter.is_complex() for parameter in parameters):
         raise ValueError("parameters are complex: keep them as real ones, and use torch.view_as_complex")
-    return found
+    return parameters
 
 
 class Parameters:
-    """Mixes ``parameters``, which must be float32, with those of the ranks next to this one."""
+    """Averages float32 ``parameters`` with this rank's neighbours in a gossip topology."""
 
     def __init__(
         self,
@@ -71,14 +71,14 @@ class Parameters:
         return FP16() if self._compression is Compression.fp16 else None
 
     def begin(self) -> None:
-        """Before a step: makes what mixes, where the ranks are not those of the last one (collective)."""
+        """Set up the neighbour exchange before the first step, or after the ranks changed (collective)."""
         engine = engine_of(self.members)
         if engine is not self._engine:
             kinds = tuple([tuple(tensor.shape) for tensor in self.parameters])
             facts = (("operation", "gossip"), ("topology", self._topology), ("parameters", kinds))
-            engine.run(CollectiveRequest(engine.named("gossip", None), facts, lambda: self._meet(engine)))
+            engine.run(CollectiveRequest(engine.named("gossip", None), facts, lambda: self._connect(engine)))
 
-    def _meet(self, engine: Engine) -> None:
+    def _connect(self, engine: Engine) -> None:
         transport, flat = engine.transport, self._flat()
         if ranks_with_other(flat, transport):
             raise ValueError("ranks begin with different parameters; call broadcast_parameters first")
@@ -92,7 +92,7 @@ class Parameters:
 
     @torch.no_grad()
     def mix(self) -> None:
-        """After a step. Every rank must call it, and waits for its neighbours only."""
+        """Average the parameters with the neighbours'. Every rank must call this; it waits only for them."""
         flat = self._flat()
         self._neighbours.mix(flat, self._steps)
         self._steps += 1
@@ -102,23 +102,23 @@ class Parameters:
 
 
 class WithNeighbours(Optimizer):
-    """Comes before the user's class, whose step it calls."""
+    """An optimiser mixin that follows each step of the user's optimiser with gossip averaging."""
 
-    _how: tuple[Any, ...]
-    """Of :class:`Parameters`, what comes after the parameters."""
+    _wrapper_args: tuple[Any, ...]
+    """The arguments of :class:`Parameters` after the parameters."""
     _step_supports_amp_scaling = True
-    """A GradScaler steps also where this rank's gradient is too large: the neighbours wait for it."""
+    """Makes a GradScaler call `step` even if this rank's gradients overflowed, since neighbours wait."""
 
     @cached_property
     def _neighbours(self) -> Parameters:
-        return Parameters(trained(self), *self._how)
+        return Parameters(trained(self), *self._wrapper_args)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """The own step along this rank's gradients, and the neighbours' mean. Every rank must call it."""
+        """Step on this rank's gradients, then average with the neighbours. Every rank must call this."""
         try:
             if len(trained(self)) != len(self._neighbours.parameters):
                 raise ValueError(
-                    "parameters were frozen, unfrozen or added: call consensus(), and make the optimiser anew"
+                    "parameters were frozen, unfrozen or added: call consensus(), and create a new optimiser"
                 )
             self._neighbours.begin()
             loss = self._step(super().step, closure)
@@ -128,33 +128,35 @@ class WithNeighbours(Optimizer):
         return loss
 
     def _step(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
-        """The own step, with what a GradScaler leaves to this optimiser; none along what is not finite."""
-        if "_step_supports_amp_scaling" in vars(self):  # a fused one does so itself
+        """Run the local step. Under a GradScaler, unscale the gradients and skip the step on overflow."""
+        if "_step_supports_amp_scaling" in vars(self):  # a fused optimiser handles the scaler itself
             return step(closure)
-        own = vars(self)
-        left: dict[str, Any] = {name: own.pop(name) for name in ("grad_scale", "found_inf") if name in own}
+        attributes = vars(self)
+        scaler_state: dict[str, Any] = {
+            name: attributes.pop(name) for name in ("grad_scale", "found_inf") if name in attributes
+        }
         try:
-            if left.get("grad_scale") is not None:
+            if scaler_state.get("grad_scale") is not None:
                 for parameter in self._neighbours.parameters:
                     if parameter.grad is not None:
-                        parameter.grad.div_(left["grad_scale"])
-            return None if left and left["found_inf"].item() else step(closure)
+                        parameter.grad.div_(scaler_state["grad_scale"])
+            return None if scaler_state and scaler_state["found_inf"].item() else step(closure)
         finally:
-            own.update(left)
+            attributes.update(scaler_state)
 
     def set_weight(self, weight: float | None) -> None:
-        """Raises ValueError: there is no mean of gradients in which ranks could have weights."""
+        """Raise ValueError: weights apply to gradient averages, and gossip averages parameters."""
         raise ValueError("set_weight: neighbours mix parameters, and weights are for gradients")
 
     def consensus(self) -> None:
-        """Makes the parameters the mean of all ranks', as for a checkpoint. Every rank must call it."""
+        """Average the parameters over all ranks, as before a checkpoint. Every rank must call this."""
         with torch.no_grad():
             grouped_allreduce_(self._neighbours.parameters, process_set=self._neighbours.members)
 
     def synchronize(self) -> None:
-        """Does nothing: gradients stay each rank's own."""
+        """Do nothing, because gossip exchanges no gradients."""
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Changes nothing: there is nothing to be exchanged before the step."""
+        """Return a context that has no effect, because nothing is exchanged before the step."""
         yield

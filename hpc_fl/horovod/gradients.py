@@ -1,4 +1,4 @@
-"""What happens to an optimiser's gradients between the backward pass and its step."""
+"""The bucketed gradient allreduce of DistributedOptimizer, overlapped with the backward pass."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -27,13 +27,14 @@ Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
 
 
 class Gradients:
-    """Makes the gradients of ``parameters`` those of all ranks, in buckets that leave during the backward
-    pass.
+    """Reduces parameters' gradients over all ranks, in buckets that are sent during the backward pass.
 
-    Buckets are laid out after the first pass, in the order in which it had rank 0's gradients. ``groups``: as
-    of :func:`DistributedOptimizer`. ``weight``: of this rank in an average, such as the number of its
-    samples; None: all ranks count alike, also those that have joined, as in Horovod. ``overlap``: whether
-    buckets leave before :meth:`exchange`. Every rank must make the same calls.
+    The buckets are laid out after the first pass, in the order in which rank 0's gradients became ready.
+    Every rank must make the same calls. The arguments correspond to those of :func:`DistributedOptimizer`.
+
+    Attributes:
+        weight: This rank's weight in an average, such as its number of samples. With None all ranks count
+            equally, including those that have joined, as in Horovod.
     """
 
     def __init__(
@@ -49,37 +50,37 @@ class Gradients:
         self._compression, self._options, self._groups = compression, options, groups
         self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
         self.weight: float | None = None
-        self._spoilt = False
-        self.buckets = Buckets(parameters, self._send, passes, self._early, self.exchange)
-        self._take_over(engine_of(options.members))
+        self._overflowed = False
+        self.buckets = Buckets(parameters, self._send, passes, self._may_overlap, self.exchange)
+        self._attach(engine_of(options.members))
 
-    def _early(self) -> bool:
-        """Whether buckets may leave during the backward pass: not after a restart, when nobody knows them."""
+    def _may_overlap(self) -> bool:
+        """Return whether buckets may be sent during the backward pass. They may not after a restart."""
         return self._overlap and engine_of(self._options.members) is self._engine
 
     def follow(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Takes up parameters that are trained since the last step, and lets go of those that are not."""
+        """Switch to this list of trainable parameters if any were added, frozen or unfrozen."""
         known = self.buckets
         if len(parameters) == len(known.parameters) and all(map(is_, parameters, known.parameters)):
             return
-        if known.exchanged:  # by the backward pass, which knew the former ones
+        if known.exchanged:  # the backward pass exchanged the previous parameters
             for frozen in set(known.parameters).difference(parameters):
                 frozen.grad = None
             added = set(parameters).difference(known.parameters)
-            self._watch([parameter for parameter in parameters if parameter in added])
+            self._rebuild_buckets([parameter for parameter in parameters if parameter in added])
             self.exchange()
-        self._watch(parameters)
+        self._rebuild_buckets(parameters)
         if known.exchanged:
             self.buckets.settle()
 
-    def _watch(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Exchanges the gradients of these from now on."""
+    def _rebuild_buckets(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Replace the buckets by new ones for these parameters."""
         self.buckets.close()
-        self.buckets = Buckets(parameters, self._send, self.buckets.passes, self._early, self.exchange)
-        self._take_over(self._engine)
+        self.buckets = Buckets(parameters, self._send, self.buckets.passes, self._may_overlap, self.exchange)
+        self._attach(self._engine)
 
-    def _take_over(self, engine: Engine) -> None:
-        """Begins anew with this engine, of which nobody knows the buckets yet."""
+    def _attach(self, engine: Engine) -> None:
+        """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
         self._engine, self._number = engine, next(engine.optimizers)
         self._laid_out, self._reductions, self._common = False, dict[int, Compressed](), dict[int, Common]()
         self._sparse: list[nn.Parameter] = []
@@ -88,34 +89,34 @@ class Gradients:
         self._tuning = Tuning() if tuned else None
         self.buckets.lay_out([])
         engine.for_absent[f"layout {self._number}"] = lambda _: self._lay_out()
-        engine.for_absent[f"discard {self._number}"] = lambda _: self._send_later()
+        engine.for_absent[f"discard {self._number}"] = lambda _: self._disable_overlap()
         engine.for_absent[f"size {self._number}"] = lambda _: self._resize()
-        engine.for_absent[f"gradients {self._number}"] = self._give_zeros
+        engine.for_absent[f"gradients {self._number}"] = self._contribute_zeros
         engine.for_absent[f"loss {self._number}"] = lambda _: engine.transport.allreduce(np.zeros(2))
 
     def _agree_on_layout(self) -> None:
-        """Lays out the buckets, on all ranks alike, where that has not been done since the last restart."""
+        """Agree on the bucket layout with all ranks, unless that was done since the last restart."""
         options = self._options
         engine = engine_of(options.members)
         if engine is not self._engine:
-            self._take_over(engine)
+            self._attach(engine)
         if not self._laid_out:
             chosen = self._compression
             how = str(chosen) if isinstance(chosen, Encoding) else chosen.__name__
             settings = options.op.name, how, self._sparse_as_dense, self._overlap, self._tuning is not None
             kinds = tuple([layout_of(parameter) for parameter in self.buckets.parameters])
-            self._together("layout", self._lay_out, ("parameters", kinds), ("options", settings))
+            self._run_collectively("layout", self._lay_out, ("parameters", kinds), ("options", settings))
 
-    def _together(self, what: str, carry: Callable[[], None], *facts: tuple[str, object]) -> None:
-        """Calls ``carry`` when all ranks have come to it, with the same ``facts``."""
+    def _run_collectively(self, what: str, carry: Callable[[], None], *facts: tuple[str, object]) -> None:
+        """Run ``carry`` as a named request, once all ranks have submitted it with equal ``facts``."""
         name = f"{what} {self._number}"
         self._engine.run(CollectiveRequest(f"{name} of an optimizer", (("operation", name), *facts), carry))
 
     def exchange(self) -> None:
-        """Makes every parameter's gradient the ranks' one, unless the backward pass has done so."""
+        """Reduce all gradients over the ranks, unless the backward pass has already done so."""
         if self.buckets.exchanged:
             return
-        self._spoilt = False
+        self._overflowed = False
         self._agree_on_layout()
         waits = self._start_sparse()
         self.buckets.exchange()
@@ -124,14 +125,14 @@ class Gradients:
             parameter.grad = found if found._nnz() else None
         self.buckets.settle()
         if self._tuning is not None and self._tuning.stepped():
-            self._together("size", self._resize)
+            self._run_collectively("size", self._resize)
 
     def _start_sparse(self) -> list[Callable[[], Tensor]]:
-        """Starts to add up what travels as sparse tensors."""
+        """Start the allreduces of the sparse gradients, and return functions that wait for each."""
         options, waits, share = self._options, [], 1.0
         if self._sparse and self.weight is not None:
             total = np.array([self.weight], np.float64)
-            self._together("weights", partial(self._engine.transport.allreduce, total))
+            self._run_collectively("weights", partial(self._engine.transport.allreduce, total))
             share = self.weight * self._engine.transport.size / float(total[0]) if total[0] else 0.0
         for number, parameter in enumerate(self._sparse):
             gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
@@ -141,80 +142,82 @@ class Gradients:
         return waits
 
     def loss(self, mine: Any) -> Any:
-        """Of a closure's loss, a number or a scalar tensor, that of all ranks: optimisers that decide by it
-        (LBFGS) must decide alike. What is neither is given back. Every rank must call it.
+        """Reduce a closure's scalar loss over the ranks. Every rank must call this.
+
+        Optimisers that branch on the loss (LBFGS) then act alike everywhere. A non-scalar is returned
+        unchanged.
         """
         if not isinstance(mine, Tensor | float | int) or (isinstance(mine, Tensor) and mine.numel() != 1):
             return mine
         weight = 1.0 if self.weight is None else self.weight
         sums = np.array([weight * float(torch.as_tensor(mine).detach()), weight])
-        self._together("loss", partial(self._engine.transport.allreduce, sums))
+        self._run_collectively("loss", partial(self._engine.transport.allreduce, sums))
         found = float(sums[0] if self._options.op is Sum or not sums[1] else sums[0] / sums[1])
         return torch.full_like(mine.detach(), found) if isinstance(mine, Tensor) else found
 
     def discard(self) -> None:
-        """Before gradients are forgotten along which no step was made: those of another model's loss, as in a
-        GAN, or ones that a GradScaler has found too large.
+        """Reset the buckets before zero_grad, which may drop gradients that were exchanged but never applied.
 
-        What encodings have kept back of the former is forgotten too, and nothing leaves early from now on.
+        That happens in a GAN, or when a GradScaler skips a step. Unless the cause was an overflow, the
+        codecs' error-feedback residuals are dropped too, and overlap is disabled from then on.
         """
         encoded = isinstance(self._compression, Encoding)
-        if encoded and self.buckets.exchanged and self._early() and not self._spoilt:
-            self._together("discard", self._send_later)
+        if encoded and self.buckets.exchanged and self._may_overlap() and not self._overflowed:
+            self._run_collectively("discard", self._disable_overlap)
         self.buckets.forget()
 
-    def _send_later(self) -> None:
+    def _disable_overlap(self) -> None:
         self._overlap, self._reductions = False, {}
 
     def _resize(self) -> None:
-        """Cuts the buckets anew (collective)."""
+        """Rebuild the buckets with the autotuner's next size (collective)."""
         assert self._tuning is not None
         self._tuning.go_on(self._engine.transport)
-        self._use(self._cut(self._order))
+        self._install_buckets(self._make_buckets(self._order))
 
     def _lay_out(self) -> None:
-        """Agrees on the buckets (collective). What is sparse on some rank travels by itself."""
+        """Agree on the buckets (collective). A gradient that is sparse on any rank is sent separately."""
         parameters, arrived = self.buckets.parameters, dict.fromkeys(self.buckets.arrived)
         rest = (number for number in reversed(range(len(parameters))) if number not in arrived)
         order = np.array([*arrived, *rest], np.int64)
         sparse = np.array([p.grad is not None and p.grad.is_sparse for p in parameters], np.uint8)
         self._engine.transport.broadcast(order)
         self._engine.transport.allreduce(sparse, "max")
-        alone = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
-        self._sparse, self._laid_out = [parameters[number] for number in alone], True
-        self._order = [parameters[number] for number in order.tolist() if number not in alone]
-        self._use(self._cut(self._order))
+        unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
+        self._sparse, self._laid_out = [parameters[number] for number in unbucketed], True
+        self._order = [parameters[number] for number in order.tolist() if number not in unbucketed]
+        self._install_buckets(self._make_buckets(self._order))
 
-    def _use(self, buckets: Sequence[Bucket]) -> None:
-        """Uses these from now on, on all ranks alike. Ranks of one machine read each other's large ones."""
+    def _install_buckets(self, buckets: Sequence[Bucket]) -> None:
+        """Switch to these buckets (collective). Large ones are reduced in shared memory on one machine."""
         self._common.clear()
         for bucket in buckets:
             if isinstance(self._compression, Encoding):
                 bucket.share = 1.0 if self._options.op is Average else 1 / self._engine.transport.size
             flat = bucket.flat
-            if self._adds and flat.is_cpu and flat.dtype == torch.float32 and len(flat) > SMALL:
+            if self._is_plain_sum and flat.is_cpu and flat.dtype == torch.float32 and len(flat) > SMALL:
                 common = make_common(self._engine.transport, len(flat))
                 if common is not None:
                     bucket.collect_in(torch.from_numpy(common.mine))
                     self._common[bucket.number] = common
         self.buckets.lay_out(buckets)
 
-    def _cut(self, parameters: Sequence[nn.Parameter]) -> list[Bucket]:
-        """Buckets by size, or as the user groups them."""
+    def _make_buckets(self, parameters: Sequence[nn.Parameter]) -> list[Bucket]:
+        """Group parameters into buckets by size, or by the user's ``groups``."""
         dtype, options = torch.float32 if self._encoded else None, self._options
-        factor = options.factor(self._engine.transport.size) if self._adds else 1.0
+        factor = options.factor(self._engine.transport.size) if self._is_plain_sum else 1.0
         if isinstance(self._groups, Sequence):
             return cut(grouped(parameters, self._groups), 0, dtype, factor)
-        most = int(os.environ.get("HOROVOD_FUSION_THRESHOLD", BUCKET_BYTES))
+        bucket_bytes = int(os.environ.get("HOROVOD_FUSION_THRESHOLD", BUCKET_BYTES))
         if self._tuning is not None:
-            most = self._tuning.size
+            bucket_bytes = self._tuning.size
         if self._groups:
-            most = sum(p.numel() * p.element_size() for p in parameters) // self._groups
-        return cut([[parameter] for parameter in parameters], most, dtype, factor)
+            bucket_bytes = sum(p.numel() * p.element_size() for p in parameters) // self._groups
+        return cut([[parameter] for parameter in parameters], bucket_bytes, dtype, factor)
 
     @property
-    def _adds(self) -> bool:
-        """Whether gradients are added up as they are."""
+    def _is_plain_sum(self) -> bool:
+        """Whether gradients are summed or averaged without compression."""
         return self._compression is Compression.none and self._options.op in (Average, Sum)
 
     @property
@@ -222,8 +225,9 @@ class Gradients:
         return isinstance(self._compression, Encoding) or self._compression is HalfCompressor
 
     def _send(self, bucket: Bucket) -> Leaving:
+        """Submit a bucket's reduction, and return a function that waits for it."""
         engine, weight, operation = self._engine, self.weight, f"gradients {self._number}"
-        if self.buckets.added:  # the former mean is the same on all ranks, and stays so in another mean
+        if self.buckets.added:  # averaging again leaves the earlier mean unchanged
             if self._options.op is not Average:
                 raise AssertionError(
                     f"Gradients were computed more than {self.buckets.passes} times before step() or "
@@ -237,7 +241,7 @@ class Gradients:
             ("elements", bucket.flat.numel()),
             ("weights (set on all ranks, or on none)", weight is not None),
         )
-        carry = partial(self._combine, bucket, bucket.flat, 1.0 if weight is None else weight)
+        carry = partial(self._reduce_bucket, bucket, bucket.flat, 1.0 if weight is None else weight)
         request = CollectiveRequest(
             f"gradients {self._number}.{bucket.number}", facts, carry, own=bucket.kinds
         )
@@ -251,23 +255,23 @@ class Gradients:
 
         return kinds
 
-    def _give_zeros(self, facts: Sequence[Sequence[Any]]) -> None:
-        """What this rank does for the others' gradients when it has joined."""
+    def _contribute_zeros(self, facts: Sequence[Sequence[Any]]) -> None:
+        """Take part in the other ranks' reduction of a bucket with zeros, after this rank has joined."""
         (_, number), _, (_, weighted) = facts[1:]
         bucket = self.buckets.laid_out[number]
         last = bucket.result.clone()  # the gradients of this rank's last step
-        self._combine(bucket, bucket.flat.zero_(), 0.0 if weighted else 1.0)
+        self._reduce_bucket(bucket, bucket.flat.zero_(), 0.0 if weighted else 1.0)
         bucket.result.copy_(last)
         if self._tuning is not None and bucket is self.buckets.laid_out[-1]:
             self._tuning.stepped()
 
-    def _combine(self, bucket: Bucket, flat: Tensor, weight: float) -> None:
-        """Overwrites the bucket's result by the ranks' sum or mean of ``flat`` (collective)."""
+    def _reduce_bucket(self, bucket: Bucket, flat: Tensor, weight: float) -> None:
+        """Overwrite the bucket's result with the ranks' weighted sum or mean of ``flat`` (collective)."""
         if self._encoded or isinstance(self._compression, Encoding):
             reduced = self._reduction(bucket).allreduce(flat, weight)
             if reduced.left_out:
                 flat.fill_(torch.nan)  # a GradScaler has to see it on all ranks
-                self._spoilt = True
+                self._overflowed = True
             return
         total = np.array([weight])
         if weight != 1.0 or self.weight is not None:
@@ -276,15 +280,15 @@ class Gradients:
         if bucket.number in self._common:
             self._common[bucket.number].allreduce(bucket.result.numpy())
             return
-        short, how = self._compression.compress(flat)
+        compressed, context = self._compression.compress(flat)
         options = self._options
         if bucket.factor != 1.0:
             options = ReduceOptions(Sum, 1.0, 1.0, options.members)
-        sum_up(self._engine, [short], [short], options)
-        flat.copy_(self._compression.decompress(short, how))
+        sum_up(self._engine, [compressed], [compressed], options)
+        flat.copy_(self._compression.decompress(compressed, context))
 
     def _reduction(self, bucket: Bucket) -> Compressed:
-        """What encodes this bucket, with what it has left out of it so far."""
+        """Return the bucket's compressed allreduce, which holds its error-feedback residual."""
         if bucket.number not in self._reductions:
             chosen = self._compression
             codec: Codec = FP16()

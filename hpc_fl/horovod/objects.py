@@ -1,11 +1,11 @@
-"""Models, optimisers and Python objects that all ranks are to have alike."""
+"""Broadcast and allgather of model parameters, optimiser state and pickled Python objects."""
 
 import io
 import pickle
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-import cloudpickle  # type: ignore[import-untyped]  # functions without a name travel too
+import cloudpickle  # type: ignore[import-untyped]  # also pickles lambdas
 import numpy as np
 import torch
 from torch import Tensor, nn
@@ -21,23 +21,31 @@ from hpc_fl.optimizers.bucket import give_placeholders
 def broadcast_parameters(
     params: Mapping[str, Tensor] | Iterable[Any], root_rank: int, process_set: ProcessSet = global_process_set
 ) -> None:
-    """Overwrites tensors by those of ``root_rank``: ``model.state_dict()``, ``model.named_parameters()`` or
-    ``model.parameters()``. Every rank must call it. What is no tensor (extra state) stays as it is.
+    """Overwrite tensors with the root's, in place. Every rank of the set must call this.
+
+    Args:
+        params: ``model.state_dict()``, ``model.named_parameters()`` or ``model.parameters()``. Entries that
+            are not tensors are left unchanged.
+        root_rank: The sender's rank in the whole job.
+        process_set: The ranks that take part.
+
+    Raises:
+        ValueError: If ``params`` is not a mapping or an iterable of tensors.
     """
     if not isinstance(params, Mapping | Iterable) or isinstance(params, str | Tensor):
         raise ValueError(f"invalid params of type: {type(params)}")
     pairs = sorted(params.items()) if isinstance(params, Mapping) else list(params)
     tensors = [pair[1] if isinstance(pair, tuple) else pair for pair in pairs]
-    under_way = []
+    in_flight = []
     with torch.no_grad():
         for number, tensor in enumerate(one for one in tensors if isinstance(one, Tensor)):
-            whole = tensor.detach().contiguous()
-            request = broadcast_async_(whole, root_rank, f"of parameter {number}", process_set)
-            under_way.append((tensor, whole, request))
-        for tensor, whole, request in under_way:
+            contiguous = tensor.detach().contiguous()
+            request = broadcast_async_(contiguous, root_rank, f"of parameter {number}", process_set)
+            in_flight.append((tensor, contiguous, request))
+        for tensor, contiguous, request in in_flight:
             engine_of(process_set).wait(request)
-            if whole.data_ptr() != tensor.data_ptr():
-                tensor.copy_(whole)
+            if contiguous.data_ptr() != tensor.data_ptr():
+                tensor.copy_(contiguous)
 
 
 def broadcast_optimizer_state(
@@ -45,27 +53,35 @@ def broadcast_optimizer_state(
     root_rank: int,
     model: nn.Module | None = None,  # noqa: ARG001 - Horovod's signature
 ) -> None:
-    """Gives ``optimizer`` the state and the options that it has on ``root_rank``. Every rank must call it.
+    """Copy the root's optimiser state and options to all ranks. Every rank must call this.
 
-    It needs no step before. ``model`` is not needed; Horovod has it. As there, parameters that have no
-    gradient, and are not sparse, are left with zeros, which no step takes for one.
+    No previous step is needed. The options and the state's structure are pickled. As in Horovod, dense
+    parameters without a gradient get one of zeros, which a step does not mistake for a computed gradient.
+
+    Args:
+        optimizer: The optimiser to update.
+        root_rank: The sender's rank.
+        model: Ignored; accepted for compatibility with Horovod.
+
+    Raises:
+        ValueError: If the optimiser is LBFGS.
     """
     if isinstance(optimizer, torch.optim.LBFGS):
         raise ValueError(
             "cannot broadcast torch.optim.LBFGS state: its history differs in shape from rank to rank"
         )
     state = optimizer.state_dict() if rank() == root_rank else {"state": {}}
-    without = {**state, "state": tree_map_only(Tensor, lambda one: one.to("meta"), state["state"])}
-    theirs = broadcast_object(without, root_rank)
+    skeleton = {**state, "state": tree_map_only(Tensor, lambda one: one.to("meta"), state["state"])}
+    root_state = broadcast_object(skeleton, root_rank)
     if rank() != root_rank:
-        made = tree_map_only(Tensor, lambda one: torch.zeros_like(one, device="cpu"), theirs["state"])
-        optimizer.load_state_dict({**theirs, "state": made})
+        zeros = tree_map_only(Tensor, lambda one: torch.zeros_like(one, device="cpu"), root_state["state"])
+        optimizer.load_state_dict({**root_state, "state": zeros})
     broadcast_parameters(tree_leaves(optimizer.state_dict()["state"]), root_rank)
     give_placeholders(optimizer)
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Writes names in place of the objects that the reader has too."""
+    """A pickler that writes a name instead of each object in ``own``, of which the reader has its own."""
 
     def __init__(self, file: io.BytesIO, own: Mapping[str, object]) -> None:
         super().__init__(file)
@@ -113,11 +129,21 @@ def broadcast_object(
     *,
     own: Mapping[str, object] | None = None,
 ) -> Any:
-    """The object of ``root_rank``, pickled on the way: for jobs whose ranks trust each other, as all here do.
+    """Return the root's Python object on every rank. Every rank of the set must call this.
 
-    Every rank must call it. ``own``: objects that each rank has its own of, by names; what refers to one on
-    ``root_rank`` refers to that of the same name here. Tensors on the root's current GPU arrive on this
-    rank's current GPU, or on the CPU if it has none.
+    The object is pickled, and unpickling can run code, so the ranks must trust each other. Tensors on the
+    root's current GPU arrive on this rank's current GPU, or on the CPU if it has none.
+
+    Args:
+        obj: The object to send. It is ignored on the other ranks.
+        root_rank: The sender's rank in the whole job.
+        name: Ignored; accepted for compatibility with Horovod.
+        process_set: The ranks that take part.
+        own: Named objects that every rank already has. A reference to one on the root becomes a reference to
+            the object of that name here.
+
+    Returns:
+        ``obj`` itself on the root, and a copy elsewhere.
     """
     own = own or {}
     data = _pickled(obj, own) if rank() == root_rank else bytearray()
@@ -131,7 +157,18 @@ def broadcast_object(
 def allgather_object(
     obj: Any, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> list[Any]:
-    """Return the objects of all ranks, placed as by :func:`broadcast_object`. Every rank must call it."""
+    """Return all ranks' Python objects in rank order. Every rank of the set must call this.
+
+    The objects are pickled and their tensors are placed as in :func:`broadcast_object`.
+
+    Args:
+        obj: This rank's object.
+        name: The name that matches the ranks' calls. None matches them by order.
+        process_set: The ranks that take part.
+
+    Returns:
+        One object per rank.
+    """
     data = torch.frombuffer(_pickled(obj, {}), dtype=torch.uint8)
     lengths = allgather(torch.tensor([len(data)]), None, process_set)
     everything = allgather(data, name, process_set).numpy()

@@ -1,4 +1,4 @@
-"""Any optimiser of torch, stepping along the gradients of all ranks."""
+"""DistributedOptimizer, which wraps any torch optimiser so that it steps on all ranks' gradients."""
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,30 +20,30 @@ from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
 
 
 class _Distributed(Optimizer):
-    """Comes before the user's class, whose step it calls."""
+    """An optimiser mixin that reduces the gradients over all ranks before the user's optimiser steps."""
 
-    _how: tuple[Any, ...]
-    """Of :class:`Gradients`, what comes after the parameters."""
+    _wrapper_args: tuple[Any, ...]
+    """The arguments of :class:`Gradients` after the parameters."""
     _exchanged: Gradients | None = None
     _should_synchronize = True
 
     @property
     def _gradients(self) -> Gradients | None:
-        """None where there is nobody to exchange with. A copy has its own from its first use on."""
-        options: ReduceOptions = self._how[1]
+        """The gradient reducer, created on first use. None if this rank is alone or outside the set."""
+        options: ReduceOptions = self._wrapper_args[1]
         if self._exchanged is None and is_initialized() and size() > 1 and options.members.included():
-            self._exchanged = Gradients(trained(self), *self._how)
+            self._exchanged = Gradients(trained(self), *self._wrapper_args)
         return self._exchanged
 
     def synchronize(self) -> None:
-        """Makes the gradients those of all ranks, if they are not yet. Every rank must call it."""
+        """Reduce the gradients over all ranks, unless that is already done. Every rank must call this."""
         if self._gradients is not None:
             self._gradients.follow(trained(self))
             self._gradients.exchange()
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Within it a step takes the gradients as they are."""
+        """Return a context in which :meth:`step` does not call :meth:`synchronize`."""
         self._should_synchronize = False
         try:
             yield
@@ -51,26 +51,26 @@ class _Distributed(Optimizer):
             self._should_synchronize = True
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """The optimiser's own step, after :meth:`synchronize`. Every rank must call it.
+        """Call :meth:`synchronize`, then the wrapped optimiser's step. Every rank must call this.
 
-        A ``closure`` computes the gradients, and may be called more than once (LBFGS): they are exchanged
-        each time, and the loss that it returns is that of all ranks.
+        A ``closure`` may be called several times (LBFGS). Its gradients and loss are reduced each time.
         """
         if closure is not None:
-            return super().step(lambda: self._computed(closure))
+            return super().step(lambda: self._run_closure(closure))
         if self._should_synchronize:
             self.synchronize()
-        self._begin_anew()
+        self._reset_buckets()
         return super().step()
 
-    def _computed(self, closure: Callable[[], Any]) -> Any:
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        """Call the closure, reduce its gradients, and return its loss reduced over all ranks."""
         loss = closure()
         self.synchronize()
-        self._begin_anew()
+        self._reset_buckets()
         return loss if self._gradients is None else self._gradients.loss(loss)
 
-    def _begin_anew(self) -> None:
-        """The next gradients are those of another step."""
+    def _reset_buckets(self) -> None:
+        """Mark the next gradients as belonging to a new step."""
         if self._exchanged is not None:
             self._exchanged.buckets.forget()
 
@@ -81,29 +81,29 @@ class _Distributed(Optimizer):
         super().zero_grad(set_to_none)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """How many backward passes there are before each step from now on."""
-        self._how = *self._how[:2], passes, *self._how[3:]
+        """Set the number of backward passes that are accumulated before each step."""
+        self._wrapper_args = *self._wrapper_args[:2], passes, *self._wrapper_args[3:]
         if self._gradients is not None:
             self._gradients.buckets.passes = passes
 
     def set_weight(self, weight: float | None) -> None:
-        """This rank's weight in averages, such as the size of its batch; to be set before the backward pass.
+        """Set this rank's weight in gradient averages, such as its batch size, before the backward pass.
 
-        None: all ranks count alike. Must be set on all ranks or on none.
+        None weights all ranks equally. Set a weight on all ranks or on none.
         """
         if self._gradients is not None:
             self._gradients.weight = weight
 
     def load_state_dict(self, state_dict: Any) -> None:
-        self._begin_anew()
+        self._reset_buckets()
         super().load_state_dict(state_dict)
 
 
 class _WithAdasum(Optimizer):
-    """Ranks step by themselves; their steps are combined by Adasum."""
+    """An optimiser mixin that lets each rank step locally and combines the updates by Adasum."""
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """The optimiser's own step on each rank, and the adaptive sum of these. Every rank must call it."""
+        """Step locally, then replace the update by the Adasum of all ranks'. Every rank must call this."""
         parameters = trained(self)
         before = [parameter.detach().clone() for parameter in parameters]
         loss = super().step(closure)
@@ -115,15 +115,15 @@ class _WithAdasum(Optimizer):
         return loss
 
     def synchronize(self) -> None:
-        """Does nothing: there is nothing to be exchanged before the step."""
+        """Do nothing, because Adasum exchanges nothing before the step."""
 
     def skip_synchronize(self) -> None:
-        """Raises AssertionError: the exchange comes after the step."""
+        """Raise AssertionError, as Horovod does: Adasum exchanges after the step."""
         raise AssertionError("Skipping synchronization is not supported when using Adasum optimizer.")
 
 
 def _check_names(optimizer: Optimizer, named: Iterable[tuple[str, Tensor]] | None) -> None:
-    """Raises ValueError where ``named`` does not name each parameter of the optimiser once."""
+    """Raise ValueError unless ``named`` is None or gives each of the optimiser's parameters a unique name."""
     if named is None:
         return
     pairs = list(named)
@@ -169,25 +169,25 @@ def _check_options(
         raise ValueError(f"compression: compressed gradients are added up, which op={op.name} does not do")
 
 
-class _Given(Optimizer):
-    """What is left of the given optimiser: schedulers are to see its steps, and copies are made of it."""
+class _Wrapper(Optimizer):
+    """The part of every wrapper that supports pickling and the original optimiser's LR schedulers."""
 
     _given: Any
-    _face: type[Optimizer]
-    _how: tuple[Any, ...]
+    _mixin: type[Optimizer]
+    _wrapper_args: tuple[Any, ...]
 
     def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
-        """For pickle and copies: the optimiser as it is without ``_face``, and what that needs."""
+        """Pickle or copy as the unwrapped optimiser, with the mixin and arguments to wrap it again."""
         plain = object.__new__(type(self._given))
         plain.__dict__.update({name: value for name, value in vars(self).items() if name not in _NOT_COPIED})
-        return _wrapped, (plain, self._face, self._how)
+        return _wrapped, (plain, self._mixin, self._wrapper_args)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         self._given._opt_called = True
         return super().step(closure)
 
     def load_state_dict(self, state_dict: Any) -> None:
-        """Keeps the groups, in which schedulers set the rates, and changes what is in them."""
+        """Load the state, but keep the group dicts, in which schedulers set the learning rates."""
         groups = self.param_groups
         super().load_state_dict(state_dict)
         for group, loaded in zip(groups, self.param_groups, strict=True):
@@ -195,21 +195,21 @@ class _Given(Optimizer):
         self.param_groups = groups
 
 
-_NOT_COPIED: Final = ("step", "_how", "_exchanged", "_neighbours", "_should_synchronize")
+_NOT_COPIED: Final = ("step", "_wrapper_args", "_exchanged", "_neighbours", "_should_synchronize")
 
 
-def _wrapped(optimizer: Optimizer, face: type[Optimizer], how: tuple[Any, ...]) -> Any:
-    """The same optimiser, whose class has ``face`` before its own. ``how``: what ``face`` has to know.
+def _wrapped(optimizer: Optimizer, mixin: type[Optimizer], wrapper_args: tuple[Any, ...]) -> Any:
+    """Return an optimiser of a new class that puts ``mixin`` before the class of ``optimizer``.
 
-    Not a new one: a learning-rate scheduler that has the old one goes on to set the rates of both.
+    Both share their state and parameter groups, so a learning-rate scheduler of the original controls both.
     """
-    bases = face, _Given, type(optimizer)
-    kept = {"_given": optimizer, "_face": face, "_how": how}
-    face.step.hooked = True  # type: ignore[attr-defined]  # torch's word: the user's own step runs the hooks
-    made = cast("Any", object.__new__(type(type(optimizer).__name__, bases, kept)))
-    # A scheduler wraps the step of the old one, which would go past ours.
-    made.__dict__.update({name: value for name, value in vars(optimizer).items() if name != "step"})
-    return made
+    bases = mixin, _Wrapper, type(optimizer)
+    attributes = {"_given": optimizer, "_mixin": mixin, "_wrapper_args": wrapper_args}
+    mixin.step.hooked = True  # type: ignore[attr-defined]  # the user's step already runs torch's hooks
+    wrapped = cast("Any", object.__new__(type(type(optimizer).__name__, bases, attributes)))
+    # A scheduler replaces `step` on the original instance, and that would bypass ours.
+    wrapped.__dict__.update({name: value for name, value in vars(optimizer).items() if name != "step"})
+    return wrapped
 
 
 def DistributedOptimizer(  # noqa: N802 - Horovod's name
@@ -227,18 +227,40 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     topology: str | None = None,
     overlap: bool | None = None,
 ) -> Any:
-    """``optimizer``, whose steps go along the gradients of all ranks; every rank must call it.
+    """Wrap an optimiser so that it steps on the gradients of all ranks. Every rank must call this.
 
-    Gradients leave while the backward pass still computes. ``named_parameters``: checked, and not needed.
-    ``compression``: see :class:`Compression`. ``backward_passes_per_step``: gradients are the sum of so many.
-    ``op``: Average, Sum or Adasum. ``gradient_predivide_factor``: divides before the sum, and multiplies
-    after it. ``groups``: into how many buckets gradients go, or which ones stay together; None: by size, some
-    8 MB each. ``sparse_as_dense``: sparse gradients travel whole. ``topology``: "exponential" or another of
-    :data:`TOPOLOGIES`, for steps along this rank's own gradients, after which neighbours mix their
-    parameters; options of gradients mean nothing then. ``overlap=False``: gradients leave with the step, so
-    that each rank's own can be clipped before it; None: False where HPC_FL_OVERLAP is 0.
+    Gradients are reduced in buckets while the backward pass is still running.
 
-    Raises ValueError for arguments that do not fit the parameters or each other.
+    Args:
+        optimizer: Any torch optimiser.
+        named_parameters: ``model.named_parameters()``. It is validated as in Horovod, but not needed.
+        compression: A member of :class:`Compression`, or a compressor class of your own.
+        backward_passes_per_step: The number of backward passes whose gradients are accumulated per step.
+        op: Average, Sum or Adasum.
+        gradient_predivide_factor: Gradients are divided by this before the sum and multiplied after it.
+        num_groups: Horovod's older form of an integer ``groups``.
+        groups: The number of buckets, or lists of parameters that share one. None makes buckets of about 8
+            MB.
+        sparse_as_dense: Whether to send sparse gradients as dense tensors.
+        process_set: The ranks that take part.
+        topology: "exponential", "one_peer_exponential", "ring" or "torus" selects gossip: each rank steps on
+            its own gradients, then averages parameters with its neighbours. The options for gradients are
+            then ignored.
+        overlap: With False, gradients are sent only at the step, so each rank can clip its own first. None
+            means True unless ``HPC_FL_OVERLAP=0``.
+
+    Returns:
+        An instance of a subclass of the optimiser's class, which shares its state.
+
+    Raises:
+        ValueError: If the arguments do not fit the parameters or each other.
+
+    Example:
+        ```python
+        hvd.init()
+        optimizer = hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.topk(0.01))
+        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        ```
     """
     parameters, groups = trained(optimizer), num_groups or None if groups is None else groups
     _check_names(optimizer, named_parameters)
@@ -246,16 +268,16 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     _check_options(Op(op), compression, gradient_predivide_factor, backward_passes_per_step)
     if topology is not None:
         mixing = topology, compression, op, process_set
-        made = _wrapped(optimizer, WithNeighbours, mixing)
-        made._neighbours = Parameters(parameters, *mixing)
-        return made
+        wrapped = _wrapped(optimizer, WithNeighbours, mixing)
+        wrapped._neighbours = Parameters(parameters, *mixing)
+        return wrapped
     if op == Adasum and size() > 1:
         check_adasum(parameters, process_set, size())
         return _wrapped(optimizer, _WithAdasum, ())
     options = ReduceOptions(Op(op), 1 / gradient_predivide_factor, gradient_predivide_factor, process_set)
     if overlap is None:
         overlap = os.environ.get("HPC_FL_OVERLAP", "1") != "0"
-    how = compression, options, backward_passes_per_step, groups, sparse_as_dense, overlap
-    made = _wrapped(optimizer, _Distributed, how)
-    made._exchanged = made._gradients  # which watch backward passes from now on
-    return made
+    wrapper_args = compression, options, backward_passes_per_step, groups, sparse_as_dense, overlap
+    wrapped = _wrapped(optimizer, _Distributed, wrapper_args)
+    wrapped._exchanged = wrapped._gradients  # registers the backward hooks now
+    return wrapped

@@ -1,9 +1,9 @@
-"""Allreduce, alone and in groups.
+"""Allreduce of single tensors and of groups, blocking and asynchronous.
 
-Arguments, defaults and results are those of Horovod 0.28: ``docs/guide/horovod.md`` lists the differences.
-All functions are to be called by every rank of the process set. They raise ValueError, on the rank that finds
-it, for tensors that cannot be sent and names that are in use; :class:`HorovodInternalError`, on all ranks,
-where these call a name with different shapes, dtypes, operations or factors.
+Arguments, defaults and results are those of Horovod 0.28; ``docs/guide/horovod.md`` lists the differences.
+Every rank of the process set must call these functions. An unsupported tensor or a name that is in use raises
+ValueError on that rank. Differing shapes, dtypes, operations or factors raise :class:`HorovodInternalError`
+on all ranks.
 """
 
 from collections.abc import Sequence
@@ -22,8 +22,8 @@ from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
 @lru_cache(4096)
-def _described(options: ReduceOptions, kinds: Kinds) -> tuple[Facts, int]:
-    """What ranks must have alike, and its digest."""
+def _facts_and_digest(options: ReduceOptions, kinds: Kinds) -> tuple[Facts, int]:
+    """Return the metadata that must match on all ranks, and its digest."""
     facts: Facts = (("operation", "allreduce"), *options.facts, *described(kinds))
     return facts, digest(facts)
 
@@ -31,7 +31,7 @@ def _described(options: ReduceOptions, kinds: Kinds) -> tuple[Facts, int]:
 def _allreduce(
     sources: Sequence[Tensor], targets: Sequence[Tensor], name: str | None, options: ReduceOptions
 ) -> CollectiveRequest:
-    """A request that writes into ``targets``, which may be the same as ``sources``; dtypes may differ."""
+    """Build an allreduce request that writes into ``targets``, which may be ``sources``."""
     if not sources:
         raise ValueError("grouped_allreduce: give at least one tensor")
     engine, op = engine_of(options.members), options.op
@@ -41,7 +41,7 @@ def _allreduce(
             raise ValueError("allreduce: there is no average of torch.bool; take Sum, Min or Max")
     if op is Adasum:
         check_adasum(sources, options.members, engine.transport.size)
-    facts, of_facts = _described(options, kinds_of(sources))
+    facts, of_facts = _facts_and_digest(options, kinds_of(sources))
 
     def carry() -> Sequence[Tensor]:
         given, wanted = [plain(one) for one in sources], [plain(one) for one in targets]
@@ -60,7 +60,7 @@ def _allreduce(
 
 
 def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> None:
-    """Raises what Horovod raises, for what Adasum cannot do."""
+    """Raise Horovod's errors unless Adasum gets floats, the global set and a power-of-two number of ranks."""
     if members is not global_process_set:
         raise NotImplementedError("Adasum works on all ranks only, not on a process set")
     if ranks & (ranks - 1):
@@ -70,29 +70,31 @@ def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> 
 
 
 def absent_from_allreduce(facts: Sequence[Sequence[Any]]) -> None:
-    """What a rank that has joined does for the allreduce of the others: it gives zeros."""
-    found = {str(label): value for label, value in facts}
-    before, after = found["factors"]
-    kinds = zip(found["dtype"], found["shape"], strict=True)
+    """Contribute zeros to the other ranks' allreduce, described by ``facts``, after this rank has joined."""
+    by_label = {str(label): value for label, value in facts}
+    before, after = by_label["factors"]
+    kinds = zip(by_label["dtype"], by_label["shape"], strict=True)
     zeros = [torch.zeros(shape, dtype=getattr(torch, kind)) for kind, shape in kinds]
-    _allreduce(zeros, zeros, "", ReduceOptions(Op[found["op"]], before, after, global_process_set)).carry()
+    _allreduce(zeros, zeros, "", ReduceOptions(Op[by_label["op"]], before, after, global_process_set)).carry()
 
 
 FOR_ABSENT["allreduce"] = absent_from_allreduce
 
 
-def _combined(tensors: Sequence[Tensor], name: str | None, options: ReduceOptions) -> list[Tensor]:
-    """The results as new tensors. Their gradient is the same combination of what arrives at all ranks."""
+def _differentiable_allreduce(
+    tensors: Sequence[Tensor], name: str | None, options: ReduceOptions
+) -> list[Tensor]:
+    """Allreduce into new tensors. The backward pass applies the same reduction to the output gradients."""
 
     def call(given: Sequence[Tensor]) -> Sequence[Tensor]:
         targets = [torch.empty_like(tensor) for tensor in given]
-        found: Sequence[Tensor] = engine_of(options.members).run(_allreduce(given, targets, name, options))
-        return found
+        results: Sequence[Tensor] = engine_of(options.members).run(_allreduce(given, targets, name, options))
+        return results
 
     def gradient(grads: Sequence[Tensor]) -> Sequence[Tensor]:
         if options.op not in (Sum, Average):
             raise NotImplementedError(f"allreduce: there is no gradient of {options.op.name}")
-        return _combined(grads, None, options)
+        return _differentiable_allreduce(grads, None, options)
 
     return differentiable(call, gradient, tensors)
 
@@ -107,7 +109,7 @@ def _options(
     return ReduceOptions(Average if op is None else Op(op), before, after, members)
 
 
-def _requested(
+def _build_request(
     sources: Sequence[Tensor],
     targets: Sequence[Tensor],
     average: bool | None = None,
@@ -117,28 +119,30 @@ def _requested(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> tuple[Engine, CollectiveRequest]:
-    """A request of these arguments, which are Horovod's, and who carries it out."""
+    """Return the engine and the allreduce request for Horovod's arguments."""
     options = _options(average, op, prescale_factor, postscale_factor, process_set)
     return engine_of(process_set), _allreduce(sources, targets, name, options)
 
 
 def grouped_allreduce_async_(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
-    """Starts a :func:`grouped_allreduce_`; takes what that takes."""
-    engine, request = _requested(tensors, tensors, *args, **more)
+    """Start a :func:`grouped_allreduce_`, with its arguments, and return a handle for :func:`synchronize`."""
+    engine, request = _build_request(tensors, tensors, *args, **more)
     return engine.start(request)
 
 
 def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **more: Any) -> CollectiveRequest:
-    """Starts a :func:`grouped_allreduce`; takes what :func:`grouped_allreduce_` takes."""
-    engine, request = _requested(tensors, [torch.empty_like(one) for one in tensors], *args, **more)
+    """Start an allreduce into new tensors and return a handle. See :func:`grouped_allreduce_`."""
+    engine, request = _build_request(tensors, [torch.empty_like(one) for one in tensors], *args, **more)
     return engine.start(request)
 
 
 def grouped_allreduce_(tensors: Sequence[Tensor], *args: Any, **more: Any) -> tuple[Tensor, ...]:
-    """Overwrites ``tensors`` by their sums over the ranks, and returns them; takes ``average``, ``name``,
-    ``op``, ``prescale_factor``, ``postscale_factor``, ``process_set``: see :func:`allreduce`.
+    """Allreduce ``tensors`` in place, averaging by default, and return them.
+
+    The further arguments are ``average``, ``name``, ``op``, ``prescale_factor``, ``postscale_factor`` and
+    ``process_set``, as in :func:`allreduce`.
     """
-    engine, request = _requested(tensors, tensors, *args, **more)
+    engine, request = _build_request(tensors, tensors, *args, **more)
     return tuple(engine.run(request))
 
 
@@ -152,27 +156,44 @@ def grouped_allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> list[Tensor]:
-    """One :func:`allreduce` of several tensors, whose shapes and dtypes may differ."""
+    """Run :func:`allreduce` on several tensors as one request. Every rank of the set must call this.
+
+    Args:
+        tensors: This rank's tensors, whose shapes and dtypes may differ from each other.
+        average: Horovod's older way to choose Average (True) or Sum (False).
+        name: The name that matches the ranks' calls. None matches them by order.
+        compression: ``Compression.none``, ``Compression.fp16`` or a compressor class.
+        op: The reduction, by default Average.
+        prescale_factor: A factor applied before the reduction.
+        postscale_factor: A factor applied after the reduction.
+        process_set: The ranks that take part.
+
+    Returns:
+        One new tensor for each input.
+    """
     options = _options(average, op, prescale_factor, postscale_factor, process_set)
     if compression is Compression.none:
-        return _combined(tensors, name, options)
-    short = [compression.compress(tensor) for tensor in tensors]
-    found = _combined([tensor for tensor, _ in short], name, options)
-    return [compression.decompress(tensor, how) for tensor, (_, how) in zip(found, short, strict=True)]
+        return _differentiable_allreduce(tensors, name, options)
+    compressed = [compression.compress(tensor) for tensor in tensors]
+    results = _differentiable_allreduce([tensor for tensor, _ in compressed], name, options)
+    return [
+        compression.decompress(tensor, context)
+        for tensor, (_, context) in zip(results, compressed, strict=True)
+    ]
 
 
 def allreduce_async_(tensor: Tensor, *args: Any, **more: Any) -> CollectiveRequest:
-    """Starts an :func:`allreduce_`; takes what that takes."""
+    """Start an :func:`allreduce_`, with its arguments, and return a handle for :func:`synchronize`."""
     return grouped_allreduce_async_([tensor], *args, **more).alone()
 
 
 def allreduce_async(tensor: Tensor, *args: Any, **more: Any) -> CollectiveRequest:
-    """Starts an :func:`allreduce`; takes what :func:`allreduce_` takes."""
+    """Start an allreduce into a new tensor and return a handle. The arguments are :func:`allreduce_`'s."""
     return grouped_allreduce_async([tensor], *args, **more).alone()
 
 
 def allreduce_(tensor: Tensor, *args: Any, **more: Any) -> Tensor:
-    """An :func:`allreduce` that overwrites ``tensor``; takes what :func:`grouped_allreduce_` takes."""
+    """Run :func:`allreduce` in place and return ``tensor``. It takes no ``compression``."""
     return grouped_allreduce_([tensor], *args, **more)[0]
 
 
@@ -186,10 +207,26 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Tensor:
-    """The ranks' tensors combined by ``op`` (None: Average), the same on all; ``tensor`` stays as it is.
+    """Average, or otherwise reduce, a tensor over all ranks. Every rank of the set must call this.
 
-    ``name``: under which the ranks' calls find each other; None: by their order. ``average``: an older way to
-    say Average or Sum. ``compression``: how it travels. Factors: applied before and after.
+    Sum and Average are differentiable.
+
+    Args:
+        tensor: This rank's tensor. It is not modified.
+        average: Horovod's older way to choose Average (True) or Sum (False).
+        name: The name that matches the ranks' calls. None matches them by order.
+        compression: ``Compression.none``, ``Compression.fp16`` or a compressor class.
+        op: Average (the default), Sum, Min, Max, Product or Adasum.
+        prescale_factor: A factor applied before the reduction.
+        postscale_factor: A factor applied after the reduction.
+        process_set: The ranks that take part.
+
+    Returns:
+        A new tensor, identical on all ranks.
+
+    Raises:
+        ValueError: If the tensor is unsupported, or both ``average`` and ``op`` are given.
+        HorovodInternalError: If the ranks' calls differ, or a rank is gone.
     """
     return grouped_allreduce(
         [tensor], average, name, compression, op, prescale_factor, postscale_factor, process_set

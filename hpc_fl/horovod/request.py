@@ -1,4 +1,4 @@
-"""A collective that this rank has asked for, by the name that it has on all ranks."""
+"""Named collective requests, which are also the handles of asynchronous calls, and Horovod's exceptions."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Any, Self, TypeAlias
 
 Facts: TypeAlias = tuple[tuple[str, object], ...]
-"""What must be alike on all ranks: its name in messages, and a value of numbers, texts and tuples."""
+"""A request's metadata that must match on all ranks: (label, value) pairs of numbers, text and tuples."""
 
 
 class HorovodInternalError(RuntimeError):
@@ -16,25 +16,29 @@ class HorovodInternalError(RuntimeError):
 
 
 class HostsUpdatedInterrupt(RuntimeError):  # noqa: N818 - Horovod's name
-    """Raised by a script on all ranks to begin anew; with ``skip_sync`` each goes on with its own state."""
+    """Raised by a script on all ranks to restart elastic training. ``skip_sync`` keeps each rank's state."""
 
     def __init__(self, skip_sync: bool) -> None:
-        super().__init__(f"the training begins anew (skip_sync={skip_sync})")
+        super().__init__(f"the training restarts (skip_sync={skip_sync})")
         self.skip_sync = skip_sync
 
 
 @lru_cache(4096)
 def digest(what: object) -> int:
-    """64 bits that ranks compare in place of a name or of facts, which must be hashable."""
+    """Return a signed 64-bit hash of a name or of facts, which is equal across processes."""
     return int.from_bytes(blake2b(repr(what).encode(), digest_size=8).digest(), "little", signed=True)
 
 
 @dataclass(eq=False)
 class CollectiveRequest:
-    """``carry`` moves the data, together with the other ranks, and returns the result.
+    """A collective that this rank has submitted, and the handle of its result.
 
-    ``of_facts``: their digest, where it is known. ``own``: what may differ from rank to rank; ``everyone``
-    has that of all ranks that take part, when the request is complete.
+    Attributes:
+        name: The name that matches the request across ranks.
+        facts: The metadata that must be equal on all ranks.
+        carry: Performs the communication and returns the result.
+        of_facts: The digest of ``facts``, if it is already known.
+        own: Text that may differ between ranks. After completion, ``everyone`` has each participant's.
     """
 
     name: str
@@ -54,27 +58,27 @@ class CollectiveRequest:
         self.everyone: Sequence[str] = (self.own,)
 
     def wait(self) -> Any:
-        """The result, when there is one; it is kept no longer than that: after it None."""
+        """Block until the request is complete and return its result. Later calls return None."""
         if self.waiting is None:
             return None
         waiting, self.waiting = self.waiting, None
         return waiting(self)
 
     def alone(self) -> Self:
-        """This request of a group of one, whose result is that of its only tensor."""
+        """Mark a group of one tensor, so that its result is the tensor instead of a list. Returns self."""
         self.single = True
         return self
 
 
 def poll(handle: CollectiveRequest) -> bool:
-    """Whether a call that was started is complete: :func:`synchronize` then returns at once."""
+    """Return whether an asynchronous call is complete, so that :func:`synchronize` would not block."""
     return handle.complete
 
 
 def synchronize(handle: CollectiveRequest) -> Any:
-    """The result of a call that was started; waits for it. A second time None, as in Horovod."""
+    """Wait for an asynchronous call and return its result. As in Horovod, a second call returns None."""
     return handle.wait()
 
 
 Described: TypeAlias = tuple[Sequence[Sequence[object]], str]
-"""The facts of a rank's request, and what is its own."""
+"""A request as other ranks see it: its ``facts`` and its ``own`` text."""

@@ -1,4 +1,4 @@
-"""Reducescatter: each rank gets its part of the sum. Arguments and errors as of hpc_fl.horovod.reduce."""
+"""Reducescatter, which gives each rank its rows of the sum or mean. See hpc_fl.horovod.reduce for errors."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -15,7 +15,7 @@ from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
 def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceOptions) -> CollectiveRequest:
-    """A request for this rank's part of the sum, or mean, of each tensor."""
+    """Build a request for this rank's rows of each tensor's sum or mean."""
     if not tensors:
         raise ValueError("grouped_reducescatter: give at least one tensor")
     if any(sendable(tensor).dim() == 0 for tensor in tensors):
@@ -27,7 +27,7 @@ def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceO
 
     def part(tensor: Tensor) -> Tensor:
         given = scaled(tensor.detach().to(WIDER.get(tensor.dtype, tensor.dtype), copy=True), options.before)
-        parts = torch.tensor_split(given, transport.size)  # the first ones get one more where it does not fit
+        parts = torch.tensor_split(given, transport.size)  # the first ranks get the remainder
         counts, mine = [part.numel() for part in parts], parts[transport.rank]
         arrived = given.new_empty((transport.size, *mine.shape))
         transport.alltoallv(given, counts, arrived, [mine.numel()] * transport.size)
@@ -49,7 +49,7 @@ def grouped_reducescatter_async(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> CollectiveRequest:
-    """Starts a :func:`grouped_reducescatter`."""
+    """Start a :func:`grouped_reducescatter` and return a handle for :func:`synchronize`."""
     options = ReduceOptions(Op(op), prescale_factor, postscale_factor, process_set)
     return engine_of(process_set).start(_reducescatter(tensors, name, options))
 
@@ -63,9 +63,21 @@ def grouped_reducescatter(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> list[Tensor]:
-    """One :func:`reducescatter` of several tensors.
+    """Reduce tensors over all ranks and return this rank's rows. Every rank of the set must call this.
 
-    The gradient is what arrives at the rank that has the part, with the factors of Horovod.
+    It is differentiable: the backward pass gathers the output gradients, scaled as in Horovod.
+
+    Args:
+        tensors: This rank's tensors. Each is split along dimension 0, and the first ranks get any extra rows.
+        name: The name that matches the ranks' calls. None matches them by order.
+        compression: ``Compression.none``, ``Compression.fp16`` or a compressor class.
+        op: Average or Sum.
+        process_set: The ranks that take part.
+        prescale_factor: A factor applied before the reduction.
+        postscale_factor: A factor applied after the reduction.
+
+    Returns:
+        This rank's rows of each reduced tensor.
     """
     engine, options = (
         engine_of(process_set),
@@ -76,17 +88,20 @@ def grouped_reducescatter(
         factor = prescale_factor * postscale_factor * (engine.transport.size if op == Sum else 1)
         return grouped_allgather([grad * factor for grad in grads], process_set=process_set)
 
-    short = [compression.compress(tensor) for tensor in tensors]
-    given = [tensor for tensor, _ in short]
-    found = differentiable(lambda x: engine.run(_reducescatter(x, name, options)), gradient, given)
-    return [compression.decompress(tensor, how) for tensor, (_, how) in zip(found, short, strict=True)]
+    compressed = [compression.compress(tensor) for tensor in tensors]
+    given = [tensor for tensor, _ in compressed]
+    results = differentiable(lambda x: engine.run(_reducescatter(x, name, options)), gradient, given)
+    return [
+        compression.decompress(tensor, context)
+        for tensor, (_, context) in zip(results, compressed, strict=True)
+    ]
 
 
 def reducescatter_async(tensor: Tensor, *args: Any, **more: Any) -> CollectiveRequest:
-    """Starts a :func:`reducescatter`; takes what :func:`grouped_reducescatter_async` takes."""
+    """Start a :func:`reducescatter` and return a handle. See :func:`grouped_reducescatter_async`."""
     return grouped_reducescatter_async([tensor], *args, **more).alone()
 
 
 def reducescatter(tensor: Tensor, *args: Any, **more: Any) -> Tensor:
-    """This rank's rows of the ranks' mean, or sum; takes what :func:`grouped_reducescatter` takes."""
+    """Return this rank's rows of the ranks' mean or sum. Arguments: see :func:`grouped_reducescatter`."""
     return grouped_reducescatter([tensor], *args, **more)[0]

@@ -11,8 +11,9 @@ from hpc_fl.horovod.world import is_initialized
 
 
 class SyncBatchNorm(_BatchNorm):
-    """Like torch's BatchNorm1d, 2d and 3d, with mean and variance over all ranks in training, whose batches
-    may differ in size. Every rank must call it. Gradients pass through the two sums.
+    """BatchNorm (1d, 2d or 3d) whose training statistics cover the batches of all ranks.
+
+    Every rank must call it, and batch sizes may differ. Gradients flow through the global mean and variance.
     """
 
     def _check_input_dim(self, input: Tensor) -> None:
@@ -20,29 +21,31 @@ class SyncBatchNorm(_BatchNorm):
             raise ValueError(f"expected at least 2D input (got {input.dim()}D input)")
 
     def forward(self, input: Tensor) -> Tensor:
-        """``input``: (batch, channels, ...)."""
+        """Normalise ``input`` of shape (batch, channels, ...)."""
         x = input
         if not (self.training and is_initialized() and size() > 1):
             return super().forward(x)
         self._check_input_dim(x)
-        others = [dimension for dimension in range(x.dim()) if dimension != 1]
+        reduced_dims = [dimension for dimension in range(x.dim()) if dimension != 1]
         wide = x.float()
         count = torch.full((1,), float(x.numel() // x.shape[1]), device=x.device)
-        sums = allreduce(torch.cat([wide.sum(others), count]), op=Sum)
+        sums = allreduce(torch.cat([wide.sum(reduced_dims), count]), op=Sum)
         count = sums[-1].detach()
         shape = [1, -1] + [1] * (x.dim() - 2)
         centred = wide - (sums[:-1] / count).view(shape)
-        # From the centred values: the mean of squares less the square of the mean loses digits.
-        variance = allreduce(centred.square().sum(others), op=Sum) / count
-        self._remember((sums[:-1] / count).detach(), (variance * (count / (count - 1).clamp(min=1))).detach())
-        found = centred * torch.rsqrt(variance + self.eps).view(shape)
+        # Use the centred values, because E[x^2] - E[x]^2 loses precision.
+        variance = allreduce(centred.square().sum(reduced_dims), op=Sum) / count
+        self._update_running_stats(
+            (sums[:-1] / count).detach(), (variance * (count / (count - 1).clamp(min=1))).detach()
+        )
+        output = centred * torch.rsqrt(variance + self.eps).view(shape)
         if self.affine:
-            found = found * self.weight.view(shape) + self.bias.view(shape)
-        return found.to(x.dtype)
+            output = output * self.weight.view(shape) + self.bias.view(shape)
+        return output.to(x.dtype)
 
     @torch.no_grad()
-    def _remember(self, mean: Tensor, variance: Tensor) -> None:
-        """The running statistics, as torch has them."""
+    def _update_running_stats(self, mean: Tensor, variance: Tensor) -> None:
+        """Update the running mean and variance as torch's BatchNorm does."""
         if not self.track_running_stats or self.running_mean is None or self.running_var is None:
             return
         assert self.num_batches_tracked is not None

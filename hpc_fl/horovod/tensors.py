@@ -1,4 +1,4 @@
-"""What all collectives ask of tensors, and the names under which ranks find each other's calls."""
+"""Helpers of all collectives: tensor validation, metadata for matching calls, and autograd support."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
@@ -20,7 +20,7 @@ Call: TypeAlias = Callable[[Sequence[Tensor]], Sequence[Tensor]]
 
 
 def sendable(tensor: Tensor) -> Tensor:
-    """The tensor itself. Raises ValueError for one that no collective takes."""
+    """Return ``tensor``, or raise ValueError unless it is dense, contiguous and of a supported dtype."""
     if not isinstance(tensor, Tensor):
         raise ValueError(f"a {type(tensor).__name__} was given; collectives take tensors")
     if tensor.dtype not in _NAMES or tensor.layout is not torch.strided:
@@ -33,17 +33,17 @@ def sendable(tensor: Tensor) -> Tensor:
 
 
 def plain(tensor: Tensor) -> Tensor:
-    """The same memory, of which autograd knows nothing."""
+    """Return ``tensor`` detached from autograd, sharing its memory."""
     return tensor.detach() if tensor.requires_grad else tensor
 
 
 def kinds_of(tensors: Sequence[Tensor]) -> Kinds:
-    """Their dtypes and shapes."""
+    """Return the (dtype, shape) of each tensor."""
     return tuple([(tensor.dtype, tensor.shape) for tensor in tensors])
 
 
 def described(kinds: Kinds, first: int = 0) -> Facts:
-    """Dtypes and shapes, which ranks must have alike; of each shape the dimensions from ``first`` on."""
+    """Return the dtypes and shapes that must match on all ranks, ignoring dimensions before ``first``."""
     return (
         ("dtype", tuple([_NAMES[dtype] for dtype, _ in kinds])),
         ("dimensions", tuple([len(shape) for _, shape in kinds])),
@@ -63,7 +63,7 @@ class _Differentiable(torch.autograd.Function):
 
 
 def differentiable(call: Call, gradient: Call, tensors: Sequence[Tensor]) -> list[Tensor]:
-    """What ``call`` makes of ``tensors``. ``gradient`` makes their gradients of those of the results."""
+    """Return ``call(tensors)``, with ``gradient`` as the map from output to input gradients in autograd."""
     if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
         return list(_Differentiable.apply(call, gradient, *tensors))  # type: ignore[no-untyped-call]
     return list(call(tensors))

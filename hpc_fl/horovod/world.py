@@ -1,4 +1,4 @@
-"""Which ranks there are, and the process sets in which they run collectives."""
+"""Initialisation and shutdown of the Horovod API, process sets, the timeline, barrier and join."""
 
 import atexit
 import os
@@ -25,10 +25,14 @@ _GENERATIONS: Final = count()
 
 
 class ProcessSet:
-    """Some of the ranks, which run collectives among themselves; see Horovod's own.
+    """A subset of the ranks that runs collectives among itself, as in Horovod.
 
-    ``ranks``: sorted, by their numbers in the whole job. ``process_set_id``: None until it is added, and
-    again after it was removed. Raises ValueError for anything but ranks or a communicator of mpi4py.
+    Args:
+        ranks_or_comm: Ranks of the whole job, or an mpi4py communicator. Anything else raises ValueError.
+
+    Attributes:
+        ranks: The members' ranks in the whole job, sorted.
+        process_set_id: The set's id, or None while it is not registered.
     """
 
     process_set_id: int | None = None
@@ -48,25 +52,29 @@ class ProcessSet:
             raise ValueError("ProcessSet: give a list of ranks, or a communicator of mpi4py")
 
     def included(self) -> bool | None:
-        """Whether this rank is one of them; None before init."""
-        return None if self.ranks is None or _Here.world is None else _Here.world.transport.rank in self.ranks
+        """Return whether this rank is a member, or None before ``init``."""
+        return (
+            None
+            if self.ranks is None or _Current.world is None
+            else _Current.world.transport.rank in self.ranks
+        )
 
     def size(self) -> int | None:
-        """How many ranks it has; None where it is not in use."""
+        """Return the number of members, or None if the set is not registered."""
         return None if self.process_set_id is None or self.ranks is None else len(self.ranks)
 
     def rank(self) -> int | None:
-        """This process's number in it; None where it is not in use. Raises ValueError outside of it."""
+        """Return this process's rank in the set, or None if unregistered. Non-members get ValueError."""
         return None if self.process_set_id is None else self.position(world().transport.rank)
 
     def position(self, rank: int) -> int:
-        """The number in this set of a rank of the whole job. Raises ValueError where it is not in the set."""
+        """Convert a rank of the whole job to its rank in the set. Raises ValueError for a non-member."""
         if self.ranks is None or rank not in self.ranks:
             raise ValueError(f"rank {rank} is not in the process set {self}")
         return self.ranks.index(rank)
 
     def __reduce__(self) -> Any:
-        """A copy of the set of all ranks is that set, also in a job of another size."""
+        """Pickle the global set by reference, so that it stays the global set in a job of any size."""
         return "global_process_set" if self is global_process_set else super().__reduce__()
 
     def __str__(self) -> str:
@@ -79,7 +87,7 @@ global_process_set.process_set_id = 0
 
 @dataclass(eq=False)
 class HorovodWorld:
-    """What stands between init and shutdown. ``transport``: of all ranks, for making process sets."""
+    """The state between ``init`` and ``shutdown``: the transport of all ranks, process sets and engines."""
 
     transport: Transport
     number: int = field(default_factory=lambda: next(_GENERATIONS))
@@ -91,10 +99,10 @@ class HorovodWorld:
     def __post_init__(self) -> None:
         here = self.transport.local_rank, self.transport.local_size
         self.places = allgather_integers(self.transport, *here)
-        """By rank, its number on its machine, and how many ranks that has."""
+        """The (local rank, local size) of every rank."""
 
     def add(self, members: ProcessSet) -> None:
-        """Makes the set's engine on its ranks (collective over all ranks of the job)."""
+        """Register a process set and create its engine on its members. Every rank must call this."""
         ranks = tuple(members.ranks or ())
         if not ranks or ranks[0] < 0 or ranks[-1] >= self.transport.size or len(set(ranks)) < len(ranks):
             raise ValueError(f"{members}: give different ranks from 0 to {self.transport.size - 1}")
@@ -110,24 +118,26 @@ class HorovodWorld:
             group.close()
 
 
-class _Here:
-    """What this process has: a world between init and shutdown."""
+class _Current:
+    """The holder of this process's HorovodWorld, which is None unless initialised."""
 
     world: HorovodWorld | None = None
 
 
 def world() -> HorovodWorld:
-    """What init has made. Raises ValueError before init and after shutdown."""
-    if _Here.world is None:
+    """Return the current HorovodWorld. Raises ValueError before ``init`` and after ``shutdown``."""
+    if _Current.world is None:
         raise ValueError("Horovod has not been initialized; use hvd.init().")
-    return _Here.world
+    return _Current.world
 
 
 def engine_of(process_set: ProcessSet) -> Engine:
-    """What carries out the collectives of a set. Raises ValueError on ranks that are not in it."""
-    if _Here.world is None:
+    """Return the engine that runs a process set's collectives. Raises ValueError on non-members."""
+    if _Current.world is None:
         raise HorovodInternalError("Horovod has not been initialized; use hvd.init().")
-    engine = _Here.world.engines.get(-1 if process_set.process_set_id is None else process_set.process_set_id)
+    engine = _Current.world.engines.get(
+        -1 if process_set.process_set_id is None else process_set.process_set_id
+    )
     if engine is None:
         raise ValueError(
             f"rank {world().transport.rank} is not in the process set {process_set}, or it was not added; "
@@ -139,35 +149,39 @@ def engine_of(process_set: ProcessSet) -> Engine:
 def init(
     comm: "Sequence[int] | MPI.Comm | None" = None, process_sets: Sequence[ProcessSet] | str | None = None
 ) -> None:
-    """Starts the collectives; a second call does nothing. Every rank must call it.
+    """Initialise the Horovod API. Every rank must call this, and a second call does nothing.
 
-    ``comm``: the ranks to take part, or their communicator; None: all. ``process_sets``: to be added at once;
-    "dynamic", which Horovod needs for adding sets later, changes nothing here. ``HOROVOD_TIMELINE`` names a
-    file for :func:`start_timeline`; after ``HOROVOD_STALL_SHUTDOWN_TIME_SECONDS`` a call that waits fails.
+    ``HOROVOD_TIMELINE`` names a file for :func:`start_timeline`. A call that has waited for
+    ``HOROVOD_STALL_SHUTDOWN_TIME_SECONDS`` fails.
+
+    Args:
+        comm: The ranks that take part, or their mpi4py communicator. None means all.
+        process_sets: Process sets to register at once. "dynamic" is accepted and ignored, because sets can
+            always be added later.
     """
-    if _Here.world is not None:
+    if _Current.world is not None:
         return
     hook = threading.excepthook
     patience = float(os.environ.get("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", "0"))
     transport = runtime.start(_communicator(comm), timeout=patience or None)
-    threading.excepthook = hook  # a thread of the script's own may fail, and the job goes on
+    threading.excepthook = hook  # a failure in one of the script's threads must not end the job
     begin(transport, process_sets or ())
 
 
 def begin(transport: Transport, process_sets: Sequence[ProcessSet] | str = ()) -> None:
-    """Starts the collectives over ``transport``, which is closed by shutdown (collective)."""
+    """Initialise the Horovod API over ``transport``, which ``shutdown`` will close (collective)."""
     runtime.set_threads(transport, None)
-    _Here.world = HorovodWorld(transport)
+    _Current.world = HorovodWorld(transport)
     global_process_set.ranks = list(range(transport.size))
-    _Here.world.add(global_process_set)
+    _Current.world.add(global_process_set)
     for members in () if isinstance(process_sets, str) else process_sets:
-        _Here.world.add(members)
+        _Current.world.add(members)
     if path := os.environ.get("HOROVOD_TIMELINE"):
         start_timeline(path)
 
 
 def _communicator(ranks: "Sequence[int] | MPI.Comm | None") -> "MPI.Comm | None":
-    """The communicator that is given, or one of the ranks that are; None: of all."""
+    """Return the communicator for ``init``'s ``comm``, creating it from a list of ranks. None means all."""
     if ranks is None or not isinstance(ranks, Sequence):
         return ranks
     if not ranks:
@@ -183,10 +197,10 @@ def _communicator(ranks: "Sequence[int] | MPI.Comm | None") -> "MPI.Comm | None"
 
 
 def shutdown() -> None:
-    """Ends the collectives; what other ranks still ask for fails there. Every rank must call it, or end."""
-    if (ending := _Here.world) is None:
+    """Shut the Horovod API down. Every rank must call this or exit; others' outstanding collectives fail."""
+    if (ending := _Current.world) is None:
         return
-    _Here.world = None
+    _Current.world = None
     _write_timeline(ending)
     with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
         for engine in ending.engines.values():
@@ -198,12 +212,11 @@ def shutdown() -> None:
 
 
 def restart() -> None:
-    """Begins anew with the ranks that are alive, after a collective has failed on all of them.
+    """Reinitialise with the surviving ranks after a collective has failed. Every survivor must call this.
 
-    Every living rank must call it. Other process sets than that of all ranks are gone then. Raises
-    TransportError where a rank has died in a job that was started without ULFM.
+    All process sets but the global one are removed. Raises TransportError if a rank died without ULFM.
     """
-    failed, _Here.world = world(), None
+    failed, _Current.world = world(), None
     lost = any(engine.lost for engine in failed.engines.values())
     if lost:
         failed.transport.revoke()  # others may still wait in a collective
@@ -220,36 +233,45 @@ atexit.register(shutdown)
 
 
 def is_initialized() -> bool:
-    """Whether init was called, and shutdown not since."""
-    return _Here.world is not None
+    """Return whether ``init`` has been called, and ``shutdown`` has not been called since."""
+    return _Current.world is not None
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
-    """Adds a set, and returns it. Every rank must call it, those outside the set as well.
+    """Register a process set. Every rank must call this, including those outside the set.
 
-    Raises ValueError, on all ranks, for ranks that do not exist and where the set exists already.
+    Args:
+        process_set: A ProcessSet, or a list of ranks.
+
+    Returns:
+        The registered set.
+
+    Raises:
+        ValueError: On all ranks, if a rank does not exist or the set is already registered.
     """
-    made = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
-    world().add(made)
-    return made
+    members = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
+    world().add(members)
+    return members
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
-    """Removes a set; False where it is the set of all ranks, or not in use. Every rank must call it."""
+    """Unregister a process set. Every rank must call this. Returns False for the global or an unknown set."""
     number = process_set.process_set_id
-    if not number or _Here.world is None:
+    if not number or _Current.world is None:
         return False
-    _Here.world.sets.pop(tuple(process_set.ranks or ()))
-    if (engine := _Here.world.engines.pop(number, None)) is not None:
+    _Current.world.sets.pop(tuple(process_set.ranks or ()))
+    if (engine := _Current.world.engines.pop(number, None)) is not None:
         engine.close()
     process_set.process_set_id = None
     return True
 
 
 def start_timeline(file_path: str, mark_cycles: bool = False) -> None:  # noqa: ARG001 - Horovod's
-    """Notes when rank 0 waits for collectives, and when they run; for chrome://tracing and Perfetto.
+    """Start recording when rank 0 waits for and runs collectives, for chrome://tracing or Perfetto.
 
-    There are no cycles to be marked: ``mark_cycles`` is there for scripts that have it.
+    Args:
+        file_path: The trace file, which :func:`stop_timeline` or :func:`shutdown` writes.
+        mark_cycles: Ignored, because this implementation has no cycles.
     """
     here = world()
     here.timeline = Path(file_path)
@@ -258,12 +280,12 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:  # noqa: 
 
 
 def stop_timeline() -> None:
-    """Writes the file; shutdown does so too."""
+    """Stop recording and write the timeline file. ``shutdown`` also does this."""
     _write_timeline(world())
 
 
 def _write_timeline(here: HorovodWorld) -> None:
-    """On rank 0: the spans of all its process sets."""
+    """Stop all engines' traces and, on rank 0, write them to the timeline file."""
     path, here.timeline = here.timeline, None
     if path is None:
         return
@@ -277,13 +299,20 @@ def _write_timeline(here: HorovodWorld) -> None:
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Returns when every rank of the set has called it."""
+    """Block until every rank of the process set has called this."""
     engine = engine_of(process_set)
     engine.run(CollectiveRequest(engine.named("barrier", None), (("operation", "barrier"),), lambda: None))
 
 
 def join(device: int = -1) -> int:  # noqa: ARG001 - Horovod's signature
-    """Takes part in the allreduces of the other ranks, with zeros, until all have called it: for ranks that
-    have fewer batches. The number of the rank that came last. ``device`` is not needed; Horovod has it.
+    """Contribute zeros to the other ranks' allreduces until every rank has called this.
+
+    Use it when ranks have different numbers of batches.
+
+    Args:
+        device: Ignored; accepted for compatibility with Horovod.
+
+    Returns:
+        The rank that joined last.
     """
     return engine_of(global_process_set).join()

@@ -1,6 +1,6 @@
-"""What horovodrun's options mean for ranks that mpirun starts, and which of them mean nothing here.
+"""Translation of horovodrun's options to mpirun options, ssh arguments and environment variables.
 
-Imports the standard library only, as all of the launcher does.
+Like the rest of the launcher, it imports only the standard library.
 """
 
 import shlex
@@ -13,8 +13,14 @@ from hpc_fl.errors import ConfigError
 
 @dataclass(frozen=True)
 class Option:
-    """What it becomes, with its value for ``{}``: words of mpirun, arguments of the ssh that reaches other
-    hosts, a variable of the ranks. ``alone``: it has no value. ``refused``: why a program cannot have it.
+    """The translation of one horovodrun option. ``{}`` in a template stands for its value.
+
+    Attributes:
+        mpirun: A template of mpirun arguments.
+        ssh: A template of arguments for the ssh that reaches other hosts.
+        variable: A template of a ``NAME=value`` for the ranks' environment.
+        alone: Whether the option is a switch without a value.
+        refused: The error message, if the option is not supported.
     """
 
     mpirun: str = ""
@@ -27,9 +33,9 @@ class Option:
 _NIC: Final = Option(mpirun="--mca btl_tcp_if_include {}", variable="NCCL_SOCKET_IFNAME={}")
 _CHECKS: Final = Option(alone=True, refused="hpc-fl doctor shows what this machine has")
 _JOINING: Final = Option(
-    refused="ranks cannot join a running job; --elastic goes on with those that are left when one dies"
+    refused="ranks cannot join a running job; --elastic continues with the survivors when one dies"
 )
-_OF_ELASTIC: Final = (
+_ELASTIC_OPTIONS: Final = (
     "--host-discovery-script", "--min-np", "--min-num-proc", "--max-np", "--max-num-proc", "--slots-per-host",
     "--elastic-timeout", "--reset-limit", "--blacklist-cooldown-range",
 )  # fmt: skip
@@ -67,7 +73,7 @@ _OPTIONS: Final[Mapping[str, Option]] = {
     "--config-file": Option(refused="give what it holds as options"),
     "--gloo": Option(alone=True, refused="ranks talk over MPI here"),
     "--jsrun": Option(alone=True, refused="ranks are started by mpirun here"),
-    **dict.fromkeys(_OF_ELASTIC, _JOINING),
+    **dict.fromkeys(_ELASTIC_OPTIONS, _JOINING),
     **dict.fromkeys(_UNUSED, Option()),
     **dict.fromkeys(_UNUSED_SWITCHES, Option(alone=True)),
 }
@@ -75,7 +81,7 @@ _OPTIONS: Final[Mapping[str, Option]] = {
 
 @dataclass
 class Given:
-    """What a command line has of them. ``unused``: those that mean nothing here."""
+    """The translated horovodrun options of a command line. ``unused`` lists those that have no effect."""
 
     mpirun: list[str] = field(default_factory=list)
     ssh: list[str] = field(default_factory=list)
@@ -83,7 +89,7 @@ class Given:
     unused: list[str] = field(default_factory=list)
 
     def add(self, name: str, value: str) -> None:
-        """Raises ConfigError for one that a program cannot have."""
+        """Translate and record one option. Raises ConfigError if it is not supported."""
         option = _OPTIONS[name]
         if option.refused:
             raise ConfigError(f"{name}: {option.refused}")
@@ -99,20 +105,21 @@ class Given:
 
 
 def take(words: Sequence[str], valued: Container[str]) -> tuple[Given, list[str]]:
-    """horovodrun's options among those before the program, and all other words.
+    """Extract horovodrun's options from the words before the program. Return them and the other words.
 
-    ``valued``: other options that have their value behind them. Raises ConfigError.
+    ``valued`` names the other options that take a value. Raises ConfigError for an unsupported option or a
+    missing value.
     """
-    given, rest, left = Given(), list[str](), list(words)
-    while left and left[0].startswith("-") and left[0] != "--":
-        word = left.pop(0)
+    given, rest, remaining = Given(), list[str](), list(words)
+    while remaining and remaining[0].startswith("-") and remaining[0] != "--":
+        word = remaining.pop(0)
         name, sign, value = word.partition("=")
         if name not in _OPTIONS:
-            rest += [word, *([left.pop(0)] if name in valued and not sign and left else [])]
+            rest += [word, *([remaining.pop(0)] if name in valued and not sign and remaining else [])]
             continue
         if not (_OPTIONS[name].alone or sign):
-            if not left:
+            if not remaining:
                 raise ConfigError(f"{name}: it needs a value")
-            value = left.pop(0)
+            value = remaining.pop(0)
         given.add(name, value)
-    return given, [*rest, *left]
+    return given, [*rest, *remaining]

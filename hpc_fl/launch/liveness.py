@@ -1,7 +1,7 @@
-"""What ranks leave in files for their launcher: that MPI has started, that they end in order, why they fail.
+"""Marker files with which ranks tell the launcher that MPI started, that they exited, or why they failed.
 
-Under ULFM mpirun says none of it: it waits for ever for a rank that dies before MPI has started, and its exit
-code is 0 when a signal kills a rank. Standard library only.
+Under ULFM, mpirun reports none of this: it hangs if a rank dies before MPI has started, and returns 0 if a
+signal kills a rank. Only the standard library is imported.
 """
 
 import atexit
@@ -19,29 +19,30 @@ from typing import Final
 from hpc_fl.errors import TransportError, listed
 
 ROLL_FOLDER: Final = "HPC_FL_ROLL_FOLDER"
-"""Environment variable: the folder of this machine in which the ranks sign in and out, for `launch`."""
+"""The environment variable with the local folder in which the ranks create their marker files."""
 REPORT_FILE: Final = "HPC_FL_REPORT_FILE"
-"""Environment variable: where the first rank that ends the job leaves the exit code and what to print."""
+"""The environment variable with the file to which the first failing rank writes its exit code and message."""
 _IN: Final = "in-"
 _OUT: Final = "out-"
 _LOST: Final = "lost-"
 _LISTENS: Final = "listens"
 _READ_WITHIN: Final = 1.0
-_NAP: Final = 0.001
+_POLL_SECONDS: Final = 0.001
 
 
 def sign_in(rank: int) -> None:
-    """Tell the launcher, where it asks, that MPI has started on this rank, and later that it ends in order.
+    """Tell the launcher, if it monitors ranks, that MPI has started here, and at exit that Python finished.
 
-    In order is any way on which Python comes to its end: the script's last line, sys.exit, an exception. The
-    exit code comes through mpirun. A rank that is killed, crashes, aborts or calls os._exit never signs out.
-    Raises TransportError where the launcher's folder cannot be written.
+    Any exit through Python counts as normal: the script's end, sys.exit or an exception. The exit code comes
+    through mpirun. A rank that is killed, crashes, aborts or calls os._exit never signs out.
+
+    Raises TransportError if the launcher's folder cannot be written.
     """
     folder = os.environ.get(ROLL_FOLDER)
     if folder is None:
         return
     try:
-        # An empty file: it is there or not, and nobody can read half of it.
+        # An empty file cannot be read half-written.
         os.close(os.open(f"{folder}/{_IN}{rank}", os.O_CREAT | os.O_EXCL))
     except FileExistsError:
         return
@@ -54,65 +55,63 @@ def sign_in(rank: int) -> None:
 
 
 def sign_lost(ranks: list[int]) -> None:
-    """Tell the launcher, where it asks, that MPI has said that these ranks have died. Called with none, that
-    there is somebody here who hears so.
-    """
+    """Tell the launcher that MPI reported these ranks as dead. An empty list announces only a listener."""
     if folder := os.environ.get(ROLL_FOLDER):
-        for sign in (_LISTENS, *(f"{_LOST}{rank}" for rank in ranks)):
+        for marker in (_LISTENS, *(f"{_LOST}{rank}" for rank in ranks)):
             with suppress(OSError):  # the launcher may be gone, and its folder with it
-                Path(folder, sign).touch()
+                Path(folder, marker).touch()
 
 
-def _sign_out(sign: Path, process: int) -> None:
+def _sign_out(marker: Path, process: int) -> None:
     if os.getpid() == process:  # a forked child has this handler too
         with suppress(OSError):  # the launcher may be gone, and its folder with it
-            sign.touch()
+            marker.touch()
 
 
 @dataclass(frozen=True)
 class RollCall:
-    """What the launcher of `ranks` ranks knows of them: the files that they leave in `folder`.
+    """The launcher's view of the marker files that `ranks` ranks create in `folder`.
 
-    With 0 `ranks` nobody is asked to leave any, and all seems well.
+    With `ranks` = 0, monitoring is off and no rank is ever reported.
     """
 
     folder: Path
     ranks: int
 
     def not_started(self) -> list[int]:
-        """The ranks on which MPI has not started."""
-        return self._without(_IN)
+        """Return the ranks on which MPI has not started."""
+        return self._ranks_without(_IN)
 
     def not_ended(self) -> list[int]:
-        """The ranks that have not ended in order; they may still run."""
-        return self._without(_OUT)
+        """Return the ranks that have not exited normally, including those that are still running."""
+        return self._ranks_without(_OUT)
 
     def unheard(self, living: set[int | None]) -> list[int]:
-        """The ranks that are gone without an end in order, and of which MPI has told nobody."""
+        """Return the ranks that died without MPI reporting it, given the ranks that are still `living`."""
         if not self.ranks or not (self.folder / _LISTENS).exists():
             return []
         heard = {rank for rank in range(self.ranks) if (self.folder / f"{_LOST}{rank}").exists()}
         return [rank for rank in self.not_ended() if rank not in living | heard]
 
     def lost(self) -> str:
-        """Which ranks have not ended in order, for people; empty where all have."""
+        """Return a message that names the ranks that did not exit normally, or "" if there are none."""
         ranks = self.not_ended()
-        return f"{named(ranks)} did not end in order: killed, or crashed" if ranks else ""
+        return f"{named(ranks)} did not exit normally: killed or crashed" if ranks else ""
 
-    def _without(self, sign: str) -> list[int]:
-        there = {file.name for file in self.folder.iterdir()}
-        return [rank for rank in range(self.ranks) if f"{sign}{rank}" not in there]
+    def _ranks_without(self, marker: str) -> list[int]:
+        present = {file.name for file in self.folder.iterdir()}
+        return [rank for rank in range(self.ranks) if f"{marker}{rank}" not in present]
 
 
 def named(ranks: list[int]) -> str:
-    """For people: "rank 3", "ranks 0, 1", and of many the first ones."""
+    """Format ranks for a message, as "rank 3" or "ranks 0, 1". A long list is abbreviated."""
     return f"rank{'s' if len(ranks) > 1 else ''} {listed(ranks)}"
 
 
 def leave_report(code: int, text: str) -> bool:
-    """Let the launcher end the job with this exit code, and print the text after all that mpirun prints.
+    """Ask the launcher to end the job with this exit code, and to print `text` after mpirun's output.
 
-    False where there is none, where it runs on another machine, and where another rank was first.
+    Returns False if there is no launcher on this machine, or if another rank has already reported.
     """
     path = os.environ.get(REPORT_FILE)
     if path is None:
@@ -120,14 +119,14 @@ def leave_report(code: int, text: str) -> bool:
     draft = Path(f"{path}.{os.getpid()}")
     try:
         draft.write_text(f"{code}\n{text}")
-        os.link(draft, path)  # whole or not at all, and only once
+        os.link(draft, path)  # atomic, and fails if a report exists
     except OSError:
         return False
     return True
 
 
 def report_left() -> bool:
-    """Whether a rank of this machine has left a report."""
+    """Return whether a rank on this machine has written a failure report."""
     path = os.environ.get(REPORT_FILE)
     return path is not None and Path(path).exists()
 
@@ -143,4 +142,4 @@ def let_mpirun_read() -> None:
                 ioctl(fd, FIONREAD, waiting)
                 if not any(waiting):
                     break
-                time.sleep(_NAP)
+                time.sleep(_POLL_SECONDS)

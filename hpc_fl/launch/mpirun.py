@@ -1,6 +1,6 @@
-"""Start a program on several ranks of this machine, or of the Slurm allocation, with mpirun.
+"""Starting a program with mpirun on several ranks of this machine or of the Slurm allocation.
 
-Imports the standard library only: the launcher's start is time that every run pays.
+Only the standard library is imported, because every run pays for the launcher's start-up.
 """
 
 import atexit
@@ -27,18 +27,23 @@ from hpc_fl.launch.watchdog import children
 
 _ULFM_SINCE: Final = 5
 _FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
-_ELSEWHERE: Final = ("PBS_NODEFILE", "LSB_DJOB_HOSTFILE", "PE_HOSTFILE", "PRTE_MCA_prte_default_hostfile")
+_HOSTFILE_VARIABLES: Final = (
+    "PBS_NODEFILE",
+    "LSB_DJOB_HOSTFILE",
+    "PE_HOSTFILE",
+    "PRTE_MCA_prte_default_hostfile",
+)
 """Variables that name other hosts to mpirun, besides Slurm's."""
 _SLURM_RESERVED_STEPS: Final = 0xFFFFFFF0
-"""Steps from here on are Slurm's own: the batch script, the shell of salloc."""
+"""The first of Slurm's reserved step ids, which denote the batch script or the shell of salloc."""
 _QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
 _SESSIONS: Final = "PRTE_MCA_prte_tmpdir_base"
-"""Where mpirun makes the folder of its job, on each of its machines."""
+"""The variable that sets the parent of mpirun's session directory on each machine."""
 _starts: Final = itertools.count()
 
 
 def _quota_cores(path: Path = _QUOTA) -> int | None:
-    """The container's limit on CPU time, in cores rounded up; None without one (cgroup v2)."""
+    """Return the cgroup v2 CPU quota in cores, rounded up, or None if there is none."""
     try:
         quota, period = path.read_text().split()
     except (OSError, ValueError):
@@ -47,9 +52,9 @@ def _quota_cores(path: Path = _QUOTA) -> int | None:
 
 
 def available_cores() -> int:
-    """Cores that this process may use: the least of its affinity, the container's quota and Slurm's share.
+    """Return the number of usable cores: the minimum of the CPU affinity, cgroup quota and Slurm's share.
 
-    Slurm's number counts where it does not bind processes (TaskPlugin=task/none): SLURM_CPUS_ON_NODE.
+    Slurm's share (SLURM_CPUS_ON_NODE) matters on clusters that do not bind processes (TaskPlugin=task/none).
     """
     slurm = os.environ.get("SLURM_CPUS_ON_NODE", "")
     limits = [len(os.sched_getaffinity(0)), _quota_cores(), int(slurm) if slurm.isdecimal() else None]
@@ -57,13 +62,13 @@ def available_cores() -> int:
 
 
 def in_step_of_srun() -> bool:
-    """Whether srun started this process, or the shell that it was typed in."""
+    """Return whether this process runs inside an srun job step, which includes an interactive shell."""
     step = os.environ.get("SLURM_STEP_ID", "")
     return step.isdecimal() and int(step) < _SLURM_RESERVED_STEPS
 
 
 def find_mpirun() -> Path:
-    """The mpirun beside this Python (as a wheel installs it), else the first on PATH. Raises ConfigError."""
+    """Return the mpirun next to this Python, or else the first on PATH, or else raise ConfigError."""
     beside = Path(sys.executable).parent / "mpirun"
     found = beside if os.access(beside, os.X_OK) else shutil.which("mpirun")
     if found is None:
@@ -74,17 +79,17 @@ def find_mpirun() -> Path:
 
 
 def open_mpi_major(mpirun: Path) -> int | None:
-    """The major version of Open MPI of an mpirun (asked in about 20 ms); None for another MPI."""
+    """Return the major Open MPI version of an mpirun, or None if it belongs to another MPI library."""
     answer = subprocess.run([mpirun, "--version"], capture_output=True, text=True, check=False, timeout=30)
     version = re.search(r"\(Open MPI\) (\d+)\.", answer.stdout)
     return int(version[1]) if version else None
 
 
 def ulfm_obstacle(major: int | None) -> str | None:
-    """Why ranks started here by mpirun cannot be watched under ULFM; None where they can.
+    """Return the reason why a job cannot use ULFM here, or None if it can.
 
-    `major`: of Open MPI, see open_mpi_major. The Watchdog needs the ranks to be children of an mpirun of this
-    machine, and a system that names a process's children. Over several hosts mpirun was seen never to end.
+    `major` is the result of :func:`open_mpi_major`. The Watchdog needs the ranks to be children of a local
+    mpirun, and a system that lists a process's children. Across several hosts, mpirun can hang under ULFM.
     """
     if major is None or major < _ULFM_SINCE:
         return f"mpirun is not of Open MPI {_ULFM_SINCE} or later"
@@ -93,7 +98,7 @@ def ulfm_obstacle(major: int | None) -> str | None:
     one_node = os.environ.get("SLURM_JOB_NUM_NODES") == "1" and here
     if "SLURM_JOB_ID" in os.environ and not one_node:
         return "the Slurm allocation has several nodes, or another one than this"
-    for name in _ELSEWHERE:
+    for name in _HOSTFILE_VARIABLES:
         if name in os.environ:
             return f"{name} may place ranks on other machines"
     return None if children(os.getpid()) is not None else "this system does not show a process's children"
@@ -102,12 +107,20 @@ def ulfm_obstacle(major: int | None) -> str | None:
 def mpirun_command(
     ranks: int | None, program: Sequence[str], *, ulfm: bool | None = False, options: Sequence[str] = ()
 ) -> list[str]:
-    """The command that runs `program` on `ranks` ranks; None: on as many as mpirun finds places for.
+    """Build the mpirun command line for a program.
 
-    `ulfm`: when a rank dies the others get a DeadRanksError, instead of being killed at once; None means
-    where it is there (ulfm_obstacle). Then `launch` looks after the job instead of mpirun, which lets ranks
-    wait for ever for one that dies before MPI has started, and returns 0 when a signal kills a rank.
-    `options`: more of mpirun's own. Raises ConfigError without mpirun, ranks, or the ULFM that is asked for.
+    Args:
+        ranks: The number of ranks. None uses all slots that mpirun finds.
+        program: The program and its arguments.
+        ulfm: Whether a rank's death raises DeadRanksError on the others instead of killing them. None enables
+            ULFM if it is available. Such a job needs :func:`launch` to monitor it.
+        options: Further mpirun options.
+
+    Returns:
+        The command as a list of words.
+
+    Raises:
+        ConfigError: If mpirun is missing, `ranks` is less than 1, or ULFM is required but unavailable.
     """
     if ranks is not None and ranks < 1:
         raise ConfigError(f"ranks: {ranks} given, 1 or more expected")
@@ -125,8 +138,8 @@ def mpirun_command(
     return [str(mpirun), *number, *own, *options, *program]
 
 
-def _open_mpi_options(major: int, crowded: bool, ulfm: bool) -> list[str]:
-    """`crowded`: more ranks than cores."""
+def _open_mpi_options(major: int, oversubscribed: bool, ulfm: bool) -> list[str]:
+    """Return our default Open MPI options. `oversubscribed` means that there are more ranks than cores."""
     options = ["--with-ft", "ulfm"] if ulfm else []
     if ulfm and "OMPI_MCA_coll" not in os.environ:
         options += ["--mca", "coll", "^han,cuda"]  # these components do not survive a failure
@@ -134,13 +147,12 @@ def _open_mpi_options(major: int, crowded: bool, ulfm: bool) -> list[str]:
     # share. Oversubscription is always allowed: mpirun counts cores, where this process may own hardware
     # threads.
     options += ["--oversubscribe", "--bind-to", "none"]
-    if crowded:
-        # 4 ranks on 2 cores, 31 KB allreduce after 5 ms of work: 8.8 to 9.5 ms with yielding, 9.6 to 13 ms
-        # without. Open MPI does so by itself only when its own count of cores says so.
+    if oversubscribed:
+        # Idle ranks must yield their core. Open MPI does so only if its own count of cores is exceeded.
         options += ["--mca", "mpi_yield_when_idle", "1"]
     if in_step_of_srun():
-        # This step holds the job's cores: that of mpirun's daemons would wait for them for ever. What Slurm
-        # itself has mpirun add, since 23.11 --external-launcher, has to stay.
+        # This step holds the job's cores, so the step of mpirun's daemons needs --overlap. Keep the arguments
+        # that Slurm sets for mpirun (--external-launcher since 23.11).
         own = os.environ.get("PRTE_MCA_plm_slurm_args", "")  # noqa: SIM112 - as Open MPI writes it
         kind = "--prtemca" if major >= _ULFM_SINCE else "--mca"
         options += [kind, "plm_slurm_args", f"{own} --overlap".strip()]
@@ -149,21 +161,21 @@ def _open_mpi_options(major: int, crowded: bool, ulfm: bool) -> list[str]:
 
 @cache
 def _sessions() -> Path:
-    """A folder for the folders of this process's jobs, gone when it ends."""
+    """Return a temporary folder for mpirun's session directories, which is removed at exit."""
     folder = mkdtemp(prefix="hpc_fl-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return Path(folder)
 
 
 def environment(base: Mapping[str, str] | None = None) -> dict[str, str]:
-    """What one start of mpirun needs in its environment, besides `base` (this process's).
+    """Return the environment for one start of mpirun: `base` (by default this process's) plus our variables.
 
-    That is the permission for root, in containers. For a job on this machine alone it is also a place for the
-    job's folder: mpirun names that by its process number, and gives up where a killed one of the same number
-    has left one.
+    They allow running as root, as in containers, and pass on the terminal's width. A job on one machine also
+    gets a fresh session directory: mpirun names it by process id, and fails if a killed mpirun left one
+    behind.
     """
     env = dict(os.environ if base is None else base)
-    elsewhere = env.get("SLURM_JOB_NUM_NODES", "1") != "1" or any(name in env for name in _ELSEWHERE)
+    elsewhere = env.get("SLURM_JOB_NUM_NODES", "1") != "1" or any(name in env for name in _HOSTFILE_VARIABLES)
     if not elsewhere and not any(name.endswith("tmpdir_base") for name in env):
         env[_SESSIONS] = str(_sessions() / str(next(_starts)))
     if os.geteuid() == 0:
@@ -184,16 +196,23 @@ def launch(
     survives: bool = False,
     asks: bool = True,
 ) -> int:
-    """Run `program` on `ranks` ranks and return the exit code; 128 + N when signal N ended it.
+    """Run a program under mpirun and wait for it. Call this from the main thread.
 
-    SIGINT, SIGTERM and SIGUSR1 at this process reach the ranks as SIGUSR1 (see StopSignals), so that they
-    can end the round, write a checkpoint and exit; without `asks` mpirun gets them as they are, and ends the
-    ranks by SIGTERM. A second SIGINT kills the job. To be called in the main thread. See mpirun_command.
+    A second SIGINT kills the job. Under ULFM every rank must call `runtime.start`: the job is ended if a rank
+    exits before that, and a later death gives exit code 1, because the signal is unknown.
 
-    Under ULFM, which is for programs of ours, every rank must call runtime.start: a job of which a rank ends
-    before that is ended, and where a rank dies later the exit code is 1, as nobody says by which signal.
-    `variables`: what the ranks have in their environment besides this process's own. `survives`: the exit
-    code is 0 where some ranks have come to their end, though others have died.
+    Args:
+        ranks: The number of ranks. None uses all slots that mpirun finds.
+        program: The program and its arguments.
+        ulfm: As in :func:`mpirun_command`.
+        options: Further mpirun options.
+        variables: Further environment variables for the ranks.
+        survives: Whether the job succeeds although ranks die, provided that some exit normally.
+        asks: Whether SIGINT, SIGTERM and SIGUSR1 reach the ranks as SIGUSR1, so that they can finish the
+            round and write a checkpoint. Otherwise mpirun gets the signal and terminates the ranks.
+
+    Returns:
+        The job's exit code, which is 128 + N if signal N ended it.
     """
     command = mpirun_command(ranks, program, ulfm=ulfm, options=options)
     job = Job(survives=survives, asks=asks)
@@ -217,16 +236,26 @@ def run_program(
     as_horovod: bool,
     elastic: bool,
 ) -> int:
-    """Run a program of the user's own on several ranks, and return the exit code; see `launch`.
+    """Run a user's program on several ranks for ``hpc-fl run``, prefixing each output line with its rank.
 
-    `hosts`: options of mpirun that name them. `given`: more, in horovodrun's words. `as_horovod`: a script
-    that imports horovod.torch gets hpc_fl.horovod. `elastic`: under ULFM. Each line that ranks print begins
-    with the rank. Raises ConfigError where nothing says how many ranks there are to be.
+    Args:
+        ranks: The number of ranks. None takes it from the hosts or the Slurm allocation.
+        program: The program and its arguments.
+        hosts: The mpirun options that name the hosts.
+        given: Translated horovodrun options.
+        as_horovod: Whether ``import horovod.torch`` yields hpc_fl.horovod.
+        elastic: Whether to run under ULFM and tolerate dead ranks.
+
+    Returns:
+        The job's exit code, as from :func:`launch`.
+
+    Raises:
+        ConfigError: If the number of ranks is unknown, or `elastic` is set without `ranks` or with `hosts`.
     """
     if ranks is None and not hosts and "SLURM_JOB_ID" not in os.environ:
         raise ConfigError("-n: give the number of ranks, or the hosts that they are to run on")
     if elastic and (ranks is None or hosts):
-        raise ConfigError("--elastic: ranks that die can be survived on one machine: give -n, and no hosts")
+        raise ConfigError("--elastic: dead ranks are tolerated on one machine only: give -n, and no hosts")
     package = Path(__file__).parents[1]
     paths = [str(package / "launch" / "site")]
     paths += [str(package / "horovod" / "alias")] if as_horovod else []
@@ -242,7 +271,7 @@ def run_program(
     if major := open_mpi_major(find_mpirun()):
         renamed = major >= _ULFM_SINCE
         options += ["--output", "rank"] if renamed else ["--tag-output"]
-        # To other hosts mpirun hands on its own variables only.
+        # mpirun forwards only its own variables to other hosts, unless -x names them.
         options += [word for name in variables for word in ("-x", name)] if hosts else []
         ssh = ("--prtemca", "plm_ssh_args") if renamed else ("--mca", "plm_rsh_args")
         options += [*ssh, " ".join(given.ssh)] if given.ssh else []

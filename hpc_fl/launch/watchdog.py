@@ -1,4 +1,4 @@
-"""What the launcher sees from outside of a job that cannot end by itself. Standard library only."""
+"""Detection, from the launcher, of jobs that would hang for ever. Imports only the standard library."""
 
 import time
 from pathlib import Path
@@ -6,96 +6,91 @@ from typing import Final
 
 from hpc_fl.launch.liveness import RollCall, named
 
-_DESERTED: Final = 5.0
-_ABSENT: Final = 4.0
-_STRANDED: Final = 5.0
-_UNHEARD: Final = 10.0
+_LINGER_SECONDS: Final = 5.0
+_INIT_SECONDS: Final = 4.0
+_FINALIZE_SECONDS: Final = 5.0
+_UNREPORTED_SECONDS: Final = 10.0
 _RANK: Final = b"OMPI_COMM_WORLD_RANK="
 
 
 class Watchdog:
-    """Looks at mpirun and its ranks; the `roll` has some under ULFM, where mpirun itself does less."""
+    """Monitors mpirun and its child processes for hangs. `roll` tracks ranks only under ULFM."""
 
     def __init__(self, roll: RollCall) -> None:
         self._roll = roll
         self._had_ranks = self._all_started = False
-        self._most = 0
+        self._peak_living = 0
         self._since: dict[str, float] = {}
 
     def trouble(self, mpirun: int) -> str | None:
-        """Why the job of this process must be ended, else None. To be asked again and again.
+        """Return why the job of the mpirun with this process id must be ended, or None. Poll this regularly.
 
-        Always None where the system does not show a process's children.
+        The result is always None if the system does not list a process's children.
         """
         pids = children(mpirun)
         if pids is None:
             return None
         living = [pid for pid in pids if runs(pid)]
         return (
-            self._deserted(living) or self._absent(living) or self._stranded(living) or self._unheard(living)
+            self._check_mpirun_lingers(living)
+            or self._check_death_before_init(living)
+            or self._check_stuck_in_finalize(living)
+            or self._check_unreported_exit(living)
         )
 
-    def _seconds(self, trouble: str, seen: bool) -> float:
-        """How long this trouble has been seen without a break."""
+    def _duration(self, trouble: str, seen: bool) -> float:
+        """Return the seconds for which the condition named `trouble` has been `seen` without a break."""
         if not seen:
             self._since.pop(trouble, None)
             return 0.0
         now = time.monotonic()
         return now - self._since.setdefault(trouble, now)
 
-    def _deserted(self, living: list[str]) -> str | None:
-        """Whether mpirun stays though all that it started has ended.
-
-        Seen, rarely and under load: where a rank died before MPI had started on another one.
-        """
+    def _check_mpirun_lingers(self, living: list[str]) -> str | None:
+        """Return a message if mpirun outlives all its ranks, as it can when one dies during MPI's start."""
         self._had_ranks = self._had_ranks or bool(living)
-        if self._seconds("deserted", self._had_ranks and not living) <= _DESERTED:
+        if self._duration("deserted", self._had_ranks and not living) <= _LINGER_SECONDS:
             return None
-        stays = f"mpirun did not end though its ranks had, {_DESERTED:g} s ago; it was ended"
+        stays = f"mpirun did not end though its ranks had, {_LINGER_SECONDS:g} s ago; it was ended"
         return "\n".join(filter(None, [self._roll.lost(), stays]))
 
-    def _absent(self, living: list[str]) -> str | None:
-        """Whether a rank ended before MPI had started on all: under ULFM the others wait for it for ever.
-
-        Once MPI has started on all, those that live are left alone.
-        """
+    def _check_death_before_init(self, living: list[str]) -> str | None:
+        """Return a message if a rank ended before MPI started on all. Under ULFM the others would hang."""
         absent = [] if self._all_started else self._roll.not_started()
         self._all_started = not absent
         # A rank may end before it was ever seen, and mpirun takes time to start many: what counts is that
         # some are missing and no more come.
-        missing = bool(absent) and 0 < len(living) < self._roll.ranks and len(living) <= self._most
-        self._most = max(self._most, len(living))
-        if self._seconds("absent", missing) <= _ABSENT:
+        missing = bool(absent) and 0 < len(living) < self._roll.ranks and len(living) <= self._peak_living
+        self._peak_living = max(self._peak_living, len(living))
+        if self._duration("absent", missing) <= _INIT_SECONDS:
             return None
-        dead = sorted(set(absent) - set(map(_rank, living)))
+        dead = sorted(set(absent) - set(map(_rank_of_process, living)))
         return f"{named(dead)} ended before MPI had started on {named(absent)}; the job was ended"
 
-    def _stranded(self, living: list[str]) -> str | None:
-        """Whether all living ranks have come to their end, and wait in MPI for one that died before its own.
-
-        Seen about once in thirty such jobs: MPI_Finalize does not return.
-        """
+    def _check_stuck_in_finalize(self, living: list[str]) -> str | None:
+        """Return a message if all survivors have finished, but hang in MPI_Finalize because a rank died."""
         missing = self._roll.not_ended()
-        ranks = set(map(_rank, living)) if 0 < len(missing) < self._roll.ranks else set()
-        if self._seconds("stranded", bool(ranks) and ranks.isdisjoint({None, *missing})) <= _STRANDED:
+        ranks = set(map(_rank_of_process, living)) if 0 < len(missing) < self._roll.ranks else set()
+        if (
+            self._duration("stranded", bool(ranks) and ranks.isdisjoint({None, *missing}))
+            <= _FINALIZE_SECONDS
+        ):
             return None
         return f"{self._roll.lost()}; the others waited for it at their end, and were ended"
 
-    def _unheard(self, living: list[str]) -> str | None:
-        """Whether a rank has ended by an exit code of its own, as by os._exit or the exit of a C library:
-        MPI tells the others of signals only, and they wait for ever.
-        """
-        gone = self._roll.unheard(set(map(_rank, living))) if self._all_started and living else []
-        if self._seconds("unheard", bool(gone)) <= _UNHEARD:
+    def _check_unreported_exit(self, living: list[str]) -> str | None:
+        """Return a message if a rank called os._exit or C's exit. MPI reports only deaths by signal."""
+        gone = self._roll.unheard(set(map(_rank_of_process, living))) if self._all_started and living else []
+        if self._duration("unheard", bool(gone)) <= _UNREPORTED_SECONDS:
             return None
         return (
-            f"{named(gone)} ended by an exit code of its own, not in order, which MPI does not tell the "
-            "others; the job was ended: --resume goes on"
+            f"{named(gone)} ended by an exit code of its own (os._exit or C's exit), which MPI does not "
+            "report to the others; the job was ended: continue it with --resume"
         )
 
 
 def children(pid: int) -> list[str] | None:
-    """The children of a process, zombies among them; None where the system does not show them."""
+    """Return the ids of a process's children, including zombies, or None if /proc does not list them."""
     try:
         tasks = Path(f"/proc/{pid}/task").iterdir()
         return [child for task in tasks for child in (task / "children").read_text().split()]
@@ -104,15 +99,15 @@ def children(pid: int) -> list[str] | None:
 
 
 def runs(pid: str) -> bool:
-    """Whether a process is there, and no zombie."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:
         return False
 
 
-def _rank(pid: str) -> int | None:
-    """The rank that a living child of mpirun is; None where it has just ended, or is none."""
+def _rank_of_process(pid: str) -> int | None:
+    """Return the MPI rank of a child of mpirun, or None if it has exited or is not a rank."""
     try:
         words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     except OSError:

@@ -1,1 +1,3 @@
-"""A virtual cluster on one machine: hosts with links of a given rate between them."""
+"""A virtual cluster on one machine, with rate-limited links. See :class:`hpc_fl.netlab.lab.NetLab`."""
+
+__all__: list[str] = []

@@ -1,11 +1,7 @@
-"""A virtual cluster on one machine: hosts with links of a given rate between them, for MPI and others.
+"""A virtual cluster on one machine: network namespaces joined by rate-limited links.
 
-    with NetLab(hosts=4, rate="1gbit") as lab:
-        lab.run([sys.executable, "program.py"], timeout=60)     # one rank on each host
-        print(lab.counters())
-
-Links are shaped by tbf and have no latency of their own (that takes netem). All hosts share this machine's
-cores and memory. Needs root and iproute2. Imports the standard library only.
+Links are shaped by tbf, and an optional user-space switch adds latency. All hosts share this machine's cores
+and memory. It needs root and iproute2, and imports only the standard library.
 """
 
 import fcntl
@@ -31,7 +27,7 @@ from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.namespaces import INTERFACE, MAX_HOSTS, QUEUE, Layout
 
 STATE: Final = Path("/run/hpc_fl-netlab")
-"""A folder for each lab, and the lock. Beside /run/netns: who sees the namespaces sees this, too."""
+"""The folder with each lab's state and the lock. It is in /run, so it is visible wherever /run/netns is."""
 _NAMES: Final = count()
 _ROOT: Final = Path(__file__).parents[2]
 
@@ -48,8 +44,8 @@ _AGENT: Final = """\
 host=$1; shift
 exec sh {folder}/enter "$host" sh -c "$*"
 """
-# Takes the lab down at the end of $0 seconds, or when its owner has died. Its input ends with the owner, or
-# says that there is none; then down() wakes it through the pipe named gone.
+# Removes the lab after $0 seconds, or when stdin closes because the owner died. After "keep", the lab has
+# no owner, and down() wakes the script through the FIFO named "gone".
 _WATCH: Final = """\
 timeout "$0" sh -c 'read -r word; [ "$word" = keep ] && : <"$0"/gone' "$1"
 [ -e "$1" ] && shift && exec "$@"
@@ -57,12 +53,28 @@ timeout "$0" sh -c 'read -r word; [ "$word" = keep ] && : <"$0"/gone' "$1"
 
 
 class NetLab:
-    """A lab: `hosts` virtual hosts, each on a full-duplex link of `rate` to one switch.
+    """A lab of virtual hosts, each connected to one switch by a full-duplex link.
 
-    rate: as tc writes it ("1gbit", "250mbit", ...), or "none" for links as fast as this machine. mtu: in
-    bytes. queue: seconds of the rate that may wait in front of a link before packets are lost. ttl: seconds
-    after which the lab is taken down whatever happens. name: lower-case letters and digits; without one it is
-    made up. As a context manager the lab also ends with this process.
+    As a context manager, the lab is removed at the end of the block, or when this process dies.
+
+    Args:
+        hosts: The number of hosts, 1 to 250.
+        rate: The link rate in tc's notation ("1gbit", "250mbit"), or "none" for unshaped links.
+        name: Up to 20 lower-case letters and digits. By default a name is generated.
+        mtu: The MTU in bytes.
+        queue: The length of each link's queue, in seconds at `rate`. Packets beyond it are dropped.
+        delay: The added one-way latency between hosts, in seconds.
+        ttl: The seconds after which the lab is removed in any case.
+
+    Raises:
+        ConfigError: If an argument is out of range.
+
+    Example:
+        ```python
+        with NetLab(hosts=4, rate="1gbit") as lab:
+            lab.run([sys.executable, "program.py"], timeout=60)  # one rank on each host
+            print(lab.counters())
+        ```
     """
 
     def __init__(
@@ -95,7 +107,7 @@ class NetLab:
 
     @classmethod
     def attach(cls, name: str) -> Self:
-        """A lab that is up. Raises ConfigError when there is none of this name."""
+        """Return a handle of the running lab with this name. Raises ConfigError if there is none."""
         _check_name(name)
         try:
             layout = Layout(**json.loads((STATE / name / "lab.json").read_text()))
@@ -111,8 +123,14 @@ class NetLab:
         return netns.bits_per_second(self.layout.rate)
 
     def up(self, *, keep: bool = True) -> None:
-        """Make the lab. keep: it outlives this process. Raises ConfigError where this machine or user cannot
-        have one, or the name is taken, and HpcFlError where a step failed; nothing is left of it then.
+        """Create the lab's hosts and links. Nothing is left behind on failure.
+
+        Args:
+            keep: Whether the lab outlives this process, until `ttl`.
+
+        Raises:
+            ConfigError: If this machine or user cannot create a lab, or the name is taken.
+            HpcFlError: If a set-up command fails.
         """
         name = self.layout.name
         if reason := netns.why_not(self.layout.rate):
@@ -148,16 +166,17 @@ class NetLab:
         os.mkfifo(self.folder / "gone")
 
     def _start_watch(self) -> subprocess.Popen[bytes]:
+        """Start the process that removes the lab when `ttl` passes or its owner dies."""
         end = [sys.executable, "-c", "import sys; from hpc_fl.netlab.lab import end; end(*sys.argv[1:])"]
         return subprocess.Popen(
             ["sh", "-c", _WATCH, f"{self.ttl:.3f}", self.folder, *end, self.layout.name, self.layout.ident],
             stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            # In a session of its own: what ends this process's group must not end the watch.
+            # A new session, so that a signal to this process's group does not kill the watcher.
             start_new_session=True, cwd="/", env=os.environ | {"PYTHONPATH": str(_ROOT)},
         )  # fmt: skip
 
     def down(self) -> None:
-        """Kill what runs in the lab and remove it; no error when it is gone already."""
+        """Kill the lab's processes and remove the lab. Does nothing if it is already gone."""
         end(self.layout.name)
         if self._watch is not None:
             if self._watch.stdin is not None:
@@ -173,10 +192,10 @@ class NetLab:
         self.down()
 
     def counters(self) -> dict[str, dict[str, int]]:
-        """For each host: rx_bytes, tx_bytes, rx_packets and tx_packets of its interface since up().
+        """Return each host's rx_bytes, tx_bytes, rx_packets and tx_packets since `up`, by host name.
 
-        The kernel hands TCP data over in pieces of up to 64 KB that are cut into packets further down. There
-        is an Ethernet header in it for each piece: 0.1% of the payload in long messages, more in short ones.
+        The kernel counts TCP data in segments of up to 64 KB, each with one set of headers. That adds 0.1% to
+        the payload of long messages, and more to short ones.
         """
         return {host: netns.counters(host) for host in self.layout.host_names}
 
@@ -192,12 +211,25 @@ class NetLab:
         capture: bool = False,
         interface: str = "",
     ) -> subprocess.CompletedProcess[str]:
-        """Run an MPI program with `per_host` ranks on each host, or `ranks` in all, spread evenly.
+        """Run an MPI program on the lab's hosts and wait for it. No process of it survives the call.
 
-        The ranks of a host are neighbours and use shared memory; between hosts it is TCP. env: for all
-        ranks. options: further ones for mpirun. capture: keep stdout and stderr instead of passing them on.
-        interface: what the ranks talk over, where that is not the lab's own (a tunnel, say).
-        Raises TransportTimeout after `timeout` seconds; then, as after every other end, nothing runs on.
+        The ranks of a host are consecutive and use shared memory. Hosts communicate over TCP.
+
+        Args:
+            command: The program and its arguments.
+            ranks: The total number of ranks, spread evenly. It overrides `per_host`.
+            per_host: The number of ranks on each host.
+            timeout: The limit in seconds, or None.
+            env: Further environment variables for all ranks.
+            options: Further mpirun options.
+            capture: Whether to capture stdout and stderr instead of passing them through.
+            interface: The network interface for MPI, if it is not the lab's own (a tunnel, for example).
+
+        Returns:
+            The completed mpirun process.
+
+        Raises:
+            TransportTimeout: If the program is still running after `timeout`.
         """
         total = self.layout.hosts * per_host if ranks is None else ranks
         if total < 1:
@@ -219,7 +251,7 @@ class NetLab:
         env: Mapping[str, str] | None = None,
         capture: bool = False,
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command, or a `launcher` with that command, on host 1, 2, ...; otherwise like run()."""
+        """Run a command, prefixed by `launcher`, on one host (numbered from 1). See also :meth:`run`."""
         if not 1 <= host <= self.layout.hosts:
             raise ConfigError(f"host: got {host}, expected 1 to {self.layout.hosts}")
         self._check_up()
@@ -234,7 +266,7 @@ class NetLab:
             raise ConfigError(_no_lab(self.layout.name))
 
     def _variables(self) -> dict[str, str]:
-        """What programs on the hosts need to know: where the network is, and that they share few cores."""
+        """Return the hosts' environment: the network interface, the master address and one thread."""
         interface = dict.fromkeys(
             ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "HOROVOD_GLOO_IFACE"), INTERFACE
         )
@@ -242,7 +274,7 @@ class NetLab:
         return {"OMP_NUM_THREADS": "1", **interface, **master}
 
     def _mpirun(self, ranks: int, sessions: str, interface: str) -> list[str]:
-        """mpirun and its options. `sessions`: the folder for its own files, which a killed run leaves."""
+        """Return the mpirun command for the lab. `sessions` is the folder for mpirun's session files."""
         each, more = divmod(ranks, self.layout.hosts)
         shares = [(host, each + (k < more)) for k, host in enumerate(self.layout.host_names)]
         links = "tcp,self,sm" if shares[0][1] > 1 else "tcp,self"
@@ -258,7 +290,7 @@ class NetLab:
 
 
 def end(name: str, ident: str = "") -> None:
-    """Take a lab down, whole or half-made; with `ident` only if it is still that one. Idempotent."""
+    """Remove a lab, even a half-built one. With `ident`, do so only if the lab still has that id."""
     _check_name(name)
     with _locked():
         file = STATE / name / "lab.json"
@@ -284,7 +316,7 @@ def _remove(name: str) -> None:
 
 @contextmanager
 def _locked() -> Iterator[None]:
-    """One process at a time makes or removes a lab."""
+    """Hold the machine-wide lock under which labs are created and removed."""
     if os.geteuid() != 0:
         raise ConfigError(netns.why_not())
     STATE.mkdir(mode=0o700, exist_ok=True)

@@ -1,9 +1,11 @@
-"""A switch whose cables are long: a frame leaves it so many seconds after it came.
+"""A user-space Ethernet switch that delays every frame by a fixed time.
+
+::
 
     python latency.py SECONDS PORT PORT ...
 
-Runs in the switch's namespace, in place of its bridge, as long as that is there. Imports the standard library
-only.
+It runs in the switch's namespace instead of the bridge, until the lab is removed. It imports only the
+standard library.
 """
 
 import socket
@@ -16,17 +18,17 @@ from typing import Final
 
 _ALL_PROTOCOLS: Final = 3
 _SOL_PACKET: Final = 263
-_WITH_OFFLOADS: Final = 15
-"""Frames say what the kernel leaves to the network card: pieces of up to 64 KB, checksums to be made."""
-_NOT_OUR_OWN: Final = 23
-_OFFLOADS: Final = 10
-_LONGEST: Final = 1 << 17
+_PACKET_VNET_HDR: Final = 15
+"""Prefix frames with their offload header, so that 64 KB segments and pending checksums pass through."""
+_PACKET_IGNORE_OUTGOING: Final = 23
+_VNET_HEADER_BYTES: Final = 10
+_MAX_FRAME_BYTES: Final = 1 << 17
 
 
 def open_port(name: str) -> socket.socket:
-    """All that comes in by this interface."""
+    """Open a nonblocking raw socket that receives all incoming frames of the interface `name`."""
     port = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-    for option in (_WITH_OFFLOADS, _NOT_OUR_OWN):
+    for option in (_PACKET_VNET_HDR, _PACKET_IGNORE_OUTGOING):
         port.setsockopt(_SOL_PACKET, option, 1)
     port.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 24)
     port.bind((name, _ALL_PROTOCOLS))
@@ -35,18 +37,18 @@ def open_port(name: str) -> socket.socket:
 
 
 def switch(seconds: float, ports: list[socket.socket]) -> None:
-    """Hands on frames, until it is killed."""
+    """Forward frames between `ports` after a delay of `seconds`, learning MAC addresses. Never returns."""
     owner: dict[bytes, socket.socket] = {}
-    under_way: deque[tuple[float, socket.socket, bytes]] = deque()
+    in_flight: deque[tuple[float, socket.socket, bytes]] = deque()
     while True:
-        wait = max(0.0, under_way[0][0] - time.monotonic()) if under_way else None
+        wait = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
         for port in select(ports, [], [], wait)[0]:
-            frame = port.recv(_LONGEST)
-            owner[frame[_OFFLOADS + 6 : _OFFLOADS + 12]] = port
-            under_way.append((time.monotonic() + seconds, port, frame))
-        while under_way and under_way[0][0] <= time.monotonic():
-            _, source, frame = under_way.popleft()
-            target = owner.get(frame[_OFFLOADS : _OFFLOADS + 6])
+            frame = port.recv(_MAX_FRAME_BYTES)
+            owner[frame[_VNET_HEADER_BYTES + 6 : _VNET_HEADER_BYTES + 12]] = port
+            in_flight.append((time.monotonic() + seconds, port, frame))
+        while in_flight and in_flight[0][0] <= time.monotonic():
+            _, source, frame = in_flight.popleft()
+            target = owner.get(frame[_VNET_HEADER_BYTES : _VNET_HEADER_BYTES + 6])
             for port in ports if target is None else [target]:
                 if port is not source:
                     with suppress(OSError):  # the queue of that cable is full: the frame is lost

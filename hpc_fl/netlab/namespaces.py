@@ -1,12 +1,14 @@
-"""Virtual hosts out of network namespaces: how a lab is made, removed and counted, and runs commands.
+"""The network namespaces behind :mod:`hpc_fl.netlab.lab`: creation, removal, counters and commands.
+
+::
 
     namespace netlab-NAME-h1        namespace netlab-NAME-switch
     lo   eth0 (10.77.K.1) ======== p1 --+
     namespace netlab-NAME-h2            +-- bridge br0
     lo   eth0 (10.77.K.2) ======== p2 --+
 
-Nothing is added to the machine's own network: both ends of each cable and the bridge are born in namespaces.
-Imports the standard library only. For `hpc_fl.netlab.lab`, which is the door for everybody else.
+The machine's own network is untouched: the bridge and both ends of each veth pair are created inside
+namespaces. Only the standard library is imported.
 """
 
 import json
@@ -32,8 +34,8 @@ MAX_HOSTS: Final = 250
 _PREFIX: Final = "netlab-"
 _STEP_LIMIT: Final = 30.0
 _KILL_LIMIT: Final = 10.0
-_PATIENCE: Final = 5.0
-_GLANCE: Final = 0.01
+_EXIT_SECONDS: Final = 5.0
+_POLL_SECONDS: Final = 0.01
 _BURST_SECONDS: Final = 1e-3
 QUEUE: Final = 20e-3
 _UNITS: Final = {
@@ -48,10 +50,7 @@ _UNITS: Final = {
 
 @dataclass(frozen=True)
 class Layout:
-    """A lab, built or to be built. `number` is its K of 10.77.K.0/24; `rate` as tc writes it, or none;
-    `queue`: seconds of it that wait at each end of a link before packets are lost; `delay`: seconds that a
-    packet takes from one host to another besides.
-    """
+    """The parameters of a lab; see NetLab. `number` is the K of 10.77.K.0/24, and `ident` a unique id."""
 
     name: str
     ident: str
@@ -68,18 +67,18 @@ class Layout:
 
     @property
     def host_names(self) -> list[str]:
-        """NAME-h1, NAME-h2, ...: hosts of two labs never share a name, nor what programs derive from it."""
+        """The names NAME-h1, NAME-h2 and so on, which are unique across labs."""
         return [f"{self.name}-h{host}" for host in range(1, self.hosts + 1)]
 
     def address(self, host: int) -> str:
-        """The IPv4 address of host 1, 2, ..."""
+        """Return the IPv4 address of a host, numbered from 1."""
         return f"10.77.{self.number}.{host}"
 
 
 def bits_per_second(rate: str) -> float | None:
-    """A rate in tc's notation as a number (``kbps`` is kilobytes there); None for ``none``.
+    """Convert a rate in tc's notation (``kbps`` means kilobytes) to bits per second, or ``none`` to None.
 
-    Raises ConfigError for what tc would not take, and for a percentage, which has no meaning here.
+    Raises ConfigError for an invalid rate, which includes a percentage.
     """
     if rate == "none":
         return None
@@ -91,12 +90,12 @@ def bits_per_second(rate: str) -> float | None:
 
 
 def namespace(host_name: str) -> str:
-    """The namespace of a host (NAME-h1) or a switch (NAME-switch)."""
+    """Return the name of the network namespace of a host (NAME-h1) or a switch (NAME-switch)."""
     return _PREFIX + host_name
 
 
 def call(command: Sequence[str], *lines: str) -> str:
-    """Run ip or tc to its end with `lines` as input; its output. Raises HpcFlError with its own words."""
+    """Run ip or tc with `lines` on stdin and return its stdout. Raises HpcFlError if it fails."""
     text = "".join(f"{line}\n" for line in lines)
     try:
         done = subprocess.run(
@@ -110,7 +109,7 @@ def call(command: Sequence[str], *lines: str) -> str:
 
 
 def why_not(rate: str = "1gbit") -> str:
-    """Why this machine and user cannot have a lab, as one line that says what to do; empty when they can."""
+    """Return why this machine and user cannot create a lab and what to do about it, or "" if they can."""
     if os.geteuid() != 0:
         return "netlab: network namespaces need root: use sudo, or a container started with --privileged"
     tools = {"ip": "iproute2", "tc": "iproute2", "unshare": "util-linux", "setpriv": "util-linux"}
@@ -130,14 +129,14 @@ def why_not(rate: str = "1gbit") -> str:
 
 
 def namespaces(name: str) -> list[str]:
-    """The namespaces that a lab of this name has now, whole or half-made."""
+    """Return the existing namespaces of the lab with this name, even if it is half-built."""
     mine = re.compile(rf"{_PREFIX}{re.escape(name)}-(?:switch|h\d+)")
     known = (line.split()[0] for line in call(["ip", "netns", "list"]).splitlines() if line.strip())
     return [space for space in known if mine.fullmatch(space)]
 
 
 def build(layout: Layout) -> None:
-    """Make the lab's namespaces, cables and shapers. Raises HpcFlError; then some of them may be there."""
+    """Create the lab's namespaces, links and shapers. Raises HpcFlError, and may leave a partial lab."""
     switch = namespace(f"{layout.name}-switch")
     call(["ip", "netns", "add", switch])
     call(
@@ -152,8 +151,8 @@ def build(layout: Layout) -> None:
     if layout.delay:
         ports = (f"p{number}" for number in range(1, layout.hosts + 1))
         program = [sys.executable, str(Path(__file__).with_name("latency.py")), f"{layout.delay}", *ports]
-        aside = ["sh", "-c", '"$@" </dev/null >/dev/null 2>&1 &', "aside"]
-        call([*aside, "ip", "netns", "exec", switch, *program])
+        background = ["sh", "-c", '"$@" </dev/null >/dev/null 2>&1 &', "aside"]
+        call([*background, "ip", "netns", "exec", switch, *program])
 
 
 def _build_host(layout: Layout, number: int, space: str, switch: str) -> None:
@@ -175,27 +174,26 @@ def _build_host(layout: Layout, number: int, space: str, switch: str) -> None:
         f"addr add {layout.address(number)}/24 dev {INTERFACE}",
         f"link set {INTERFACE} up",
     )
-    # The host's end holds back what it sends, the switch's end what it receives: full duplex at the rate.
+    # The host's end shapes what the host sends, and the switch's end what it receives: full duplex.
     for where, device in ((space, INTERFACE), (switch, port)):
         if shape := _shape(layout):
             call(["tc", "-n", where, "qdisc", "add", "dev", device, "root", "tbf", *shape])
 
 
 def _shape(layout: Layout) -> list[str]:
-    """The options of the token bucket; none for an unshaped link."""
+    """Return the tbf options of a link, or an empty list if it is unshaped."""
     rate = bits_per_second(layout.rate)
     if rate is None:
         return []
-    # What is sent after a pause passes at once up to the burst, so it is short, but holds two packets. Four
-    # hosts in a ring at 1gbit, plain TCP, each sending and receiving 60 MB: 0.96 to 0.99 of the rate is
-    # payload with 1, 2 and 4 ms alike, on two cores with a load of 3 (of MTU 9000 the limit is 0.993).
+    # After a pause, a whole burst passes unshaped, so keep it short: 1 ms, but at least two packets. Longer
+    # bursts do not raise the throughput.
     burst = max(2 * (layout.mtu + 14), int(rate / 8 * _BURST_SECONDS))
     queue = max(16 * layout.mtu, int(rate / 8 * layout.queue))
     return ["rate", f"{rate:.0f}bit", "burst", f"{burst}b", "limit", f"{burst + queue}b"]
 
 
 def remove(name: str) -> None:
-    """Kill what runs in the lab's namespaces and delete them; a lab that is not there is no error."""
+    """Kill the processes in the lab's namespaces and delete the namespaces, if there are any."""
     spaces = namespaces(name)
     deadline = time.monotonic() + _KILL_LIMIT
     while pids := [pid for space in spaces for pid in call(["ip", "netns", "pids", space]).split()]:
@@ -204,22 +202,22 @@ def remove(name: str) -> None:
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
-        time.sleep(_GLANCE)
+        time.sleep(_POLL_SECONDS)
     for space in spaces:  # a namespace takes its interfaces along, and a cable goes with either of its ends
         call(["ip", "netns", "del", space])
 
 
 def counters(host_name: str) -> dict[str, int]:
-    """What the interface of a host has received (rx) and sent (tx)."""
+    """Return the bytes and packets that a host's interface has received (rx) and sent (tx)."""
     answer = call(["ip", "-n", namespace(host_name), "-j", "-s", "link", "show", "dev", INTERFACE])
     stats = json.loads(answer)[0]["stats64"]
     return {f"{way}_{what}": int(stats[way][what]) for way in ("rx", "tx") for what in ("bytes", "packets")}
 
 
-# A process namespace: when its first process dies the kernel ends all others, whatever they do about signals
-# and sessions; and that one dies with the thread that called run_whole(), even by SIGKILL.
-# unshare itself is silent: it complains of a SIGKILL that it cannot pass on to itself.
-_WHOLE: Final = (
+# When the first process of a PID namespace dies, the kernel kills all others, whatever their signal handlers
+# and sessions. The first process dies with the thread that called run_whole(), even on SIGKILL.
+# unshare's own stderr is dropped, because it complains about a SIGKILL that it cannot pass on.
+_IN_PID_NAMESPACE: Final = (
     "sh", "-c", 'exec "$@" 3>&2 2>/dev/null', "whole",
     "setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc",
     "sh", "-c", '"$@" 2>&3 3>&-; exit $?', "whole",
@@ -229,21 +227,30 @@ _WHOLE: Final = (
 def run_whole(
     command: Sequence[str], *, what: str, env: Mapping[str, str], timeout: float | None, capture: bool
 ) -> subprocess.CompletedProcess[str]:
-    """Run `command` to its end, without input, and kill what it has left behind; what it returned.
+    """Run a command in its own PID namespace, so that none of its descendants survives it.
 
-    what: its name in a message. capture: keep stdout and stderr. Its processes see process numbers of their
-    own. A signal N that ended it is code 128 + N. Raises TransportTimeout, with the last of what was
-    captured, after `timeout` seconds.
+    Args:
+        command: The command. It gets no stdin.
+        what: The command's description in the timeout message.
+        env: The complete environment.
+        timeout: The limit in seconds, or None.
+        capture: Whether to capture stdout and stderr.
+
+    Returns:
+        The completed process. Death by signal N gives exit code 128 + N.
+
+    Raises:
+        TransportTimeout: After `timeout`, with the end of any captured output.
     """
     pipe = subprocess.PIPE if capture else None
     process = subprocess.Popen(
-        [*_WHOLE, *command], env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe,
+        [*_IN_PID_NAMESPACE, *command], env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe,
         text=True, errors="replace",
     )  # fmt: skip
     try:
         out, err = process.communicate(timeout=timeout)
     except BaseException as error:
-        _end(process)
+        _kill_namespace(process)
         if not isinstance(error, subprocess.TimeoutExpired):
             raise
         out, err = process.communicate()
@@ -253,13 +260,13 @@ def run_whole(
     return subprocess.CompletedProcess(list(command), code if code >= 0 else 128 - code, out, err)
 
 
-def _end(process: subprocess.Popen[str]) -> None:
-    """Kill the first process of the namespace: unshare then returns when the last of the others is gone."""
+def _kill_namespace(process: subprocess.Popen[str]) -> None:
+    """Kill the PID namespace's first process, and wait until unshare has seen all the others exit."""
     for child in children(process.pid) or ():
         with suppress(OSError):  # ended meanwhile
             os.kill(int(child), signal.SIGKILL)
     try:
-        process.wait(_PATIENCE)
+        process.wait(_EXIT_SECONDS)
     except subprocess.TimeoutExpired:  # killed before it had a child, or this kernel does not list children
         process.kill()
         process.wait()

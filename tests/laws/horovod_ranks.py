@@ -18,7 +18,7 @@ class _PerThread(threading.local):
 
 
 def on_ranks(size: int, work: Callable[[], T]) -> list[T]:
-    """What ``work`` returns on each rank, by rank, called between init and shutdown."""
+    """Call ``work`` on each rank between init and shutdown, and return the results in rank order."""
 
     def rank(transport: InProcessTransport) -> T:
         there.begin(transport)
@@ -27,6 +27,6 @@ def on_ranks(size: int, work: Callable[[], T]) -> list[T]:
         return found
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(there, "_Here", _PerThread())
+        patch.setattr(there, "_Current", _PerThread())
         patch.setattr(runtime, "set_threads", lambda *_: None)
         return run_ranks(size, rank)

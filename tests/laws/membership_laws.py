@@ -1,11 +1,10 @@
-"""What must hold when a rank dies: the others hear of it, agree, and go on without it."""
+"""Properties of rank failure: the survivors are notified, agree, and continue without the dead rank."""
 
 from collections.abc import Callable
 
 import numpy as np
 import pytest
 import torch
-from laws.split_models import make_case
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.compressed import Compressed
@@ -13,6 +12,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import OneBit
 from hpc_fl.errors import DeadRanksError
 from hpc_fl.parallel import split
+from laws.split_models import make_case
 
 DEAD = 1
 N = 1000
@@ -26,13 +26,13 @@ def _average(mean: Compressed, value: float) -> float:
 
 
 def _average_for_ever(mean: Compressed) -> None:
-    """Collectives that the dead rank had still entered, or that do not need it, may succeed."""
+    """Allreduce until a call raises. Calls that the dead rank entered, or that skip it, may still succeed."""
     while True:
         _average(mean, 1.0)
 
 
 def law_the_others_average_on(t: Transport, die: Callable[[], None]) -> None:
-    """Dense and with one bit an element, by what is made anew on the smaller transport."""
+    """The survivors can run dense and 1-bit reductions that are rebuilt on the shrunken transport."""
     everyone = list(range(t.size))
     dense, one_bit = reduction(t), reduction(t, OneBit())
     for mean in (dense, one_bit):
@@ -65,7 +65,7 @@ def law_the_others_average_on(t: Transport, die: Callable[[], None]) -> None:
 
 
 def law_a_party_that_lost_a_stage_leaves_together(t: Transport, die: Callable[[], None]) -> None:
-    """Of parties of two ranks. Whoever waits for the dead stage hears of it; complete parties go on."""
+    """A two-rank party that loses a pipeline stage drops out whole, and complete parties continue."""
     party, case = t.split(t.rank // 2), make_case("mlp")
     model = split(case.module, case.x, stages=2, party=party)
     model.backward(case.x, case.y, case.loss)
@@ -92,7 +92,7 @@ def law_a_party_that_lost_a_stage_leaves_together(t: Transport, die: Callable[[]
 
 
 def law_a_revoked_group_can_be_replaced(t: Transport) -> None:
-    """Though nobody died: calls on it and on its duplicates fail, and all meet again in a new group."""
+    """After a revoke without a death, the group and its duplicates fail, and all ranks form a new group."""
     twin = t.dup()
     assert t.agree(5) == 5
     t.revoke()

@@ -1,4 +1,4 @@
-"""What every transport must do, for any number of ranks. Every rank calls each law with its transport."""
+"""Properties of every transport, for any number of ranks. Every rank calls each with its transport."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -92,7 +92,7 @@ def law_allreduce_keeps_shape_and_views(t: Transport) -> None:
 
 
 def law_memory_used_again_is_seen_anew(t: Transport) -> None:
-    """What is remembered of a tensor never outlives it: new tensors at old addresses are reduced rightly."""
+    """The cache of buffer descriptions stays valid when a new tensor reuses an old address."""
     for n in (3, 3, 5, 2, 3):
         for dtype in (torch.float32, torch.int32):
             fresh = torch.full((n,), t.rank, dtype=dtype)
@@ -102,7 +102,7 @@ def law_memory_used_again_is_seen_anew(t: Transport) -> None:
 
 
 def law_iallreduce_requests_may_overlap(t: Transport) -> None:
-    """Several reductions under way complete in whatever order they are waited for; waiting twice is fine."""
+    """In-flight reductions can be waited for in any order, and more than once."""
     bufs = [np.full(100, t.rank + i, np.float64) for i in range(4)]
     requests = [t.iallreduce(buf) for buf in bufs]
     for request in reversed(requests):
@@ -147,7 +147,7 @@ def law_messages_do_not_overtake(t: Transport) -> None:
 
 
 def law_messages_that_were_prepared_may_be_sent_again(t: Transport) -> None:
-    """To both neighbours in a circle, which may be one rank, or this one; two messages to one in order."""
+    """Persistent messages to both ring neighbours (possibly the same rank) can be repeated, in order."""
     right, left = (t.rank + 1) % t.size, (t.rank - 1) % t.size
     mine, other = np.zeros(3, np.float32), np.zeros(3, np.float32)
     from_left, second, from_right = (np.zeros(3, np.float32) for _ in range(3))
@@ -177,7 +177,7 @@ def law_short_messages_fill_the_head(t: Transport) -> None:
 
 
 def law_a_message_of_another_length_is_refused(t: Transport) -> None:
-    """Where the receiver does not allow for it; one error names both lengths; the next message arrives."""
+    """A message of a disallowed length raises an error with both lengths, and the next message arrives."""
     right, left = (t.rank + 1) % t.size, (t.rank - 1) % t.size
     cases: list[tuple[int, int, Shorter]] = [
         (32, 81, "no"),
@@ -288,7 +288,7 @@ def law_barrier_waits_for_all(t: Transport) -> None:
 
 
 def law_unusable_buffers_are_refused(t: Transport) -> None:
-    """Before anything is sent: what is not contiguous, writable, numeric or an array."""
+    """Non-contiguous, read-only, non-numeric and non-array buffers raise before anything is sent."""
     frozen = np.zeros(3)
     frozen.flags.writeable = False
     refused: list[Any] = [
@@ -312,7 +312,7 @@ def law_unusable_buffers_are_refused(t: Transport) -> None:
 
 
 def law_wrong_sizes_are_refused(t: Transport) -> None:
-    """Before anything is sent: ranks out of range, counts that do not fit, buffers of different dtypes."""
+    """Invalid ranks, inconsistent counts and mismatched dtypes raise before anything is sent."""
     x = np.zeros(t.size)
     for call in (
         lambda: t.send(x, t.size), lambda: t.recv(x, -1), lambda: t.broadcast(x, t.size),

@@ -1,4 +1,4 @@
-"""What one-sided windows must do, for any number of ranks. Every rank calls each law with its transport."""
+"""Properties of one-sided windows, for any number of ranks. Every rank calls each with its transport."""
 
 from collections.abc import Callable
 
@@ -27,7 +27,7 @@ def start_of(rank: int, n: int) -> torch.Tensor:
 
 
 def law_a_put_is_there_when_it_returns(t: Transport) -> None:
-    """At the offset that was asked for, and nowhere else; the target calls nothing."""
+    """A put is visible at its offset, and nowhere else, when it returns, without any call by the target."""
     window = t.window(t.size * 3)
     for target in range(t.size):
         window.put(np.array([t.rank + 1, -1], np.float32), target, 3 * t.rank)
@@ -39,7 +39,7 @@ def law_a_put_is_there_when_it_returns(t: Transport) -> None:
 
 
 def law_accumulated_values_add_up(t: Transport) -> None:
-    """Whatever interleaves; and a write is one whole: a reader sees equal elements at every moment."""
+    """Concurrent accumulates sum correctly and are atomic: a reader never sees part of one."""
     n, rounds = 1000, 30
     window = t.window(n)
     taken = np.zeros(n)
@@ -57,7 +57,7 @@ def law_accumulated_values_add_up(t: Transport) -> None:
 
 
 def law_windows_may_differ_in_size_and_number(t: Transport) -> None:
-    """Also none at all; what lies outside is refused before anything moves."""
+    """Windows may differ in size or be empty, and an out-of-range write raises before it is sent."""
     windows = [t.window(t.rank), t.window(4)]
     assert windows[0].sizes == tuple(range(t.size))
     t.barrier()
@@ -82,7 +82,7 @@ def law_windows_may_differ_in_size_and_number(t: Transport) -> None:
 
 
 def law_no_call_inside_locked(t: Transport) -> None:
-    """It would wait for its own thread, or two ranks for each other."""
+    """A window call inside `locked` raises instead of deadlocking."""
     window = t.window(2)
     with window.locked(), pytest.raises(TransportError, match="holds it"):
         window.put(np.zeros(1, np.float32), t.rank)
@@ -91,7 +91,7 @@ def law_no_call_inside_locked(t: Transport) -> None:
 
 
 def law_a_lock_not_given_back_is_a_timeout(t: Transport) -> None:
-    """And the window goes on when it is."""
+    """Waiting for a held lock times out, and the window works again once the lock is released."""
     window = t.window(1)
     if t.rank == 0:
         with window.locked():
@@ -109,7 +109,7 @@ def law_a_lock_not_given_back_is_a_timeout(t: Transport) -> None:
 
 
 def law_no_mass_is_lost(t: Transport) -> None:
-    """Sums of x and of the weights are those of the beginning, whatever interleaves; bytes match."""
+    """Push-sum conserves the sums of values and weights under any interleaving, and counts its bytes."""
     n, rounds = 257, 40
     x, ledger = start_of(t.rank, n), Ledger()
     before = total(t, x.numpy())
@@ -204,7 +204,7 @@ def law_put_and_update_mix(t: Transport) -> None:
 
 
 def law_large_values_are_averaged(t: Transport) -> None:
-    """Those whose sum leaves the range of float32, and whose mean does not; push-sum refuses them."""
+    """Values whose sum overflows float32 but whose mean does not are averaged. Push-sum refuses them."""
     x = torch.full((5,), 3e38)
     window = NeighborWindow(t, Ledger(), 5, [r for r in range(t.size) if r != t.rank])
     assert window.win_put(x)

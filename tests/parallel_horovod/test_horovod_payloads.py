@@ -9,13 +9,13 @@ from hpc_fl.comm.transport import Transport
 
 
 @pytest.mark.parametrize("law", payload_laws.LAWS)
-def test_law_of_payloads(law: Callable[[Transport], None], transport: Transport) -> None:
+def test_payload_properties_hold(law: Callable[[Transport], None], transport: Transport) -> None:
     law(transport)
 
 
 @pytest.mark.parametrize("make", exchange_laws.MAKERS.values(), ids=exchange_laws.MAKERS)
 @pytest.mark.parametrize("law", exchange_laws.LAWS)
-def test_law_of_exchanges(
+def test_exchange_properties_hold(
     law: Callable[[Transport, exchange_laws.Make], None], make: exchange_laws.Make, transport: Transport
 ) -> None:
     law(transport, make)

@@ -1,4 +1,4 @@
-"""The transport laws under Horovod, and what is its own: what it carries, process sets, Adasum, its end."""
+"""The transport properties over Horovod, and its specifics: routing, process sets, Adasum and shutdown."""
 
 from collections.abc import Callable
 
@@ -32,7 +32,7 @@ COLLECTIVES = ("allreduce", "iallreduce", "allgather", "allgatherv", "alltoall",
 
 
 def without_collectives_over_mpi(t: HorovodTransport, patch: pytest.MonkeyPatch) -> None:
-    """Lets whatever would go over MPI in place of Horovod fail."""
+    """Make any collective that falls back to MPI fail."""
 
     def refuse(*_: object) -> None:
         raise AssertionError("went over MPI")
@@ -71,7 +71,7 @@ def test_law_on_a_process_set(law: Law, world: HorovodTransport) -> None:
     group.close()
 
 
-def test_dense_collectives_are_horovods(transport: HorovodTransport, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dense_collectives_use_horovod(transport: HorovodTransport, monkeypatch: pytest.MonkeyPatch) -> None:
     """None of them asks MPI, for all that Horovod has a type for; numpy and torch memory, used in place."""
     without_collectives_over_mpi(transport, monkeypatch)
     n, rank = transport.size, transport.rank
@@ -131,7 +131,7 @@ def test_parts_may_be_empty_everywhere(transport: Transport) -> None:
     assert total.tolist() == [transport.size]
 
 
-def test_large_buffers_are_cut(transport: HorovodTransport, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_buffers_are_chunked(transport: HorovodTransport, monkeypatch: pytest.MonkeyPatch) -> None:
     """Reductions and broadcasts of more elements than an operation counts; other calls are refused."""
     monkeypatch.setattr(operations, "MAX_ELEMENTS", 3)
     for buf in (np.arange(10.0).reshape(2, 5), torch.arange(10.0, dtype=torch.float64)):
@@ -142,7 +142,7 @@ def test_large_buffers_are_cut(transport: HorovodTransport, monkeypatch: pytest.
             buf[...] = 0
         transport.broadcast(buf)
         assert values(buf) == [i * transport.size**2 for i in range(10)]
-        with pytest.raises(TransportError, match="cut it"):
+        with pytest.raises(TransportError, match="split it"):
             transport.allgather(buf, np.zeros(10 * transport.size))
 
 
@@ -165,7 +165,7 @@ def test_shapes_that_differ_between_ranks_are_an_error(transport: Transport) -> 
     assert total[0] == transport.size
 
 
-def test_a_blocking_collective_gives_up_in_time(world: HorovodTransport) -> None:
+def test_a_blocking_collective_times_out(world: HorovodTransport) -> None:
     """The others come late: the first to call raises and names the collective, which may still complete."""
     if world.size == 1:
         return
@@ -207,13 +207,13 @@ def test_groups_are_process_sets(world: HorovodTransport) -> None:
 
 
 def adasum(a: Array, b: Array) -> Array:
-    """The formula, for two."""
+    """Return the reference Adasum of two vectors."""
     dot, aa, bb = float(a @ b), float(a @ a), float(b @ b)
     return (1 - dot / (2 * aa) if aa else 1.0) * a + (1 - dot / (2 * bb) if bb else 1.0) * b
 
 
-def of_all(parts: list[Array]) -> Array:
-    """Neighbours first, then neighbours of the results."""
+def adasum_of_all(parts: list[Array]) -> Array:
+    """Return the reference Adasum of many vectors, combined pairwise."""
     while len(parts) > 1:
         parts = [adasum(a, b) for a, b in zip(parts[::2], parts[1::2], strict=True)]
     return parts[0]
@@ -221,7 +221,7 @@ def of_all(parts: list[Array]) -> Array:
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("n", [0, 1, 8, 1001])
-def test_adasum_is_its_formula(transport: HorovodTransport, dtype: str, n: int) -> None:
+def test_adasum_matches_its_formula(transport: HorovodTransport, dtype: str, n: int) -> None:
     """Of parallel vectors the mean, of orthogonal ones the sum; in between, and for zeros, by the formula."""
     if transport.size & (transport.size - 1):
         with pytest.raises(TransportError, match="power of two"):
@@ -234,11 +234,13 @@ def test_adasum_is_its_formula(transport: HorovodTransport, dtype: str, n: int) 
     for case, wanted in ((parts, None), (same, same[0]), (apart, sum(apart)), (zero, None)):
         buf = case[transport.rank].astype(dtype)
         transport.adasum(buf)
-        np.testing.assert_allclose(buf, of_all(case) if wanted is None else wanted, rtol=1e-5, atol=1e-6)
+        np.testing.assert_allclose(
+            buf, adasum_of_all(case) if wanted is None else wanted, rtol=1e-5, atol=1e-6
+        )
         assert ranks_agree(transport, bits(buf))
 
 
-def test_adasum_is_for_floats_of_all_ranks(transport: HorovodTransport) -> None:
+def test_adasum_needs_floats_and_all_ranks(transport: HorovodTransport) -> None:
     if transport.size & (transport.size - 1):
         return
     tensor = torch.ones(3)
@@ -255,7 +257,7 @@ def test_adasum_is_for_floats_of_all_ranks(transport: HorovodTransport) -> None:
         part.close()
 
 
-def test_sums_have_the_bits_of_mpi(transport: HorovodTransport) -> None:
+def test_sums_are_bitwise_identical_to_mpi(transport: HorovodTransport) -> None:
     """Fusion is off, so that a run over Horovod can be compared with one over MPI."""
     mine = np.random.default_rng(transport.rank).standard_normal(5000)
     over_mpi, overlapping = mine.copy(), [mine.copy() for _ in range(5)]
@@ -265,7 +267,7 @@ def test_sums_have_the_bits_of_mpi(transport: HorovodTransport) -> None:
     assert {bits(buf) for buf in overlapping} == {bits(over_mpi)}
 
 
-def test_groups_of_the_same_ranks_do_not_meet(world: HorovodTransport) -> None:
+def test_duplicate_groups_are_isolated(world: HorovodTransport) -> None:
     """Under way at the same time, and waited for in another order than begun."""
     groups = [world.dup(), world.dup(), world.split(0, key=-world.rank)]
     groups.append(groups[0].dup())
@@ -284,7 +286,7 @@ def test_there_is_one_horovod_in_a_process() -> None:
         start(MPI.COMM_WORLD, transport="horovod")
 
 
-def test_ranks_that_leave_with_one_code_leave_in_peace(transport: Transport) -> None:
+def test_ranks_that_exit_with_the_same_code_do_not_abort(transport: Transport) -> None:
     with pytest.raises(SystemExit) as left, guard(transport):
         raise SystemExit(75)
     assert left.value.code == 75

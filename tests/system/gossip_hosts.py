@@ -1,6 +1,7 @@
-"""Run on the hosts of a virtual cluster: gossip of every kind, its bytes by the ledger and by the interface;
-then the asynchronous kinds, and a run. Prints a line of JSON for each case from rank 0. Argument: a folder
-for the run.
+"""Run on a virtual cluster: every kind of gossip, comparing the ledger's bytes with the interface's.
+
+It then runs the asynchronous kinds and a training run, in the folder given as the argument. Rank 0 prints one
+line of JSON per case.
 """
 
 import json
@@ -44,7 +45,7 @@ LAWS = (
 
 
 def mixed(transport: Transport, name: str) -> dict[str, object]:
-    """A case: what went over this host's interface, and what the ledger says."""
+    """Run one gossip case, and return the bytes that this host's interface and the ledger counted."""
     make_topology, make = CASES[name]
     schedule, ledger = Schedule(make_topology(transport.size)), Ledger()
     mixer = make(transport, ledger, tuple((rank,) for rank in range(transport.size)))

@@ -1,6 +1,6 @@
-"""The same calls on Horovod itself and on hpc_fl.horovod, one after the other in one process.
+"""Make identical calls on Horovod and on hpc_fl.horovod in one process, and compare the outcomes.
 
-mpirun -n P python horovod_twins.py: prints each call whose results, or kinds of error, differ; then OK.
+``mpirun -n P python horovod_twins.py`` prints each call whose results or exception types differ, or else OK.
 """
 
 import itertools
@@ -28,7 +28,7 @@ def filled(shape: tuple[int, ...], dtype: torch.dtype, rank: int) -> torch.Tenso
 
 
 def on(name: str, *args: Any, op: str | None = None, **more: Any) -> Call:
-    """The function of that name, with these arguments; ``op``: also by its name."""
+    """Return a case that calls the named function with these arguments. ``op`` is also given by name."""
 
     def call(hvd: Any) -> Any:
         return getattr(hvd, name)(*args, **more, **({} if op is None else {"op": getattr(hvd, op)}))
@@ -140,7 +140,7 @@ def mistakes(rank: int, ranks: int) -> Iterator[tuple[str, Call]]:
 
 
 def _twice(hvd: Any) -> Any:
-    """On rank 0, while the others have not called it: else the first call might be over before the second."""
+    """Submit one name twice on rank 0 before the others submit it, so that the first is still in flight."""
     x = torch.ones(3)
     if hvd.rank() == 0:
         first = hvd.allreduce_async(x, name="twice")
@@ -192,7 +192,7 @@ def uneven(rank: int, _: int) -> Iterator[tuple[str, Call]]:
 
 
 class Model(nn.Module):
-    """With a layer that two others share, one that takes no part, and one that does so on some ranks only."""
+    """A model with a shared layer, an unused layer, and a layer that only some ranks use."""
 
     def __init__(self, *, sparse: bool = False) -> None:
         super().__init__()
@@ -212,7 +212,7 @@ def trained(
     hvd: Any, rank: int, *, adam: bool = False, passes: int = 1, clip: bool = False, sparse: bool = False,
     op: str = "Average", compression: str = "none", groups: Any = None, **more: Any,
 ) -> torch.Tensor:  # fmt: skip
-    """All parameters after four steps, each on other data."""
+    """Train for four steps on different batches and return all parameters."""
     model = Model(sparse=sparse)
     if adam:  # Horovod's goes on with gradients of zero where no rank has one, and plain torch's does not
         del model.unused, model.sometimes

@@ -63,7 +63,7 @@ GresTypes=gpu
 
 
 def why_not() -> str:
-    """Why this machine and user cannot have one, as one line that says what to do; empty when they can."""
+    """Return why this machine and user cannot run a test cluster and what to do, or "" if they can."""
     missing = [
         package for program, package in _PROGRAMS.items() if shutil.which(program, path=_path()) is None
     ]
@@ -230,7 +230,7 @@ def _target(link: Path) -> Path:
 
 
 def _kill(belongs: Callable[[Path], bool]) -> None:
-    """Kill the processes, each as its folder under /proc, that belong."""
+    """Kill the processes whose /proc folder matches the predicate."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it is gone, or another's
             if belongs(process):

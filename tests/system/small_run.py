@@ -1,4 +1,4 @@
-"""A run that takes seconds: what it computes does not matter, only what happens around it."""
+"""Settings of a run that takes seconds, for tests of launching and failures."""
 
 from typing import Final
 

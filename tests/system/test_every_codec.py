@@ -1,4 +1,4 @@
-"""Each collective carries the updates of a transformer; on the digits codecs learn in test_convergence."""
+"""Every codec and collective can train a transformer. Convergence is tested in test_convergence."""
 
 import json
 import math

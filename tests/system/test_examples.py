@@ -50,7 +50,7 @@ def test_own_model_in_a_short_script(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_training_step_by_step(tmp_path: Path) -> None:
+def test_per_step_example_trains(tmp_path: Path) -> None:
     script = EXAMPLES / "per_step.py"
     assert len(script.read_text().splitlines()) <= 30
     output = start([str(script)], tmp_path)
@@ -75,7 +75,7 @@ def test_from_allreduce_to_gossip_in_one_line(way: str, messages: float, tmp_pat
 
 
 @pytest.mark.slow
-def test_own_code_by_name(tmp_path: Path) -> None:
+def test_user_code_is_loaded_by_import_name(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     settings = ["rounds=4", "telemetry.report=false", "telemetry.tensorboard=false"]
     start(["-m", "hpc_fl", "train", "own_code.yaml", *settings, "--run-dir", str(run_dir)], EXAMPLES)
@@ -97,7 +97,7 @@ def make_pretrained(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_pretrained_model(tmp_path: Path) -> None:
+def test_fine_tuning_trains_only_the_upper_layer_of_a_pretrained_model(tmp_path: Path) -> None:
     """Its upper layer is trained, and the lower ones stay."""
     folder = tmp_path / "model"
     make_pretrained(folder)
@@ -148,7 +148,7 @@ RELEASED = ROOT / "tests" / "released"
 
 
 @pytest.mark.slow
-def test_examples_of_earlier_releases(tmp_path: Path) -> None:
+def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
     """As they were, all in one job. Those that are the same today have been run above, or by test_run."""
     make_pretrained(tmp_path / "model")
     arguments = {"per_step_gossip.py": ["", ",allreduce"], "pretrained.py": [f",{tmp_path / 'model'}"]}

@@ -1,6 +1,6 @@
-"""Jobs that end badly: they must end soon, with the promised exit code, and say which rank failed of what.
+"""Failing jobs must end promptly, with the documented exit code, and name the rank and the cause.
 
-The ranks run small scripts without torch, so that they start fast.
+The ranks run small scripts without torch, so that they start quickly.
 """
 
 import os
@@ -117,7 +117,7 @@ FAILURES = {
     ),
     "error": ("raise DataError('no such file; get it')", 1, ["rank 1: DataError: no such file; get it\n"]),
     "configuration": ("raise ConfigError('rounds: 0 given')", 2, ["rank 1: ConfigError: rounds: 0 given\n"]),
-    "exit": ("sys.exit(3)", 3, ["rank 1: left with exit code 3"]),
+    "exit": ("sys.exit(3)", 3, ["rank 1: exited with code 3"]),
     "interrupt": ("raise KeyboardInterrupt", 130, ["rank 1: interrupted"]),
     "thread": (
         "threading.Thread(target=lambda: 1 / 0).start(); time.sleep(60)", 1, ["rank 1: ZeroDivisionError"]
@@ -130,7 +130,7 @@ PLAIN = ("exception", "error", "interrupt")
 @pytest.mark.parametrize(
     ("kind", "ulfm"), [*((kind, True) for kind in FAILURES), *((kind, False) for kind in PLAIN)]
 )
-def test_one_rank_fails(tmp_path: Path, kind: str, ulfm: bool) -> None:
+def test_a_failing_rank_ends_the_job_and_is_named(tmp_path: Path, kind: str, ulfm: bool) -> None:
     failure, code, said = FAILURES[kind]
     job = Job(tmp_path, f"if transport.rank == 1:\n    {failure}{WAIT_FOR_ALL}", ulfm=ulfm)
     job.until_working()
@@ -167,7 +167,9 @@ WAITS = {
     ("ending", "wait", "ulfm"),
     [*((ending, "allreduce", False) for ending in ENDINGS), *(("exit", wait, True) for wait in WAITS)],
 )
-def test_one_rank_ends_outside_of_guard(tmp_path: Path, ending: str, wait: str, ulfm: bool) -> None:
+def test_a_rank_that_ends_outside_guard_ends_the_job(
+    tmp_path: Path, ending: str, wait: str, ulfm: bool
+) -> None:
     """In a script that trains step by step, or between two runs."""
     ends, said = ENDINGS[ending]
     body = f"if transport.rank == 1:\n    {ends}\n{WAITS[wait]}\ntime.sleep(60)"
@@ -179,7 +181,7 @@ def test_one_rank_ends_outside_of_guard(tmp_path: Path, ending: str, wait: str, 
 
 
 @pytest.mark.slow
-def test_who_leaves_early_and_is_not_needed_does_no_harm(tmp_path: Path) -> None:
+def test_a_rank_may_exit_early_if_no_rank_waits_for_it(tmp_path: Path) -> None:
     """Rank 1 has sent all that others need, and some come for it much later."""
     body = """
 if transport.rank == 0:
@@ -199,7 +201,7 @@ if transport.rank != 1:
 
 
 @pytest.mark.slow
-def test_who_waits_for_whom_is_said(tmp_path: Path) -> None:
+def test_a_long_wait_is_reported_with_the_missing_rank(tmp_path: Path) -> None:
     """Once after a time, once more after twice that; the job goes on when the last one comes."""
     body = "if transport.rank == 1:\n    time.sleep(15)\ntransport.allreduce(np.zeros(4))"
     code, output = Job(tmp_path, "", text=UNGUARDED.format(say_after=6.0, body=body)).end(TIME_LIMIT)
@@ -209,7 +211,7 @@ def test_who_waits_for_whom_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("ulfm", "said"), [(False, "rank 1"), (True, "rank 1 died")])
-def test_one_rank_is_killed(tmp_path: Path, ulfm: bool, said: str) -> None:
+def test_a_killed_rank_ends_the_job(tmp_path: Path, ulfm: bool, said: str) -> None:
     job = Job(
         tmp_path,
         f"if transport.rank == 1:\n    os.kill(os.getpid(), signal.SIGKILL){WAIT_FOR_ALL}",
@@ -221,16 +223,16 @@ def test_one_rank_is_killed(tmp_path: Path, ulfm: bool, said: str) -> None:
     assert said in output
 
 
-def test_all_ranks_are_killed(tmp_path: Path) -> None:
+def test_the_job_fails_if_all_ranks_are_killed(tmp_path: Path) -> None:
     """Under ULFM mpirun then returns 0."""
     job = Job(tmp_path, "time.sleep(0.5 * transport.rank)\nos.kill(os.getpid(), signal.SIGKILL)", ulfm=True)
     job.until_working()
     got, output = job.end()
     assert got == 1, output
-    assert "ranks 0, 1, 2 did not end in order" in output
+    assert "ranks 0, 1, 2 did not exit normally" in output
 
 
-def test_survivors_are_left_alone(tmp_path: Path) -> None:
+def test_the_launcher_does_not_kill_surviving_ranks(tmp_path: Path) -> None:
     job = Job(
         tmp_path,
         """
@@ -246,17 +248,17 @@ def test_survivors_are_left_alone(tmp_path: Path) -> None:
     assert got == 1, output
     assert output.count("ALIVE") == 2
     assert "lost-1" in output  # so that the launcher knows that MPI has told the others
-    assert "rank 1 did not end in order" in output
+    assert "rank 1 did not exit normally" in output
 
 
 @pytest.mark.slow
-def test_survivors_average_on(tmp_path: Path) -> None:
+def test_survivors_continue_to_allreduce(tmp_path: Path) -> None:
     job = Job(tmp_path, "", ranks=4, ulfm=True, text=SURVIVORS)
     job.until_working()
     got, output = job.end(2 * TIME_LIMIT)
     assert got == 1, output
     assert output.count("AVERAGED") == 3, output
-    assert "rank 1 did not end in order" in output
+    assert "rank 1 did not exit normally" in output
 
 
 def _early(folder: Path, first: str, *, ulfm: bool, ranks: int = 3) -> "subprocess.Popen[str]":
@@ -298,7 +300,7 @@ def test_a_signal_before_mpi_has_started_ends_the_job(tmp_path: Path, ulfm: bool
 
 
 def _runs(process: int) -> bool:
-    """Whether there is such a process; one that has ended and waits to be buried does not count."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -414,14 +416,14 @@ def test_a_second_interrupt_kills_the_job(tmp_path: Path, ulfm: bool) -> None:
 
 
 @each_way
-def test_success_is_zero(tmp_path: Path, ulfm: bool) -> None:
+def test_a_successful_job_exits_with_zero(tmp_path: Path, ulfm: bool) -> None:
     got, output = Job(tmp_path, "transport.barrier()", ulfm=ulfm).end(TIME_LIMIT)
     assert got == 0, output
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", ["from hpc_fl.cli import main; main()", None], ids=["start", "guard"])
-def test_what_all_ranks_refuse_is_said_once(tmp_path: Path, program: str | None) -> None:
+def test_an_error_on_all_ranks_is_printed_once(tmp_path: Path, program: str | None) -> None:
     """By rank 0, whatever rank leaves first, and without the launcher's report."""
     script = tmp_path / "rank.py"
     script.write_text(program or RANK.format(body="    raise ConfigError('strategy.name: nonsense')"))

@@ -1,4 +1,4 @@
-"""Horovod as the transport of whole jobs: the laws under mpirun, runs that equal those over MPI, its end."""
+"""Whole jobs with Horovod as the transport: transport properties, equality with MPI runs, and shutdown."""
 
 import shutil
 import sys
@@ -30,13 +30,13 @@ def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 @pytest.mark.horovod
-def test_the_laws_hold(ranks: int) -> None:
+def test_transport_properties_hold_over_horovod(ranks: int) -> None:
     assert_tests_pass(ranks, "tests/parallel_horovod", HPC_FL_REQUIRE="all")
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 @pytest.mark.horovod
-def test_our_own_interface_does_what_horovod_does(ranks: int) -> None:
+def test_our_horovod_api_matches_horovod(ranks: int) -> None:
     """Call by call: results, gradients, training, kinds of error."""
     code, output = mpirun(ranks, "tests/system/horovod_twins.py")
     assert code == 0, output
@@ -65,7 +65,7 @@ def test_a_run_equals_the_one_over_mpi(codec: str, tmp_path: Path) -> None:
 
 @pytest.mark.horovod
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
-def test_horovod_adds_up_the_updates(algorithm: str, tmp_path: Path) -> None:
+def test_dense_updates_use_horovods_allreduce_by_default(algorithm: str, tmp_path: Path) -> None:
     """In a run over it, once a round, unless another algorithm is named."""
     code, output = run_ranks(
         2,
@@ -78,11 +78,11 @@ def test_horovod_adds_up_the_updates(algorithm: str, tmp_path: Path) -> None:
         config = load_config(None, {[*QUICK, "comm.transport=horovod"]} + [
             "exchange.dense.algorithm={algorithm}", "telemetry.progress=false", "runs={tmp_path}/runs"
         ])
-        begun, begin = [], HorovodTransport._begin
+        begun, begin = [], HorovodTransport._submit
         def noted(self, what, *args, **more):
             begun.append(what)
             return begin(self, what, *args, **more)
-        HorovodTransport._begin = noted
+        HorovodTransport._submit = noted
         n = sum(p.numel() for p in train(config).model.parameters())
         sums = [w for w in begun if w.startswith("allreduce sum of") and int(w.split()[3]) >= n]
         assert len(sums) == (config.rounds if "{algorithm}" == "auto" else 0), begun
@@ -94,7 +94,7 @@ def test_horovod_adds_up_the_updates(algorithm: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.horovod
-def test_it_ends_and_starts_again(tmp_path: Path) -> None:
+def test_horovod_can_be_restarted_in_one_process(tmp_path: Path) -> None:
     """In one process: on the world, on a part of it in another order of ranks, and left without close."""
     code, output = run_ranks(
         3,
@@ -126,8 +126,8 @@ def test_it_ends_and_starts_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.horovod
-def test_when_horovod_ends_nothing_hangs(tmp_path: Path) -> None:
-    """Shut down by one rank: what others have under way fails, and what they begin after it."""
+def test_requests_fail_instead_of_hanging_after_a_shutdown(tmp_path: Path) -> None:
+    """Shut down by one rank: the others' in-flight and later requests fail."""
     code, output = run_ranks(
         3,
         tmp_path,
@@ -184,7 +184,7 @@ FAILING = """
     [
         ("raise DataError('no such file')", 1, "rank 1: DataError: no such file"),
         ("os.kill(os.getpid(), signal.SIGKILL)", None, "FAILING"),
-        ("sys.exit(7)", 7, "left with exit code 7"),
+        ("sys.exit(7)", 7, "exited with code 7"),
     ],
     ids=["error", "killed", "exit"],
 )

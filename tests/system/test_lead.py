@@ -82,14 +82,14 @@ class Study:
 
 
 @pytest.mark.slow
-def test_two_sites_without_a_port_go_on_without_the_third_until_it_is_back(tmp_path: Path) -> None:
+def test_two_sites_continue_without_the_third_until_it_reconnects(tmp_path: Path) -> None:
     with Study(tmp_path, ("north", "south", "east"), "cohort: {within: 2}") as study:
         study.start("north")
         study.start("south")
         study.until("beginning without east, who may come later")
         study.until("round 20: checkpoint")
         study.start("east")
-        study.until("east is there: all meet again after this round")
+        study.until("east has connected: all sites reconnect after this round")
         study.until(r"samples: north 64, south 64, east 64[^$]*checkpoint /")
         study.kill(study.jobs[-1])
         study.until(r"samples: north 64, south 64, east 0[^$]*checkpoint /")

@@ -28,7 +28,7 @@ TIME_LIMIT = 60.0
 
 
 @pytest.mark.usefixtures("mpi")
-def test_who_is_waited_for_is_named() -> None:
+def test_the_rank_missing_from_a_collective_is_named() -> None:
     code, output = mpirun(3, "-c", PROGRAM, seconds=TIME_LIMIT)
     assert code == 7, output
     assert "not complete within 1.0 s" in output

@@ -32,26 +32,26 @@ def mpich(need: Callable[[object, str], None]) -> Path:
 
 
 def under(mpich: Path, *program: str) -> str:
-    """What two ranks print."""
+    """Run Python with these arguments on two MPICH ranks, assert success, and return the output."""
     command = [str(mpich / "bin" / "mpiexec"), "-n", "2", sys.executable, *program]
     code, output = run(command, seconds=TIME_LIMIT, MPI4PY_LIBMPI=str(mpich / "lib" / "libmpi.so.12"))
     assert code == 0, output
     return output
 
 
-def test_laws_hold(mpich: Path) -> None:
+def test_transport_and_window_properties_hold_under_mpich(mpich: Path) -> None:
     output = under(mpich, *PYTEST, *FILES, "-k", LAWS)
     assert output.count(" passed") == 2, output
 
 
-def test_a_round_is_closed_by_the_first_parties(mpich: Path, tmp_path: Path) -> None:
+def test_cohort_first_works_under_mpich(mpich: Path, tmp_path: Path) -> None:
     """They are counted in a window."""
     output = under(mpich, "-m", "hpc_fl", "train", *SMALL, "cohort.first=3", "rounds=2", f"runs={tmp_path}")
     assert "transport   MPICH" in output
     assert "completed, 2 rounds" in output
 
 
-def test_a_server_adds_up_what_arrives(mpich: Path, tmp_path: Path) -> None:
+def test_fedasync_with_a_server_rank_works_under_mpich(mpich: Path, tmp_path: Path) -> None:
     """A thread trains while the ranks meet."""
     settings = "strategy=fedasync", "comm.servers=1", "exchange.codec=onebit", "rounds=6"
     output = under(mpich, "-m", "hpc_fl", "train", *SMALL, *settings, f"runs={tmp_path}")

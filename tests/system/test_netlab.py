@@ -169,7 +169,7 @@ def test_the_interfaces_count_what_is_sent_and_the_rate_is_kept(shared: NetLab) 
 
 
 @pytest.mark.parametrize(("limit", "found"), [(None, "gone"), (65536, "waits")], ids=["ours", "the user's"])
-def test_a_segment_leaves_without_asking_the_receiver(
+def test_a_segment_is_sent_eagerly(
     shared: NetLab, limit: int | None, found: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unless the user has told Open MPI another limit; see hpc_fl/comm/runtime.py."""
@@ -188,7 +188,7 @@ def test_gloo_runs(shared: NetLab) -> None:
 
 
 @pytest.mark.usefixtures("machine", "mpi")
-def test_packets_take_their_time() -> None:
+def test_delay_adds_latency() -> None:
     """Also a message that is longer than any packet."""
     with NetLab(2, "100mbit", delay=0.03) as lab:
         program = [sys.executable, "-c", EXCHANGE, "200000"]
@@ -197,7 +197,7 @@ def test_packets_take_their_time() -> None:
         assert all(0.03 <= float(seconds) < 2 for seconds in done.stdout.split()), done.stdout
 
 
-def test_two_labs_do_not_meet(shared: NetLab) -> None:
+def test_two_labs_are_isolated(shared: NetLab) -> None:
     reach = "import socket, sys; socket.create_connection((sys.argv[1], 7), timeout=2)"
     with NetLab(2, "none") as other:
         assert other.layout.network != shared.layout.network
@@ -231,7 +231,7 @@ def test_a_time_limit_ends_all_that_the_command_started_and_nothing_else(shared:
 
 
 @pytest.mark.usefixtures("machine", "mpi")
-def test_the_command_line() -> None:
+def test_the_script_creates_uses_and_removes_a_lab() -> None:
     name = f"c{uuid.uuid4().hex[:8]}"
     try:
         assert cli("up", "--name", name, "--hosts", "2", "--ttl", "100").returncode == 0
@@ -261,7 +261,7 @@ def test_the_command_line() -> None:
 
 @pytest.mark.usefixtures("machine", "mpi")
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_with_leaves_nothing(signum: signal.Signals) -> None:
+def test_the_with_command_removes_its_lab(signum: signal.Signals) -> None:
     name = f"w{uuid.uuid4().hex[:8]}"
     words = ["with", "--name", name, "--hosts", "2", "--", "sh", "-c", STUBBORN + name]
     process = subprocess.Popen([*SCRIPT, *words], process_group=0)
@@ -276,7 +276,7 @@ def test_with_leaves_nothing(signum: signal.Signals) -> None:
 
 
 @pytest.mark.usefixtures("machine", "mpi")
-def test_labs_made_at_once_are_apart() -> None:
+def test_labs_created_concurrently_get_distinct_hosts() -> None:
     command = [*SCRIPT, "with", "--hosts", "2", "--", sys.executable, "-c", WHERE]
     labs = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(3)]
     outputs = [lab.communicate(timeout=LIMIT)[0] for lab in labs]
@@ -287,7 +287,7 @@ def test_labs_made_at_once_are_apart() -> None:
 
 
 @pytest.mark.usefixtures("machine")
-def test_a_lab_ends_with_its_time() -> None:
+def test_a_lab_is_removed_after_its_ttl() -> None:
     name = f"t{uuid.uuid4().hex[:8]}"
     NetLab(1, name=name, ttl=1).up()
     wait_until(lambda: not (STATE / name).exists(), "the lab goes")
@@ -296,7 +296,7 @@ def test_a_lab_ends_with_its_time() -> None:
 
 
 @pytest.mark.usefixtures("machine")
-def test_half_a_lab_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_half_built_lab_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     lab = NetLab(3)
     build = netns._build_host
 
@@ -326,5 +326,5 @@ def test_rates_are_what_tc_understands(shared: NetLab) -> None:
     netns.call(["tc", "-n", space, "qdisc", "del", "dev", "lo", "root"])
 
 
-def test_the_state_is_kept_from_others(shared: NetLab) -> None:
+def test_the_state_folder_is_private(shared: NetLab) -> None:
     assert shared.folder.parent.stat().st_mode & 0o077 == 0

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("mpi")
         ),
     ],
 )
-def test_examples_of_horovod(script: str, said: str, tmp_path: Path) -> None:
+def test_horovod_examples_run_unchanged(script: str, said: str, tmp_path: Path) -> None:
     """Unchanged."""
     code, output = run([*CLI, "-n", "3", "--as-horovod", "python", str(EXAMPLES / script)], tmp_path)
     assert code == 0, output
@@ -37,7 +37,7 @@ def test_examples_of_horovod(script: str, said: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.horovod
-def test_horovod_itself_says_the_same(tmp_path: Path) -> None:
+def test_real_horovod_gives_the_same_output(tmp_path: Path) -> None:
     """As the script does over this project, unchanged or with nothing but the import changed."""
     script, changed = EXAMPLES / "simple.py", tmp_path / "simple.py"
     code, theirs = mpirun(2, script, folder=tmp_path)
@@ -98,7 +98,7 @@ def test_a_failure_is_shown_once(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_survivors_of_a_killed_rank_train_on(tmp_path: Path) -> None:
+def test_survivors_of_a_killed_rank_keep_training(tmp_path: Path) -> None:
     """--elastic: the script's own state goes back to the last commit, and the job ends in order."""
     text = (EXAMPLES / "elastic.py").read_text()
     slower = text.replace(
@@ -128,7 +128,7 @@ def test_survivors_of_a_killed_rank_train_on(tmp_path: Path) -> None:
     finally:
         job.kill()
     assert code == 0, output
-    assert "going on from the last commit with 2 ranks" in output
+    assert "continuing from the last commit with 2 ranks" in output
     assert re.search(r"accuracy (0.9\d\d|1.000) after 6 epochs, at the end on 2 ranks", output), output
 
 
@@ -168,7 +168,7 @@ def test_signals_reach_the_script(signum: signal.Signals, tmp_path: Path) -> Non
         (["--elastic", "-H", "a:2"], "--elastic"),
     ],
 )
-def test_what_cannot_be_started_is_said_in_a_line(options: list[str], said: str, tmp_path: Path) -> None:
+def test_an_invalid_command_is_reported_in_one_line(options: list[str], said: str, tmp_path: Path) -> None:
     code, output = run([*CLI, *options, "python", "script.py"], tmp_path)
     assert code == 2, output
     assert said in output

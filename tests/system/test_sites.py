@@ -126,7 +126,7 @@ def test_sites_train_and_resume_without_a_common_file_system(
 
 
 @pytest.mark.usefixtures("mpi")
-def test_sites_show_each_other_sums_over_tunnels(tmp_path: Path, need: Callable[[object, str], None]) -> None:
+def test_secure_aggregation_runs_over_wireguard(tmp_path: Path, need: Callable[[object, str], None]) -> None:
     """Masked, sparse and noisy, with a key that all must have, over WireGuard."""
     reason = netns.why_not()
     need(not reason, reason)
@@ -156,7 +156,7 @@ def test_sites_show_each_other_sums_over_tunnels(tmp_path: Path, need: Callable[
     assert sum(int(line.split()[-1]) for line in shown.splitlines()) > sent
 
 
-def test_sites_reach_a_lead_from_hosts_that_nobody_reaches(
+def test_sites_without_open_ports_train_through_a_lead(
     tmp_path: Path, need: Callable[[object, str], None]
 ) -> None:
     """Over TLS, each with a file system of its own; the lead has no table."""

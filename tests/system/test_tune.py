@@ -17,7 +17,7 @@ CONFIG = Path(__file__).parents[2] / "configs" / "digits.yaml"
 @pytest.mark.parametrize(
     ("words", "told"), [(["n=1e6"], "1000000 parameters"), ([str(CONFIG)], "digits.yaml")]
 )
-def test_it_says_what_to_use_and_why(words: list[str], told: str) -> None:
+def test_tuning_recommends_settings_with_reasons(words: list[str], told: str) -> None:
     command = [sys.executable, "-m", "hpc_fl", "bench", "collectives", "--tune", *words, "-n", "2"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, check=False)
     assert done.returncode == 0, done.stderr
@@ -27,7 +27,7 @@ def test_it_says_what_to_use_and_why(words: list[str], told: str) -> None:
     assert sum(line.startswith("use ") for line in done.stdout.splitlines()) == 1
 
 
-def test_a_process_alone_is_told_what_to_do() -> None:
+def test_tuning_on_one_rank_explains_that_it_needs_more() -> None:
     command = [sys.executable, "-m", "hpc_fl", "bench", "collectives", "--tune"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, check=False)
     assert done.returncode == 2

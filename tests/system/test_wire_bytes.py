@@ -1,4 +1,4 @@
-"""The ledger against the network: what the interfaces of virtual hosts count is what it says, within 3%."""
+"""The ledger's byte counts agree, within 3%, with the interface counters of virtual hosts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SERIES = [
 
 @pytest.mark.root
 @pytest.mark.usefixtures("mpi")
-def test_the_ledger_is_what_the_interfaces_counted(need: Callable[[object, str], None]) -> None:
+def test_the_ledger_matches_the_interface_counters(need: Callable[[object, str], None]) -> None:
     reason = netns.why_not("none")
     need(not reason, reason)
     with NetLab(HOSTS, "none") as lab:

@@ -1,7 +1,7 @@
-"""Horovod itself: its start in this process, buffers as it takes them, and its operations under way.
+"""Loading and starting Horovod, converting buffers for it, and tracking its asynchronous operations.
 
-Horovod runs a thread of its own in each rank. Every cycle (1 ms, HOROVOD_CYCLE_TIME) these threads agree by
-name on the operations that all ranks have asked for, and carry them out: with NCCL on GPUs, MPI on CPUs.
+Horovod runs a background thread in each rank. In every cycle (1 ms, HOROVOD_CYCLE_TIME) these threads find
+the named operations that all ranks have requested and run them, with NCCL on GPUs and MPI on CPUs.
 """
 
 import os
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 WORDS: Final = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
-"""The type of integer as which an element travels, by its bytes."""
+"""The integer dtype in which an element is sent, by element size in bytes."""
 Finish: TypeAlias = Callable[[Any], object] | None
 _INSTALL: Final = "run: bash scripts/install_horovod.sh"
 
 
 def load_horovod() -> Any:
-    """The module horovod.torch (imports torch). Raises ConfigError where it is missing or does not load."""
+    """Import and return `horovod.torch`. Raises ConfigError if it is missing, broken or built without MPI."""
     try:
         import horovod.torch
     except (ImportError, OSError) as error:  # OSError: built for another torch or MPI
@@ -40,9 +40,11 @@ def load_horovod() -> Any:
 
 
 def start_horovod(comm: "MPI.Comm") -> Any:
-    """Start Horovod on a duplicate of `comm` and return horovod.torch (collective).
+    """Start Horovod on a duplicate of `comm` and return `horovod.torch`. Every rank must call this.
 
-    Raises ConfigError where it does not load or MPI lacks MPI_THREAD_MULTIPLE, TransportError if it runs.
+    Raises:
+        ConfigError: If Horovod does not load, or MPI lacks MPI_THREAD_MULTIPLE.
+        TransportError: If Horovod is already running in this process.
     """
     from mpi4py import MPI
 
@@ -56,7 +58,7 @@ def start_horovod(comm: "MPI.Comm") -> Any:
         raise TransportError(
             "Horovod runs in this process already: close the transport that started it, or call shutdown()"
         )
-    # Fusion would join what happens to be under way, and round the sums otherwise from run to run.
+    # Tensor fusion merges whatever happens to be in flight, so rounding would differ between runs.
     os.environ.setdefault("HOROVOD_FUSION_THRESHOLD", "0")
     try:
         hvd.init(comm=comm, process_sets="dynamic")
@@ -66,7 +68,7 @@ def start_horovod(comm: "MPI.Comm") -> Any:
 
 
 def flat_tensor(buf: Buffer, word: str | None = None) -> "Tensor":
-    """A flat view of a contiguous buffer, its elements seen as `word`; read-only arrays are copied."""
+    """Return a 1-D tensor view of a buffer, reinterpreted as dtype `word`. A read-only array is copied."""
     torch = sys.modules["torch"]
     tensor = (
         torch.from_numpy(buf if buf.flags.writeable else buf.copy()) if isinstance(buf, np.ndarray) else buf
@@ -76,15 +78,15 @@ def flat_tensor(buf: Buffer, word: str | None = None) -> "Tensor":
 
 
 def failed(what: str, error: Exception) -> TransportError:
-    """The error for people: the first line of Horovod's own."""
+    """Return a TransportError for the operation `what`, with the first line of Horovod's error."""
     return TransportError(f"{what} failed: {str(error).strip().partition(chr(10))[0]}")
 
 
 @dataclass(slots=True, eq=False)
 class HorovodRequest:
-    """One operation under way; see Request. Horovod keeps its tensors alive until it is complete.
+    """A Request for one Horovod operation. Horovod keeps its tensors alive until it completes.
 
-    `finish` gets what the operation returns, once; TransportError from it is the operation's failure.
+    `finish` is called once with the operation's result. If it raises TransportError, the request fails.
     """
 
     hvd: Any
@@ -100,7 +102,7 @@ class HorovodRequest:
         self.calls.others += 1
         self.calls.under_way = self.what
         try:
-            # Not Horovod's own wait: no signal is handled in it, and it keeps a core busy.
+            # Poll, because Horovod's own wait blocks signal handlers and keeps a core busy.
             wait_until(self.done, limit, self.what)
         finally:
             self.calls.under_way = None

@@ -1,4 +1,4 @@
-"""The transport over Horovod: its dense collectives, and MPI for what it has no operation for."""
+"""A transport that uses Horovod's dense collectives, and MPI for the operations that Horovod lacks."""
 
 import os
 import sys
@@ -26,20 +26,25 @@ _REDUCED: Final = frozenset(["float32", "float64", "int32", "int64"])
 
 
 class HorovodTransport:
-    """The ranks of an MPI communicator under Horovod; see Transport for the methods.
+    """A Transport over Horovod for the ranks of an MPI communicator. Every rank must construct it.
 
-    Reductions of 32- and 64-bit floats and signed integers, allgather(v), broadcast and alltoall(v) are
-    Horovod's. Messages between two ranks, gather, barrier, agree, windows, reductions of the other integers
-    and elements of 16 bytes go over `mpi`, a transport over the same communicator: Horovod has no operation
-    for them. What allgather and alltoall receive is copied once, as Horovod makes its own output.
+    Horovod runs allgather(v), broadcast, alltoall(v) and the reductions of 32- and 64-bit floats and signed
+    integers. Its allgather and alltoall allocate their output, which costs one more copy. Everything else
+    uses `mpi`: point-to-point messages, gather, barrier, agree, windows, other reductions and 16-byte
+    elements.
 
-    A group that `split` makes of all ranks is a process set, one for each set of ranks, kept until the root
-    closes. Horovod makes these with all ranks together, and orders them as these are: a true part of a split
-    group, and a group in another order, is a transport over MPI.
+    Splitting the full group creates Horovod process sets, which are kept until the root transport closes.
+    Horovod creates process sets only with all ranks and in ascending rank order, so `split` returns an MPI
+    transport for a reordered group, or for a new subset of a subgroup.
 
-    Making one is collective and starts Horovod on a duplicate of `comm`, once in a process; `close` shuts it
-    down. `timeout`: as of MpiTransport. A Horovod with NCCL gets CUDA tensors directly, which has not run on
-    a GPU yet; all other device buffers are staged. Raises the errors of start_horovod.
+    A Horovod build with NCCL gets CUDA tensors directly, which has not been run on a GPU. All other device
+    buffers are staged through host memory.
+
+    Args:
+        comm: Horovod is started on a duplicate of this communicator, and shut down by `close`. A process can
+            have only one at a time; see :func:`start_horovod` for the errors.
+        mpi: An MPI transport over the same communicator.
+        timeout: The limit in seconds of each blocking call, or None.
     """
 
     accepts_device_buffers = True
@@ -49,17 +54,19 @@ class HorovodTransport:
         sets = {tuple(range(mpi.size)): hvd.global_process_set}
         self.direct_device = bool(hvd.nccl_built())
         self.timeout, self._messages = timeout, Messages(direct_device=self.direct_device)
-        self._own(hvd, mpi, tuple(range(mpi.size)), sets, "hpc_fl")
+        self._init_group(hvd, mpi, tuple(range(mpi.size)), sets, "hpc_fl")
         self._root = True
 
-    def _own(self, hvd: Any, mpi: Transport, members: Members, sets: dict[Members, Any], prefix: str) -> None:
-        """`members`: Horovod's numbers of the group's ranks, ascending; `sets`: process sets by theirs."""
+    def _init_group(
+        self, hvd: Any, mpi: Transport, members: Members, sets: dict[Members, Any], prefix: str
+    ) -> None:
+        """Bind this transport to `members`, ascending Horovod ranks. `sets` maps members to process sets."""
         self.rank, self.size = mpi.rank, mpi.size
         self.local_rank, self.local_size = mpi.local_rank, mpi.local_size
         self.concurrent = mpi.concurrent
         self.name = f"Horovod {sys.modules['horovod'].__version__} over {mpi.name}"
         self._hvd, self._mpi, self._members, self._sets, self._prefix = hvd, mpi, members, sets, prefix
-        # What Horovod has no operation for.
+        # Horovod has no equivalent of these operations.
         self.send, self.recv, self.isend, self.irecv = mpi.send, mpi.recv, mpi.isend, mpi.irecv
         self.persistent, self.gather, self.barrier = mpi.persistent, mpi.gather, mpi.barrier
         self.window, self.abort = mpi.window, mpi.abort
@@ -70,11 +77,11 @@ class HorovodTransport:
 
     def _child(self, mpi: Transport, members: Members) -> "HorovodTransport":
         child = copy(self)
-        # All members make a group's children in one order, so that its operations have one name on all ranks.
-        child._own(self._hvd, mpi, members, self._sets, f"{self._prefix}.{next(self._children)}")
+        # All members create subgroups in the same order, so operation names match across ranks.
+        child._init_group(self._hvd, mpi, members, self._sets, f"{self._prefix}.{next(self._children)}")
         return child
 
-    def _begin(
+    def _submit(
         self, what: str, call: Callable[..., int], *args: Any, finish: Finish = None, **more: Any
     ) -> HorovodRequest:
         name = f"{self._prefix}/{next(self._operations)}"
@@ -98,26 +105,27 @@ class HorovodTransport:
             return Several([self.iallreduce(piece, op) for piece in pieces(buf)])
         if buffers.dtype_name(buf) not in _REDUCED:
             return self._mpi.iallreduce(buf, op)
-        return self._begin(
+        return self._submit(
             f"allreduce {op} of {buffers.elements(buf)} elements",
             self._hvd.allreduce_async_, flat_tensor(buf), op=operation,
         )  # fmt: skip
 
     def adasum(self, buf: Buffer) -> None:
-        """Combine `buf` of all ranks by Adasum (Maleki et al., arXiv:2006.02924), in place (collective).
+        """Combine `buf` of all ranks in place by Adasum (Maleki et al., arXiv:2006.02924) (collective).
 
-        Of two: (1 - a.b / 2|a|^2) a + (1 - a.b / 2|b|^2) b; of more, that of pairs of such. Takes 32- and
-        64-bit floats and all ranks, whose number must be a power of two: a TransportError otherwise.
+        Two vectors give (1 - a.b / 2|a|^2) a + (1 - a.b / 2|b|^2) b, and more are combined pairwise. Raises
+        TransportError unless `buf` is float32 or float64 and the group is all of a power-of-two number of
+        ranks.
         """
         if len(self._members) != self._hvd.size():
-            raise TransportError("adasum: Horovod has it for all ranks only, not for a part of them")
+            raise TransportError("adasum: Horovod supports it for all ranks only, not for a subgroup")
         if self.size & (self.size - 1):
-            raise TransportError(f"adasum: {self.size} ranks, Horovod wants a power of two")
+            raise TransportError(f"adasum: {self.size} ranks, but Horovod needs a power of two")
         with on_host(buf) as host:
             self._messages.reduced(host)
             if buffers.dtype_name(host) not in ("float32", "float64"):
                 raise buffers.unusable(buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32")
-            self._begin("adasum", self._hvd.allreduce_async_, flat_tensor(host), op=self._hvd.Adasum).wait()
+            self._submit("adasum", self._hvd.allreduce_async_, flat_tensor(host), op=self._hvd.Adasum).wait()
 
     def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
         return Transport.repeated_allreduce(self, buf, op)
@@ -129,11 +137,11 @@ class HorovodTransport:
     @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
-        part, whole = self._words(send), self._words(recv, written=True)
+        part, whole = self._as_integers(send), self._as_integers(recv, written=True)
         if part is None or whole is None:
             self._mpi.allgatherv(send, recv, counts)
         else:
-            self._begin(
+            self._submit(
                 "allgather", self._hvd.allgather_async, part, finish=whole[: sum(counts)].copy_
             ).wait()
 
@@ -145,7 +153,7 @@ class HorovodTransport:
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
-        source, target = self._words(send), self._words(recv, written=True)
+        source, target = self._as_integers(send), self._as_integers(recv, written=True)
         if source is None or target is None:
             self._mpi.alltoallv(send, send_counts, recv, recv_counts)
             return
@@ -158,13 +166,13 @@ class HorovodTransport:
 
         counts = sys.modules["torch"].tensor(send_counts, dtype=sys.modules["torch"].int32)
         parts = source[: sum(send_counts)], counts
-        self._begin("alltoall", self._hvd.alltoall_async, *parts, finish=place).wait()
+        self._submit("alltoall", self._hvd.alltoall_async, *parts, finish=place).wait()
 
     @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
         try:
-            words = self._words(buf, written=self.rank != root)
+            words = self._as_integers(buf, written=self.rank != root)
         except TooLarge:
             for piece in pieces(buf):
                 self.broadcast(piece, root)
@@ -173,7 +181,7 @@ class HorovodTransport:
             self._mpi.broadcast(buf, root)
         else:
             source = self._members[root]
-            self._begin(f"broadcast from rank {root}", self._hvd.broadcast_async_, words, source).wait()
+            self._submit(f"broadcast from rank {root}", self._hvd.broadcast_async_, words, source).wait()
 
     def split(self, color: int, key: int = 0) -> Transport:
         if color < 0:
@@ -196,7 +204,7 @@ class HorovodTransport:
         return self._child(self._mpi.dup(), self._members)
 
     def revoke(self, *_: object, **__: object) -> NoReturn:
-        raise TransportError("Horovod cannot go on without a rank; set comm.transport to mpi")
+        raise TransportError("Horovod cannot continue without a rank; set comm.transport to mpi")
 
     shrink = revoke
 
@@ -212,8 +220,8 @@ class HorovodTransport:
             self._hvd.shutdown()
         self._mpi.close()
 
-    def _words(self, buf: Buffer, *, written: bool = False) -> "Tensor | None":
-        """A usable buffer as a flat tensor of integers; None where Horovod has none so large."""
+    def _as_integers(self, buf: Buffer, *, written: bool = False) -> "Tensor | None":
+        """Validate a buffer and view it as a flat integer tensor. Return None for 16-byte elements."""
         self._messages.moved(buf, written=written)
         word = WORDS.get(buf.itemsize)
         return None if word is None else flat_tensor(buf, word)

@@ -1,7 +1,7 @@
-"""Buffers as mpi4py takes them, [memory, datatype], and MPI's operations under way.
+"""Conversion of buffers to mpi4py messages, (memory, datatype), and wrappers of MPI's requests and errors.
 
-mpi4py alone describes a tensor through DLPack, at 15 times the price of a small message. Here descriptions of
-tensors are remembered by address, count and dtype, and so stay right whoever owns the memory.
+mpi4py would describe a tensor through DLPack, which costs 15 times as much as sending a small message. Here
+the descriptions are cached by address, count and dtype, so they stay valid whichever tensor owns the memory.
 """
 
 import sys
@@ -35,13 +35,13 @@ Message = tuple[Any, ...]
 
 _TYPED: Final = {np.dtype(name): MPI.Datatype.fromcode(np.dtype(name).char) for name in REDUCIBLE}
 _MOVED: Final = {1: MPI.BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T, 16: MPI.C_DOUBLE_COMPLEX}
-_REMEMBERED: Final = 1024
+_CACHE_SIZE: Final = 1024
 _abandoned: Final[list[object]] = []
-"""Requests whose wait failed or gave up: MPI may still use their buffers."""
+"""Requests whose wait failed or timed out. They are kept alive because MPI may still use their buffers."""
 MAX_ELEMENTS: Final = 2**31 - 1
-"""Elements that one MPI call counts. Reductions and broadcasts of more are cut, other calls refused."""
+"""The largest count of one MPI call. Larger allreduces and broadcasts are chunked; other calls raise."""
 DEATHS: Final = {MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED} - {MPI.ERR_UNKNOWN}
-"""Classes of errors that mean a death. Without ULFM there are none: mpi4py has all three as ERR_UNKNOWN."""
+"""The MPI error classes that mean a rank died. Empty without ULFM, where all three are ERR_UNKNOWN."""
 
 
 class TooLarge(TransportError):  # noqa: N818 - reads as the event
@@ -49,7 +49,7 @@ class TooLarge(TransportError):  # noqa: N818 - reads as the event
 
 
 class Messages:
-    """Describes buffers for one transport."""
+    """Validates buffers and converts them to mpi4py messages, with a cache for tensors."""
 
     def __init__(self, *, direct_device: bool) -> None:
         self._direct_device = direct_device
@@ -57,46 +57,48 @@ class Messages:
         self._moved: dict[object, Message] = {}
 
     def reduced(self, buf: Buffer) -> Message:
-        """A buffer that takes part in a reduction, in place."""
+        """Return the mpi4py message for a buffer that is reduced in place."""
         if not isinstance(buf, np.ndarray):
             return self._tensor(buf, self._reduced)
         datatype = _TYPED.get(buf.dtype)
         if datatype is None or not buf.flags.carray or buf.size > MAX_ELEMENTS:
-            raise self._refusal(buf, written=True, reduced=True)
+            raise self._buffer_error(buf, written=True, reduced=True)
         return buf, datatype
 
     def moved(self, buf: Buffer, *, written: bool = False) -> Message:
-        """A buffer that is only copied between ranks; `written` where MPI writes it."""
+        """Return the mpi4py message for a buffer that is only copied. `written` marks a receive buffer."""
         if not isinstance(buf, np.ndarray):
             return self._tensor(buf, self._moved)
         dtype, flags = buf.dtype, buf.flags
         usable = flags.carray if written else flags.c_contiguous
         if not usable or dtype.kind not in NUMBERS or buf.size > MAX_ELEMENTS:
-            raise self._refusal(buf, written=written)
+            raise self._buffer_error(buf, written=written)
         return buf, _MOVED[dtype.itemsize]
 
-    def _tensor(self, tensor: Any, known: dict[object, Message]) -> Message:
+    def _tensor(self, tensor: Any, cache: dict[object, Message]) -> Message:
         try:
             key = (tensor.data_ptr(), tensor.numel(), tensor.dtype)
-        except (AttributeError, RuntimeError):  # no tensor, or one that is not a piece of memory
-            raise self._refusal(tensor) from None
+        except (AttributeError, RuntimeError):  # not a tensor, or a tensor without storage
+            raise self._buffer_error(tensor) from None
         if not tensor.is_contiguous() or not (tensor.is_cpu or self._device_ready(tensor)):
-            raise self._refusal(tensor)
-        return known.get(key) or self._remember(key, tensor, known)
+            raise self._buffer_error(tensor)
+        return cache.get(key) or self._describe_and_cache(key, tensor, cache)
 
-    def _remember(self, key: tuple[int, int, object], tensor: Any, known: dict[object, Message]) -> Message:
+    def _describe_and_cache(
+        self, key: tuple[int, int, object], tensor: Any, cache: dict[object, Message]
+    ) -> Message:
         address, elements, dtype = key
-        reduced = known is self._reduced
+        reduced = cache is self._reduced
         if elements > MAX_ELEMENTS:
-            raise self._refusal(tensor, reduced=reduced)
+            raise self._buffer_error(tensor, reduced=reduced)
         if reduced:
             check_reducible(tensor)
             datatype = _TYPED[np.dtype(str(dtype).removeprefix("torch."))]
         else:
             datatype = _MOVED[tensor.element_size()]
-        if len(known) >= _REMEMBERED:
-            known.clear()
-        known[key] = message = MPI.buffer.fromaddress(address, elements * tensor.element_size()), datatype
+        if len(cache) >= _CACHE_SIZE:
+            cache.clear()
+        cache[key] = message = MPI.buffer.fromaddress(address, elements * tensor.element_size()), datatype
         return message
 
     def _device_ready(self, tensor: Any) -> bool:
@@ -106,7 +108,7 @@ class Messages:
         sys.modules["torch"].cuda.current_stream(tensor.device).synchronize()
         return True
 
-    def _refusal(self, buf: Buffer, *, written: bool = False, reduced: bool = False) -> TransportError:
+    def _buffer_error(self, buf: Buffer, *, written: bool = False, reduced: bool = False) -> TransportError:
         """Return or raise the error that says why MPI cannot take a buffer as it is."""
         tensor: Any = buf
         direct = self._direct_device and is_tensor(tensor) and tensor.is_cuda and not is_split(tensor)
@@ -116,24 +118,24 @@ class Messages:
             check_reducible(buf)
         if isinstance(buf, np.ndarray) and not buf.flags.aligned:
             return unusable(buf, "its memory is not aligned; pass x.copy()")
-        return TooLarge(str(unusable(buf, "MPI counts 2**31 - 1 elements in one message; cut it")))
+        return TooLarge(str(unusable(buf, "an MPI message holds at most 2**31 - 1 elements; split it")))
 
 
 def pieces(buf: Buffer) -> Iterator[Buffer]:
-    """Consecutive views of at most MAX_ELEMENTS."""
+    """Yield consecutive flat views of `buf` with at most MAX_ELEMENTS elements each."""
     flat = buf.reshape(-1)
     for start in range(0, elements(buf), MAX_ELEMENTS):
         yield flat[start : start + MAX_ELEMENTS]
 
 
 def in_parts(message: Message, counts: Counts) -> Message:
-    """The message cut into one part per rank, without gaps."""
+    """Add per-rank counts and contiguous displacements to a message, for allgatherv and alltoallv."""
     memory, datatype = message
     return memory, counts, list(accumulate(counts[:-1], initial=0)), datatype
 
 
 def failure(comm: MPI.Comm, what: str, error: MPI.Exception) -> TransportError:
-    """The error for people. Where ranks died (ULFM) its text has their numbers in MPI_COMM_WORLD."""
+    """Convert an MPI exception to a TransportError, or to a DeadRanksError that names the dead ranks."""
     text = f"rank {MPI.COMM_WORLD.Get_rank()}: {what} failed: "
     if error.Get_error_class() == MPI.ERR_TRUNCATE:
         return TransportError(f"{text}{error.Get_error_string()}; {UNLIKE}")
@@ -147,7 +149,7 @@ def failure(comm: MPI.Comm, what: str, error: MPI.Exception) -> TransportError:
 
 @contextmanager
 def collective(comm: MPI.Comm, calls: Calls, what: str) -> Iterator[None]:
-    """Around a collective on groups of ranks, which takes its time: notes it, and names its errors."""
+    """Record a slow communicator operation for the stall detector, and convert its MPI errors."""
     try:
         with calls.collective(what):
             yield
@@ -160,17 +162,17 @@ def collective(comm: MPI.Comm, calls: Calls, what: str) -> Iterator[None]:
 
 
 class Length:
-    """How long a message from `source` for `buf`, of elements of `datatype`, must be. `shorter`: see recv."""
+    """The expected length of a receive, checked on completion. See `Transport.recv` for `shorter`."""
 
     __slots__ = ("_datatype", "_elements", "_shorter", "_source", "status")
 
     def __init__(self, buf: Buffer, datatype: MPI.Datatype, source: int, shorter: Shorter) -> None:
         self._elements, self._datatype, self._source, self._shorter = elements(buf), datatype, source, shorter
         self.status = MPI.Status()
-        """Of the message, for MPI to fill."""
+        """Filled in by MPI when the message arrives."""
 
     def check(self) -> None:
-        """Raise TransportError where the message that has come is not as long as it must be."""
+        """Raise TransportError if the received message has a length that is not allowed."""
         if self._shorter != "any" and self.status.Get_count(self._datatype) != self._elements:
             what = f"rank {MPI.COMM_WORLD.Get_rank()}: receive from rank {self._source}"
             expected = self._datatype.Get_size() * self._elements
@@ -179,7 +181,7 @@ class Length:
 
 @dataclass(slots=True, eq=False)
 class MpiRequest:
-    """One operation under way; see Request. Keeps its buffers alive until it is complete."""
+    """A Request for one nonblocking MPI operation. It keeps the buffers alive until completion."""
 
     comm: MPI.Comm
     calls: Calls
@@ -188,7 +190,7 @@ class MpiRequest:
     limit: float | None
     buffers: object
     length: Length | None = None
-    """Of a receive: to be checked when it is complete."""
+    """For a receive, the length to check on completion."""
 
     def wait(self, timeout: float | None = None) -> None:
         limit = self.limit if timeout is None else timeout
@@ -223,7 +225,7 @@ class MpiRequest:
 
     def _complete(self) -> None:
         self.buffers = None
-        length, self.length = self.length, None  # from now on MPI's status is that of no message
+        length, self.length = self.length, None  # a second wait would see an empty status
         if length is not None:
             length.check()
 
@@ -235,7 +237,7 @@ def persistent(
     incoming: list[tuple[MPI.Prequest, Length]],
     outgoing: list[MPI.Prequest],
 ) -> Persistent:
-    """The requests started in their order and waited for together; closing frees them."""
+    """Wrap persistent MPI requests in a Persistent that starts the receives, then the sends, and waits."""
     requests = [request for request, _ in incoming] + outgoing
     steps: list[Callable[[], object]] = [request.Start for request in requests]
     steps += [partial(request.Wait, length.status) for request, length in incoming]
@@ -262,9 +264,12 @@ def persistent(
 
 
 def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> Repeated:
-    """The allreduce of a persistent request. Whoever waits notes it: that takes longer than the allreduce."""
+    """Wrap a persistent MPI allreduce request in a Repeated.
 
-    def named(call: Callable[[], Any]) -> Callable[[], Any]:
+    The caller records the wait for the stall detector, which would take longer here than the allreduce.
+    """
+
+    def convert_errors(call: Callable[[], Any]) -> Callable[[], Any]:
         def run() -> Any:
             try:
                 return call()
@@ -273,6 +278,6 @@ def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> Re
 
         return run
 
-    done = named(request.Test)
-    wait = named(request.Wait) if timeout is None else lambda: wait_until(done, timeout, "allreduce")
-    return Repeated(named(request.Start), done, wait, request.Free)
+    done = convert_errors(request.Test)
+    wait = convert_errors(request.Wait) if timeout is None else lambda: wait_until(done, timeout, "allreduce")
+    return Repeated(convert_errors(request.Start), done, wait, request.Free)

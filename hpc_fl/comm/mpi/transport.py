@@ -40,22 +40,25 @@ _IN_PLACE: Final = MPI.IN_PLACE
 
 
 class MpiTransport(Transport):
-    """The ranks of an MPI communicator; see Transport for the methods.
+    """A Transport over an MPI communicator. Every rank must construct it.
 
-    Works on a duplicate of `comm`, so that its messages never meet the user's; `close` frees it. Making one
-    is collective. `timeout` (seconds) bounds every blocking call and wait; None waits for ever, in MPI's own
-    calls. After a timeout the operation is still under way in MPI, and the transport is fit only for `abort`.
-    What MPI reports becomes TransportError; under ULFM it names the ranks that died.
+    MPI errors are raised as TransportError. Under ULFM, the error names the ranks that died.
 
     A CUDA-aware MPI gets CUDA tensors directly, except in nonblocking collectives, where Open MPI does not
     support them. All other device buffers are staged. The latency-critical methods catch DeviceBufferError
     themselves, which saves the call of the decorator.
+
+    Args:
+        comm: The communicator. It is duplicated, so that the transport's messages never match the user's, and
+            `close` frees the duplicate.
+        timeout: The limit in seconds of each blocking call and wait, or None to use MPI's blocking calls. An
+            operation that timed out is still in flight in MPI, so only `abort` may follow.
+        own: Whether to take ownership of `comm` instead of duplicating it.
     """
 
     accepts_device_buffers = True
 
     def __init__(self, comm: MPI.Comm, timeout: float | None = None, *, own: bool = False) -> None:
-        """With `own`, the transport takes ownership of `comm` instead of duplicating it."""
         self.comm = comm = comm if own else comm.Dup()
         comm.Set_errhandler(MPI.ERRORS_RETURN)
         self.timeout = timeout
@@ -75,13 +78,13 @@ class MpiTransport(Transport):
         comm.Bcast(group)
         self.calls = Calls(group.hex())
 
-    def _run(self, what: str, call: str, *args: object) -> None:
-        """Make a collective call of MPI, by its name."""
+    def _collective(self, what: str, call: str, *args: object) -> None:
+        """Count a collective and run the communicator's method named `call`."""
         self.calls.collectives += 1
-        self._message(what, call, *args)
+        self._blocking_call(what, call, *args)
 
-    def _message(self, what: str, call: str, *args: object) -> None:
-        """As `_run`, for a call that two ranks make. With a timeout it is the nonblocking one, and a wait."""
+    def _blocking_call(self, what: str, call: str, *args: object) -> None:
+        """Run the communicator's method `call`. With a timeout, use its nonblocking form and wait."""
         if self.timeout is not None:
             self._start(what, getattr(self.comm, f"I{call.lower()}"), *args).wait()
             return
@@ -112,7 +115,7 @@ class MpiTransport(Transport):
     @stages_device_buffers
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
         check_rank(dest, self.size, "dest")
-        self._message(f"send to rank {dest}", "Send", self._moved(buf), dest, tag)
+        self._blocking_call(f"send to rank {dest}", "Send", self._moved(buf), dest, tag)
 
     def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
         check_rank(dest, self.size, "dest")
@@ -194,10 +197,10 @@ class MpiTransport(Transport):
 
     @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
-        self._run("allgather", "Allgather", self._moved(send), self._of_all(send, recv))
+        self._collective("allgather", "Allgather", self._moved(send), self._gather_target(send, recv))
 
-    def _of_all(self, send: Buffer, recv: Buffer) -> operations.Message:
-        """`recv` as what takes a part like `send` from each rank."""
+    def _gather_target(self, send: Buffer, recv: Buffer) -> operations.Message:
+        """Return the message for `recv` in a gather in which every rank sends as much as `send` holds."""
         n = gather_counts(send, recv, None, self.rank, self.size)[0]
         memory, datatype = self._moved(recv, written=True)
         return memory, n, datatype
@@ -206,27 +209,27 @@ class MpiTransport(Transport):
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         gather_counts(send, recv, counts, self.rank, self.size)
         parts = self._moved(send), operations.in_parts(self._moved(recv, written=True), counts)
-        self._run("allgather", "Allgatherv", *parts)
+        self._collective("allgather", "Allgatherv", *parts)
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
         check_rank(root, self.size, "root")
         if self.rank == root and recv is None:
             raise TransportError("gather: the root must pass a receive buffer")
-        whole = None if recv is None or self.rank != root else self._of_all(send, recv)
-        self._run(f"gather to rank {root}", "Gather", self._moved(send), whole, root)
+        whole = None if recv is None or self.rank != root else self._gather_target(send, recv)
+        self._collective(f"gather to rank {root}", "Gather", self._moved(send), whole, root)
 
     @stages_device_buffers
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
         equal_parts(send, recv, self.size)
-        self._run("alltoall", "Alltoall", self._moved(send), self._moved(recv, written=True))
+        self._collective("alltoall", "Alltoall", self._moved(send), self._moved(recv, written=True))
 
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = self._moved(send), self._moved(recv, written=True)
         parts = operations.in_parts(source, send_counts), operations.in_parts(target, recv_counts)
-        self._run("alltoall", "Alltoallv", *parts)
+        self._collective("alltoall", "Alltoallv", *parts)
 
     @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
@@ -237,22 +240,22 @@ class MpiTransport(Transport):
             for piece in operations.pieces(buf):
                 self.broadcast(piece, root)
         else:
-            self._run(f"broadcast from rank {root}", "Bcast", message, root)
+            self._collective(f"broadcast from rank {root}", "Bcast", message, root)
 
     def barrier(self) -> None:
-        self._run("barrier", "Barrier")
+        self._collective("barrier", "Barrier")
 
     def split(self, color: int, key: int = 0) -> "MpiTransport":
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
-        self._groups.add(made := self._made("split", lambda: self.comm.Split(color, key)))
-        return made
+        self._groups.add(child := self._new_group("split", lambda: self.comm.Split(color, key)))
+        return child
 
     def dup(self) -> "MpiTransport":
-        self._groups.add(made := self._made("dup", self.comm.Dup))
-        return made
+        self._groups.add(child := self._new_group("dup", self.comm.Dup))
+        return child
 
-    def _made(self, what: str, make: Callable[[], MPI.Comm]) -> "MpiTransport":
+    def _new_group(self, what: str, make: Callable[[], MPI.Comm]) -> "MpiTransport":
         with operations.collective(self.comm, self.calls, what):
             return MpiTransport(make(), self.timeout, own=True)
 
@@ -275,14 +278,14 @@ class MpiTransport(Transport):
                     return self.comm.Agree(flags)
                 except MPI.Exception as error:
                     if error.Get_error_class() not in operations.DEATHS:
-                        raise  # else another rank has died since: all hear so, and ask again
+                        raise  # otherwise another rank has just died, and all survivors retry
 
     def shrink(self) -> "MpiTransport":
         with operations.collective(self.comm, self.calls, "shrink"):
             comm = self.comm.Shrink()
             try:
                 return MpiTransport(comm, self.timeout, own=True)
-            except MPI.Exception:  # one more has died: others may wait for this rank in the new group
+            except MPI.Exception:  # another rank died, and others may be waiting in the new group
                 comm.Revoke()
                 raise
 

@@ -1,9 +1,9 @@
 """Windows over MPI's one-sided communication.
 
-Seen with Open MPI 5.0.11: on one machine a write needs nobody at the target. Over TCP it is carried out when
-the target is inside some MPI call: at a rank that sleeps 2 s it took 2 s. So every rank has a thread that
-calls MPI every 0.5 ms, and all the time while another host writes, which sends a word before and after. The
-thread also makes the rank's own calls, which so get a time limit. Over TCP `accumulate` moves bytes twice.
+With Open MPI 5.0.11, a write within one machine needs no action by the target. Over TCP, it progresses only
+while the target is inside an MPI call. Every rank therefore has a progress thread that calls MPI every 0.5
+ms, and continuously between the begin and end notices that a remote writer sends. The thread also makes the
+rank's own calls, which gives them a timeout. Over TCP, `accumulate` moves the bytes twice.
 """
 
 import queue
@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as Late
+from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
 from typing import Final, cast
 
@@ -23,7 +23,7 @@ from hpc_fl.comm.mpi.operations import failure
 from hpc_fl.comm.window import Floats, Window
 from hpc_fl.errors import TransportError, TransportTimeout
 
-_NAP: Final = 500e-6
+_POLL_SECONDS: Final = 500e-6
 _ITEM: Final = 4
 _BEGIN: Final = np.array([1], np.int8)
 _END: Final = np.array([-1], np.int8)
@@ -32,11 +32,11 @@ Job = tuple[Callable[[], None], "Future[None]"]
 
 
 class MpiWindow(Window):
-    """See Window. Making one is collective; `elements` may differ between the ranks.
+    """A Window over MPI. Every rank must construct it, and `elements` may differ between ranks.
 
-    Works on a duplicate of `comm`. `timeout` (seconds) bounds every call; None waits for ever. After a
-    timeout the call is still under way in MPI, and the job fit only for `abort`. Raises TransportError where
-    MPI cannot make windows, and without MPI_THREAD_MULTIPLE.
+    It uses a duplicate of `comm`. `timeout` limits each call, in seconds. A call that timed out is still in
+    flight in MPI, so only `abort` may follow. Raises TransportError if MPI cannot create windows or lacks
+    MPI_THREAD_MULTIPLE.
     """
 
     def __init__(self, comm: MPI.Comm, elements: int, timeout: float | None) -> None:
@@ -50,7 +50,7 @@ class MpiWindow(Window):
         self._comm.Allgather(np.array([elements], np.int64), sizes)
         super().__init__(comm.Get_rank(), sizes.tolist())
         try:
-            # Memory of MPI's own: on one machine the others then reach it without messages.
+            # If MPI allocates the memory, ranks on the same machine can reach it without messages.
             self._win = MPI.Win.Allocate(max(1, elements) * _ITEM, _ITEM, comm=self._comm)
         except MPI.Exception as error:
             raise failure(self._comm, "window", error) from None
@@ -60,20 +60,20 @@ class MpiWindow(Window):
         self._win.Lock(self.rank, MPI.LOCK_EXCLUSIVE)  # MPI allows Sync, and stores, within an epoch only
         self._own[:] = 0
         self._win.Unlock(self.rank)
-        self._comm.Barrier()  # nobody writes before
+        self._comm.Barrier()  # no rank writes until all memory is zeroed
         self._sent = np.zeros(comm.Get_size(), np.int64)
-        self._near = _same_machine(self._comm)
-        self._word = np.zeros(1, np.int8)
-        self._writers = self._words = 0
+        self._local_ranks = _same_machine(self._comm)
+        self._notice = np.zeros(1, np.int8)
+        self._writers = self._notices = 0
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, name=f"rank {self.rank} window", daemon=True)
         self._thread.start()
 
     def _work(self) -> None:
-        """Carry out jobs, which are MPI calls, and let MPI make progress between them; None ends it."""
+        """Run queued MPI calls, and drive MPI's progress between them, until None is queued."""
         while True:
             try:
-                job = self._jobs.get(timeout=0 if self._writers else _NAP)
+                job = self._jobs.get(timeout=0 if self._writers else _POLL_SECONDS)
             except queue.Empty:
                 with suppress(MPI.Exception):  # a rank died: the next job will say so
                     self._progress()
@@ -88,20 +88,21 @@ class MpiWindow(Window):
                 future.set_exception(error)
 
     def _progress(self) -> int:
-        """Let MPI make progress, and receive the words of writers; how many of them so far."""
+        """Drive MPI's progress, receive writers' begin and end notices, and return their total so far."""
         while self._comm.Iprobe():
-            self._comm.Recv(self._word)
-            self._writers += int(self._word[0])
-            self._words += 1
+            self._comm.Recv(self._notice)
+            self._writers += int(self._notice[0])
+            self._notices += 1
         time.sleep(0)  # lets the other threads have the GIL
-        return self._words
+        return self._notices
 
     def _call(self, what: str, job: Callable[[], None]) -> None:
+        """Run `job` on the progress thread and wait for it, within the timeout."""
         done: Future[None] = Future()
         self._jobs.put((job, done))
         try:
             done.result(self._limit)
-        except Late:
+        except FutureTimeout:
             raise TransportTimeout(
                 f"rank {MPI.COMM_WORLD.Get_rank()}: {what}: not complete within {self._limit} s"
             ) from None
@@ -123,9 +124,10 @@ class MpiWindow(Window):
 
         self._call(f"{'accumulate' if add else 'put'} into the window of rank {target}", write)
 
-    def _announce(self, target: int, word: npt.NDArray[np.int8]) -> None:
-        if target not in self._near:
-            self._comm.Send(word, target)
+    def _announce(self, target: int, notice: npt.NDArray[np.int8]) -> None:
+        """Send a begin or end notice to `target` if it is on another machine."""
+        if target not in self._local_ranks:
+            self._comm.Send(notice, target)
             self._sent[target] += 1
 
     def _lock(self) -> None:
@@ -149,7 +151,7 @@ class MpiWindow(Window):
             raise failure(MPI.COMM_WORLD, "close of the window", error) from None
 
     def _finish(self) -> None:
-        """Wait until all ranks are here, and for their last words."""
+        """Wait until all ranks are closing and all their notices have arrived."""
         expected = np.empty_like(self._sent)
         self._comm.Alltoall(self._sent, expected)
         while self._progress() < expected.sum():
@@ -157,7 +159,7 @@ class MpiWindow(Window):
 
 
 def _same_machine(comm: MPI.Comm) -> frozenset[int]:
-    """The ranks of `comm` on this machine (collective)."""
+    """Return the ranks of `comm` on this machine (collective)."""
     machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
     ranks = machine.Get_group().Translate_ranks(None, comm.Get_group())
     machine.Free()

@@ -1,1 +1,1 @@
-"""Ranks as threads of one process: for tests, and for a run alone."""
+"""Ranks as threads of one process, for tests and single-process runs."""

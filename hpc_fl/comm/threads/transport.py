@@ -1,7 +1,7 @@
-"""Ranks as threads of one process: the transport of tests, and (alone) of a run without MPI.
+"""A transport whose ranks are threads of one process, for tests and for single-rank runs without MPI.
 
-All ranks of a run share one hub. Every operation is a parcel left there under a key that both sides can name
-(group, source, dest, tag, number), so that messages never overtake and collectives never mix.
+All ranks share one hub. Every operation posts a message there under a key that both sides can compute (group,
+source, dest, tag, sequence number), so messages stay in order and collectives never mix.
 """
 
 import itertools
@@ -34,9 +34,9 @@ _JOIN_GRACE: Final = 1.0
 
 
 class InProcessTransport(Transport):
-    """One rank of a group of threads, made by `solo` and `run_ranks`; see Transport for the methods.
+    """A Transport for one rank in a group of threads. Create it with `solo` or `run_ranks`.
 
-    `send` keeps a copy and never blocks. Sums are made in rank order. A rank that fails ends all waits.
+    `send` copies the buffer and never blocks. Reductions run in rank order. A rank's failure ends all waits.
     """
 
     name = "in-process"
@@ -44,14 +44,14 @@ class InProcessTransport(Transport):
     accepts_device_buffers = True
 
     def __init__(self, hub: Hub, group: Hashable, members: Sequence[int], rank: int) -> None:
-        """`members`: the group's ranks by their numbers in the whole run."""
+        """Create rank `rank` of the group whose world ranks are `members`."""
         self._hub, self._group = hub, group
         hub.members[group] = members
         self.rank = self.local_rank = rank
         self.size = self.local_size = len(members)
         self._collectives = itertools.count()
         self._memberships = itertools.count()
-        self._made: WeakSet[InProcessTransport] = WeakSet()
+        self._subgroups: WeakSet[InProcessTransport] = WeakSet()
         self._sent: defaultdict[Hashable, int] = defaultdict(int)
         self._posted: defaultdict[Hashable, int] = defaultdict(int)
 
@@ -75,32 +75,32 @@ class InProcessTransport(Transport):
         number = self._posted[source, tag]
         self._posted[source, tag] += 1
 
-        def finish(parcels: list[bytes]) -> None:
-            data = np.frombuffer(parcels[0], np.uint8)
+        def finish(messages: list[bytes]) -> None:
+            data = np.frombuffer(messages[0], np.uint8)
             buffers.check_length(what, data.size, target.size, shorter)
             target[: data.size] = data
 
         return Pending(self._hub, (self._group, source, self.rank, tag, number), (source,), what, finish)
 
-    def _meet(self, kind: str, parcel: object, finish: Callable[[list[Any]], None]) -> Pending:
-        """Leave this rank's parcel for all ranks; `finish` gets everybody's, by rank."""
+    def _start_collective(self, kind: str, message: object, finish: Callable[[list[Any]], None]) -> Pending:
+        """Post this rank's message to all ranks. On completion, `finish` gets all messages in rank order."""
         key = (self._group, next(self._collectives))
         what = f"rank {self.rank}: {kind}"
 
-        def check(parcels: list[tuple[str, object]]) -> None:
-            if any(other != kind for other, _ in parcels):
-                kinds = "; ".join(f"{rank}: {other}" for rank, (other, _) in enumerate(parcels))
+        def check(messages: list[tuple[str, object]]) -> None:
+            if any(other != kind for other, _ in messages):
+                kinds = "; ".join(f"{rank}: {other}" for rank, (other, _) in enumerate(messages))
                 raise TransportError(f"ranks called different collectives, by rank: {kinds}")
-            finish([value for _, value in parcels])
+            finish([value for _, value in messages])
 
-        self._hub.put(key, self.rank, (kind, parcel))
+        self._hub.put(key, self.rank, (kind, message))
         return Pending(self._hub, key, range(self.size), what, check)
 
-    def _everyone(self, kind: str, parcel: object) -> list[Any]:
-        """Every rank's parcel, by rank; waits for them."""
-        parcels: list[Any] = []
-        self._meet(kind, parcel, parcels.extend).wait()
-        return parcels
+    def _allgather_objects(self, kind: str, message: object) -> list[Any]:
+        """Post this rank's message, wait, and return all ranks' messages in rank order."""
+        messages: list[Any] = []
+        self._start_collective(kind, message, messages.extend).wait()
+        return messages
 
     @stages_device_buffers
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
@@ -115,7 +115,7 @@ class InProcessTransport(Transport):
             for part in parts[1:]:
                 combine(array, part, out=array)
 
-        return self._meet(f"allreduce {op} of {array.dtype}[{array.size}]", array.copy(), finish)
+        return self._start_collective(f"allreduce {op} of {array.dtype}[{array.size}]", array.copy(), finish)
 
     @stages_device_buffers
     def allgather(self, send: Buffer, recv: Buffer) -> None:
@@ -125,7 +125,7 @@ class InProcessTransport(Transport):
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
         whole = buffers.host_array(recv, written=True)
-        _concatenate(self._everyone("allgather", buffers.host_array(send).copy()), whole)
+        _concatenate(self._allgather_objects("allgather", buffers.host_array(send).copy()), whole)
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
@@ -136,7 +136,7 @@ class InProcessTransport(Transport):
                 raise TransportError("gather: the root must pass a receive buffer")
             buffers.gather_counts(send, recv, None, self.rank, self.size)
             whole = buffers.host_array(recv, written=True)
-        parts = self._everyone(f"gather to {root}", buffers.host_array(send).copy())
+        parts = self._allgather_objects(f"gather to {root}", buffers.host_array(send).copy())
         if whole is not None:
             _concatenate(parts, whole)
 
@@ -150,66 +150,66 @@ class InProcessTransport(Transport):
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = buffers.host_array(send), buffers.host_array(recv, written=True)
         parts = np.split(source.reshape(-1)[: sum(send_counts)].copy(), np.cumsum(send_counts)[:-1])
-        _concatenate([theirs[self.rank] for theirs in self._everyone("alltoall", parts)], target)
+        _concatenate([theirs[self.rank] for theirs in self._allgather_objects("alltoall", parts)], target)
 
     @stages_device_buffers
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
         flat = buffers.host_array(buf, written=self.rank != root).reshape(-1)
-        parcel = flat.copy() if self.rank == root else None
-        parcels = self._everyone(f"broadcast from {root} of {flat.dtype}[{flat.size}]", parcel)
+        message = flat.copy() if self.rank == root else None
+        messages = self._allgather_objects(f"broadcast from {root} of {flat.dtype}[{flat.size}]", message)
         if self.rank != root:
-            np.copyto(flat, parcels[root])
+            np.copyto(flat, messages[root])
 
     def barrier(self) -> None:
         if self.size > 1:
-            self._everyone("barrier", None)
+            self._allgather_objects("barrier", None)
 
     def split(self, color: int, key: int = 0) -> "InProcessTransport":
         if color < 0:
             raise TransportError(f"split: color {color} is negative")
-        answers = self._everyone("split", (color, key, token_hex(8)))
-        ranks = sorted(range(self.size), key=lambda rank: answers[rank][1])
-        name = color, answers[0][2]
-        made = self._group_of([rank for rank in ranks if answers[rank][0] == color], name)
-        self._made.add(made)
-        return made
+        requests = self._allgather_objects("split", (color, key, token_hex(8)))
+        ranks = sorted(range(self.size), key=lambda rank: requests[rank][1])
+        name = color, requests[0][2]
+        subgroup = self._subgroup([rank for rank in ranks if requests[rank][0] == color], name)
+        self._subgroups.add(subgroup)
+        return subgroup
 
-    def _group_of(self, ranks: list[int], name: Hashable) -> "InProcessTransport":
-        """A group of some of the ranks, this one among them."""
-        everyone = self._hub.members[self._group]
-        return type(self)(self._hub, name, [everyone[rank] for rank in ranks], ranks.index(self.rank))
+    def _subgroup(self, ranks: list[int], name: Hashable) -> "InProcessTransport":
+        """Return this rank's transport in a new group of `ranks`, which must include this rank."""
+        world_ranks = self._hub.members[self._group]
+        return type(self)(self._hub, name, [world_ranks[rank] for rank in ranks], ranks.index(self.rank))
 
     def dup(self) -> "InProcessTransport":
         return self.split(0)
 
     def window(self, elements: int) -> InProcessWindow:
-        shelves = self._everyone("window", Shelf(np.zeros(elements, np.float32)))
-        return InProcessWindow(self.rank, shelves, self._hub.timeout, self.barrier)
+        memories = self._allgather_objects("window", Shelf(np.zeros(elements, np.float32)))
+        return InProcessWindow(self.rank, memories, self._hub.timeout, self.barrier)
 
     def leave(self) -> None:
-        """Be dead from now on, as far as the other ranks can see; this thread has to return."""
+        """Simulate this rank's death for the other ranks. The calling thread must then return."""
         with self._hub.changed:
             self._hub.dead.add(self._hub.members[self._group][self.rank])
             self._hub.changed.notify_all()
 
     def revoke(self) -> None:
-        for group in self._made:
+        for group in self._subgroups:
             group.revoke()
         with self._hub.changed:
             self._hub.revoked.add(self._group)
             self._hub.changed.notify_all()
 
-    def _living(self, parcel: object) -> tuple[Key, dict[int, Any]]:
+    def _allgather_living(self, message: object) -> tuple[Key, dict[int, Any]]:
         key = (self._group, "living", next(self._memberships))
-        return key, self._hub.living(key, self.rank, parcel)
+        return key, self._hub.living(key, self.rank, message)
 
     def agree(self, flags: int) -> int:
-        return int(reduce(and_, self._living(flags)[1].values()))
+        return int(reduce(and_, self._allgather_living(flags)[1].values()))
 
     def shrink(self) -> "InProcessTransport":
-        key, living = self._living(None)
-        return self._group_of(list(living), key)
+        key, living = self._allgather_living(None)
+        return self._subgroup(list(living), key)
 
     def abort(self, code: int) -> NoReturn:
         self._hub.fail(f"rank {self.rank} aborted with exit code {code}")
@@ -227,16 +227,29 @@ def _concatenate(parts: Sequence[Array], whole: Array) -> None:
 
 
 def solo() -> InProcessTransport:
-    """The transport of a process that runs alone: rank 0 of 1."""
+    """Return a single-rank transport (rank 0 of 1) that needs no MPI."""
     return InProcessTransport(Hub(None), "world", [0], 0)
 
 
 def run_ranks(size: int, fn: Callable[[InProcessTransport], T], timeout: float = 60.0) -> list[T]:
-    """Call `fn(transport)` in `size` threads, one per rank, and return what they returned, by rank.
+    """Run a function on several ranks, each a thread of this process.
 
-    `timeout` (seconds) bounds the whole run. When a rank raises, the others get TransportError from whatever
-    they wait in, and run_ranks raises the first exception. Raises TransportTimeout when ranks are still at
-    work when the time is over; their threads are left behind as daemons.
+    If a rank raises, the waits of the other ranks raise TransportError and the first exception is re-raised.
+
+    Args:
+        size: The number of ranks.
+        fn: Called on each rank with that rank's transport.
+        timeout: The limit in seconds of the whole run.
+
+    Returns:
+        The results of `fn` in rank order.
+
+    Raises:
+        TransportTimeout: If ranks are still running at the limit. They are left behind as daemon threads.
+
+    Example:
+        >>> run_ranks(3, lambda transport: transport.rank)
+        [0, 1, 2]
     """
     hub = Hub(timeout)
     results: dict[int, T] = {}
@@ -260,5 +273,5 @@ def run_ranks(size: int, fn: Callable[[InProcessTransport], T], timeout: float =
     if failures:
         raise failures[0]
     if late := [str(rank) for rank, thread in enumerate(threads) if thread.is_alive()]:
-        raise TransportTimeout(f"rank {', '.join(late)} still at work after {timeout} s")
+        raise TransportTimeout(f"rank {', '.join(late)} still running after {timeout} s")
     return [results[rank] for rank in range(size)]

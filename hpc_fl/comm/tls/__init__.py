@@ -1,1 +1,1 @@
-"""Ranks that connect to one of them, the lead, over TLS: for sites that open no port."""
+"""A transport in which sites connect to one rank, the lead, over TLS, so that they need no open port."""

@@ -26,17 +26,23 @@ from hpc_fl.comm.tls.keys import context
 from hpc_fl.comm.tls.serialization import packed
 from hpc_fl.errors import ConfigError, few
 
-_APART: Final = 60.0
-"""Seconds between two clocks, from which on people should hear of it."""
+_MAX_CLOCK_SKEW: Final = 60.0
+"""The difference in seconds between a site's clock and the lead's above which a warning is printed."""
 
 
 class LeadHub(DistantHub):
-    """Rank 0, to which all others connect; ``port`` is where it listens. ``sites``: their names. ``told``:
-    what each learns when the run begins, of which it has a rank then.
+    """The hub of rank 0, which listens for the sites and relays their messages.
 
-    ``within``: so many seconds after the last one came it begins without those who are not there, if there
-    are ``fewest``; None: it waits for all. ``returned``: is called, in a thread of its own, with the name of
-    a site that comes later.
+    Args:
+        address: The host and port to listen on. The attribute ``port`` has the port that was bound.
+        key: The lead's key file.
+        sites: The names of the expected sites.
+        told: The text that each site receives with its rank when the run begins.
+        say: Prints a status line.
+        timeout: The limit in seconds of each wait, or None.
+        within: Begin without the absent sites this many seconds after the last arrival. None waits for all.
+        fewest: The minimum number of sites with which to begin.
+        returned: Called in the connection thread with the name of a site that connects after the start.
     """
 
     def __init__(
@@ -54,13 +60,13 @@ class LeadHub(DistantHub):
     ) -> None:
         self._tls, self.who = context(key, leads=True), "the lead"
         super().__init__(timeout)
-        self._sites, self._told, self._say, self._returned = sites, told, say, returned
-        self._within = None if within is None else max(within, 3 * AGAIN)  # all try again at their own time
-        self._fewest = fewest
+        self._sites, self._welcome, self._say, self._returned = sites, told, say, returned
+        self._within = None if within is None else max(within, 3 * AGAIN)  # sites retry at different times
+        self._min_sites = fewest
         self._waiting: dict[str, asyncio.StreamWriter] = {}
         self._ranks: dict[str, int] = {}
         self._writers: dict[int, asyncio.StreamWriter] = {}
-        self._came = asyncio.Event()
+        self._site_connected = asyncio.Event()
         self._alive: dict[int, asyncio.Event] = {}
         self.port = 0
         try:
@@ -68,7 +74,7 @@ class LeadHub(DistantHub):
         except ConfigError:
             self._stop()
             raise
-        atexit.register(self._leave)
+        atexit.register(self._close_at_exit)
 
     async def _listen(self, host: str, port: int) -> None:
         try:
@@ -80,19 +86,19 @@ class LeadHub(DistantHub):
         self.port = self._server.sockets[0].getsockname()[1]
 
     def wait_for_sites(self) -> None:
-        """Returns once the run begins."""
-        self._await(self._meet())
+        """Block until enough sites have connected, then send each its rank."""
+        self._await(self._assign_ranks())
 
     @property
     def _absent(self) -> list[str]:
         return [site for site in self._sites if site not in self._waiting]
 
-    async def _meet(self) -> None:
+    async def _assign_ranks(self) -> None:
         while self._absent:
-            self._came.clear()
-            enough = len(self._waiting) >= self._fewest
+            self._site_connected.clear()
+            enough = len(self._waiting) >= self._min_sites
             try:
-                await asyncio.wait_for(self._came.wait(), self._within if enough else None)
+                await asyncio.wait_for(self._site_connected.wait(), self._within if enough else None)
             except TimeoutError:
                 self._say(f"beginning without {few(self._absent)}, who may come later")
                 break
@@ -100,7 +106,7 @@ class LeadHub(DistantHub):
         self.size = len(here) + 1
         for rank, site in enumerate(here, 1):
             self._ranks[site], self._writers[rank] = rank, self._waiting.pop(site)
-            self._writers[rank].write(framed(packed(rank=rank, size=self.size, told=self._told)))
+            self._writers[rank].write(framed(packed(rank=rank, size=self.size, told=self._welcome)))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         subject = writer.get_extra_info("peercert")["subject"]
@@ -111,17 +117,17 @@ class LeadHub(DistantHub):
             return
         refused = ""
         if name not in self._sites:
-            refused = f"{name!r} is no site of this run ({few(self._sites)})"
-        elif name in self._waiting or (name in self._ranks and await self._answers(self._ranks[name])):
-            refused = f"{name!r} is there already"
+            refused = f"{name!r} is not a site of this run ({few(self._sites)})"
+        elif name in self._waiting or (name in self._ranks and await self._is_alive(self._ranks[name])):
+            refused = f"{name!r} is already connected"
         elif release != RELEASE:
-            refused = f"the lead has hpc_fl {RELEASE}, and this site {release}: install the same"
+            refused = f"the lead has hpc_fl {RELEASE}, and this site {release}: install the same version"
         if refused:
             self._say(f"refused: {refused}")
             writer.write(framed(packed(refused=refused)))
             writer.close()
             return
-        if abs(ahead := float(clock) - time.time()) > _APART:
+        if abs(ahead := float(clock) - time.time()) > _MAX_CLOCK_SKEW:
             self._say(
                 f"warning: the clock of {name} is {abs(ahead):.0f} s {'ahead' if ahead > 0 else 'behind'}"
             )
@@ -129,22 +135,23 @@ class LeadHub(DistantHub):
         self._waiting[name] = writer
         if name in self._ranks:
             self.lost = True
-            self.fail(f"{name} does not answer, and has connected anew")
+            self.fail(f"{name} stopped answering and has reconnected")
         elif self.size:
-            self._say(f"{name} is there: all meet again after this round, and go on with it")
+            self._say(f"{name} has connected: all sites reconnect after this round to include it")
             self.again = True
             self._send(range(self.size), again=True)
             self._returned(name)
         else:
             self._say(
-                f"{name} is there; " + (f"waiting for {few(self._absent)}" if self._absent else "all are")
+                f"{name} has connected; "
+                + (f"waiting for {few(self._absent)}" if self._absent else "all sites are connected")
             )
-            self._came.set()
+            self._site_connected.set()
         await self._read(reader, name)
         if self._waiting.pop(name, None) is not None:
             self._say(f"{name} has left")
 
-    async def _answers(self, rank: int) -> bool:
+    async def _is_alive(self, rank: int) -> bool:
         """Whether a site that has connected is still there: its machine may have lost the line, or sleep."""
         self._alive[rank] = asyncio.Event()
         self._write([rank], packed(to=[rank], asked=True))
@@ -152,14 +159,14 @@ class LeadHub(DistantHub):
             await asyncio.wait_for(self._alive[rank].wait(), PATIENCE / 2)
         return self._alive.pop(rank).is_set()
 
-    def _take(self, message: dict[str, Any]) -> None:
+    def _handle(self, message: dict[str, Any]) -> None:
         if (rank := message.get("alive")) is not None:
             if rank in self._alive:
                 self._alive[rank].set()
         elif told := message.get("told"):
             self._say(told)
         else:
-            super()._take(message)
+            super()._handle(message)
 
     def _write(self, ranks: Sequence[int], message: bytes) -> None:
         for rank in ranks:
@@ -169,7 +176,7 @@ class LeadHub(DistantHub):
     def _forward(self, ranks: Sequence[int], message: bytes) -> None:
         self._write([rank for rank in ranks if rank != self.rank], message)
 
-    async def _end(self) -> None:
+    async def _close_connections(self) -> None:
         self._server.close()
         for writer in (*self._writers.values(), *self._waiting.values()):
             await closed(writer)

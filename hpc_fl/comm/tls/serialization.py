@@ -1,4 +1,4 @@
-"""What ranks leave for each other as bytes: numbers, text, arrays, lists of these. Nothing that is run."""
+"""The wire format over TLS: numbers, text, bytes, arrays, and lists or tuples of these. No pickle is used."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ _HEAD = 4
 
 
 def packed(**fields: object) -> bytes:
-    """Fields by name; arrays and bytes behind a head of JSON, as they are in memory."""
+    """Serialise named fields as a JSON header followed by the raw contents of their arrays and bytes."""
     buffers: list[bytes] = []
-    head = json.dumps({name: _described(value, buffers) for name, value in fields.items()}).encode()
+    head = json.dumps({name: _encode(value, buffers) for name, value in fields.items()}).encode()
     return b"".join([len(head).to_bytes(_HEAD), head, *buffers])
 
 
-def _described(value: object, buffers: list[bytes]) -> object:
+def _encode(value: object, buffers: list[bytes]) -> object:
+    """Return the JSON description of ``value``, and append its binary contents to ``buffers``."""
     if isinstance(value, np.ndarray):
         buffers.append(value.tobytes())
         return {"array": value.dtype.str, "shape": value.shape, "size": len(buffers[-1])}
@@ -28,29 +29,31 @@ def _described(value: object, buffers: list[bytes]) -> object:
         buffers.append(value)
         return {"bytes": len(value)}
     if isinstance(value, tuple | list):
-        return {type(value).__name__: [_described(one, buffers) for one in value]}
+        return {type(value).__name__: [_encode(one, buffers) for one in value]}
     if value is None or isinstance(value, str | int | float):
         return value
     raise TransportError(f"cannot send a {type(value).__name__} over TLS")
 
 
 def unpacked(data: bytes) -> dict[str, Any]:
-    """The inverse of :func:`packed`. Raises TransportError for other bytes."""
+    """Deserialise the output of :func:`packed`. Raises TransportError if ``data`` is malformed."""
     start = _HEAD + int.from_bytes(data[:_HEAD])
     try:
         reader = _Reader(data, start)
         return {name: reader.read(value) for name, value in json.loads(data[_HEAD:start]).items()}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise TransportError(f"a message that is none came over TLS: {error}") from error
+        raise TransportError(f"received a malformed message over TLS: {error}") from error
 
 
 class _Reader:
-    def __init__(self, data: bytes, place: int) -> None:
-        self._data, self._place = data, place
+    """Rebuilds values from their JSON descriptions, consuming the binary contents in order."""
+
+    def __init__(self, data: bytes, offset: int) -> None:
+        self._data, self._offset = data, offset
 
     def _take(self, size: int) -> bytes:
-        self._place += size
-        return self._data[self._place - size : self._place]
+        self._offset += size
+        return self._data[self._offset - size : self._offset]
 
     def read(self, value: Any) -> Any:
         if not isinstance(value, dict):

@@ -27,25 +27,27 @@ from hpc_fl.comm.tls.keys import LEAD, context
 from hpc_fl.comm.tls.serialization import unpacked
 from hpc_fl.errors import ConfigError
 
-_ASK: Final = ". Does a firewall hold it up? Ask for outgoing TCP connections to {}"
+_FIREWALL_HINT: Final = ". Is a firewall blocking it? Ask for outgoing TCP connections to {}"
 
 
 class SiteHub(DistantHub):
-    """A rank that connects to the lead at ``address``, and waits until all others have. ``told``: by the
-    lead.
+    """The hub of a site. Construction connects to the lead, with retries, and blocks until the run begins.
+
+    The attribute ``told`` then holds the lead's text for the sites. Raises ConfigError if the host is
+    unknown, the TLS handshake fails, or the lead refuses the site.
     """
 
     def __init__(self, address: tuple[str, int], key: Path, say: Say, timeout: float | None = None) -> None:
         self._address, self._tls, self.told = address, context(key, leads=False), ""
         self.who = key.stem
         super().__init__(timeout)
-        self._lines: list[asyncio.Task[None]] = []
+        self._readers: list[asyncio.Task[None]] = []
         where = f"{address[0]}:{address[1]}"
         began = time.monotonic()
         while True:
             try:
                 self._await(self._connect(say))
-                atexit.register(self._leave)
+                atexit.register(self._close_at_exit)
                 break
             except ConfigError:
                 self._stop()
@@ -57,16 +59,20 @@ class SiteHub(DistantHub):
                 ) from error
             except socket.gaierror as error:
                 self._stop()
-                raise ConfigError(f"--lead: nobody knows {address[0]!r} ({error.strerror})") from error
+                raise ConfigError(f"--lead: cannot resolve host {address[0]!r} ({error.strerror})") from error
             except (OSError, EOFError) as error:
                 if time.monotonic() - began > AGAIN:
-                    why = "" if isinstance(error, ConnectionRefusedError | EOFError) else _ASK.format(where)
+                    why = (
+                        ""
+                        if isinstance(error, ConnectionRefusedError | EOFError)
+                        else _FIREWALL_HINT.format(where)
+                    )
                     say(f"no lead at {where} yet ({str(error) or type(error).__name__}); trying again{why}")
                     began = float("inf")
                 time.sleep(AGAIN)
 
     def tell(self, what: str) -> None:
-        """Has the lead say it to its people."""
+        """Send a status line for the lead to print."""
         self._send([0], told=what)
 
     async def _connect(self, say: Say) -> None:
@@ -74,18 +80,18 @@ class SiteHub(DistantHub):
         reader, self._writer = await asyncio.wait_for(opening, PATIENCE)
         keep_alive(self._writer)
         self._writer.write(framed(f"{RELEASE} {time.time()}".encode()))
-        say("connected to the lead; waiting until all sites are there")
+        say("connected to the lead; waiting for the other sites")
         answer = unpacked(await received(reader))
         if why := answer.get("refused"):
             raise ConfigError(f"the lead says: {why}")
         if answer.get("over"):
-            raise EOFError("it begins anew")
+            raise EOFError("the lead is restarting")
         self.rank, self.size, self.told = answer["rank"], answer["size"], answer["told"]
-        self._lines.append(asyncio.create_task(self._read(reader, "the lead")))
+        self._readers.append(asyncio.create_task(self._read(reader, "the lead")))
 
     def _write(self, ranks: Sequence[int], message: bytes) -> None:
         if not self._writer.is_closing():
             self._writer.write(framed(message))
 
-    async def _end(self) -> None:
+    async def _close_connections(self) -> None:
         await closed(self._writer)

@@ -1,4 +1,4 @@
-"""The transport of ranks that meet at a lead."""
+"""The transport between a lead and its sites over TLS."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class TlsTransport(InProcessTransport):
-    """As :class:`InProcessTransport`, with a hub that sends parcels on. A reduction needs what every rank
-    sends at every rank: it is for a few sites.
+    """An :class:`InProcessTransport` whose hub sends messages over TLS.
+
+    A reduction delivers every rank's buffer to every rank, so this suits only a few sites.
     """
 
     name = "TLS"
     apart = True
-    """Each rank is read by people of its own, who do not see what others print."""
+    """Whether each rank has its own console, so that errors must be printed on every rank."""
     who = ""
 
     def locate(self, machines: Sequence[bytes]) -> None:
@@ -35,8 +36,8 @@ class TlsTransport(InProcessTransport):
         self.local_rank = machines[: self.rank].count(machines[self.rank])
         self.local_size = machines.count(machines[self.rank])
 
-    def _group_of(self, ranks: list[int], name: Hashable) -> TlsTransport:
-        group = cast("TlsTransport", super()._group_of(ranks, name))
+    def _subgroup(self, ranks: list[int], name: Hashable) -> TlsTransport:
+        group = cast("TlsTransport", super()._subgroup(ranks, name))
         group.who = self.who
         group.locate([self._machines[rank] for rank in ranks])
         return group
@@ -52,7 +53,7 @@ class TlsTransport(InProcessTransport):
         raise SystemExit(code)
 
     def close(self) -> None:
-        """Of all ranks' transport: ends their connections once all have come here."""
+        """On the world group, wait for all ranks and close the connections. On a subgroup, do nothing."""
         if self._group == _WORLD:
             self.barrier()
             self._hub.close()
@@ -60,10 +61,10 @@ class TlsTransport(InProcessTransport):
 
 def transport_of(hub: LeadHub | SiteHub) -> TlsTransport:
     """Create the transport of the lead and all sites. Every rank must call it."""
-    made = TlsTransport(hub, _WORLD, range(hub.size), hub.rank)
-    made.who = hub.who
-    made.locate(allgather_bytes(made, machine_id()))
-    return made
+    transport = TlsTransport(hub, _WORLD, range(hub.size), hub.rank)
+    transport.who = hub.who
+    transport.locate(allgather_bytes(transport, machine_id()))
+    return transport
 
 
 def machine_id() -> bytes:

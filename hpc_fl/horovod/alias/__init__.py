@@ -1,1 +1,1 @@
-"""The folder that ``hpc-fl run --as-horovod`` puts on PYTHONPATH: what is here is found as ``horovod``."""
+"""The folder that ``hpc-fl run --as-horovod`` puts on PYTHONPATH, so that ``import horovod`` finds ours."""

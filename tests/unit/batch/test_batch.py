@@ -45,7 +45,7 @@ def test_a_sweep_over_numbers_has_them_as_written() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a", "a=", "a=4..0", "a=0 a=1", "a=0,0", "a='0", "%3", "a=[", "a=1 %0"])
-def test_a_sweep_that_is_none_is_refused(text: str) -> None:
+def test_an_invalid_sweep_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match=r"^--array: "):
         read_sweep(text)
 
@@ -89,19 +89,21 @@ CLUSTER = [
         (AllocationRequest(time="soon"), "--time: got 'soon'"),
     ],
 )
-def test_what_no_node_has_is_refused(request_: AllocationRequest, words: str) -> None:
+def test_a_request_beyond_the_cluster_is_refused(request_: AllocationRequest, words: str) -> None:
     with pytest.raises(ConfigError) as caught:
         request_.check(CLUSTER)
     assert words in str(caught.value)
 
 
-def test_what_the_cluster_has_is_accepted() -> None:
+def test_a_request_within_the_cluster_is_accepted() -> None:
     AllocationRequest(nodes=4, ntasks_per_node=8, time="9-0").check(CLUSTER)
     AllocationRequest(nodes=4, ntasks_per_node=8, partition="mixed", time="60").check(CLUSTER)
     AllocationRequest(nodes=2, gpus_per_node=4, partition="mixed,cpu", time="9-0").check(CLUSTER)
 
 
-def test_the_sites_file_uses_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_defaults_expand_environment_variables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = tmp_path / "slurm.yaml"
     assert read_site(file) == ClusterDefaults()
     monkeypatch.setenv("PROJECT", "p1")
@@ -125,13 +127,13 @@ def test_the_sites_file_uses_the_environment(tmp_path: Path, monkeypatch: pytest
         assert line.startswith(f"{file}: {words}")
 
 
-def test_a_value_cannot_become_a_line_of_its_own(tmp_path: Path) -> None:
+def test_a_value_cannot_inject_a_script_line(tmp_path: Path) -> None:
     for value in ("a\n#SBATCH --exclusive", "a\rb"):
         with pytest.raises(ConfigError, match="one line"):
             render(AllocationRequest(), ClusterDefaults(sbatch={"comment": value}), "x", tmp_path)
 
 
-def test_a_script_hands_on_odd_folders_as_they_are(tmp_path: Path) -> None:
+def test_the_script_quotes_special_characters_in_folders(tmp_path: Path) -> None:
     folder = tmp_path / "it's $HOME; `x` 100%"
     for array, run in ((None, folder), ("0-1", folder / "1-seed-1")):
         run.mkdir(parents=True)
@@ -184,7 +186,7 @@ def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Desk:
     return Desk(tmp_path)
 
 
-def test_only_what_was_named_is_ended(desk: Desk) -> None:
+def test_cancel_affects_only_the_named_job_or_task(desk: Desk) -> None:
     desk.jobs({"8_0": "RUNNING", "8_1": "PENDING", "8_2": "PENDING", "9": "PENDING", "7": "COMPLETED"})
     for number in ("8_1", "9", "8"):
         slurm.end(number, now=False)
@@ -195,7 +197,7 @@ def test_only_what_was_named_is_ended(desk: Desk) -> None:
         slurm.end("7", now=False)
 
 
-def test_a_suspended_job_is_not_said_to_end_its_round(desk: Desk) -> None:
+def test_a_suspended_job_cannot_be_cancelled_gracefully(desk: Desk) -> None:
     """It hears no signal, and scancel would wait for it."""
     desk.jobs({"8_0": "RUNNING", "8_1": "SUSPENDED", "8_2": "SIGNALING", "8_3": "REQUEUE_HOLD"})
     with pytest.raises(ConfigError, match=r"job 8_1 is suspended.*hpc-fl cancel --now 8_1"):
@@ -208,16 +210,14 @@ def test_a_suspended_job_is_not_said_to_end_its_round(desk: Desk) -> None:
 @pytest.mark.parametrize(
     "state", ["REQUEUE_HOLD", "SPECIAL_EXIT", "RESV_DEL_HOLD", "STAGE_OUT", "STOPPED", "NEW"]
 )
-def test_a_folder_is_in_use_in_every_state_but_the_last_ones(desk: Desk, state: str) -> None:
+def test_a_folder_is_in_use_until_its_job_reaches_a_final_state(desk: Desk, state: str) -> None:
     desk.jobs({"8": state})
     assert f"in use by job 8 ({state})" in desk.submit("--run-dir=runs/r")
     desk.jobs({"8": "OUT_OF_MEMORY"})
     assert "#SBATCH" in desk.submit("--run-dir=runs/r")
 
 
-def test_what_slurm_refuses_leaves_the_files_as_they_were(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_rejected_submission_restores_the_files(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """That it could not start the job now, as where nodes are drained, is no refusal: sbatch queues it."""
     run = desk.folder / "runs" / "r"
     run.mkdir(parents=True)
@@ -282,7 +282,7 @@ def test_a_task_that_never_began_was_cancelled(desk: Desk, capsys: pytest.Captur
     assert find("runs/r/1-b", folder.parent).number == "9_1"
 
 
-def test_resume_goes_on_with_a_run_or_is_refused(desk: Desk) -> None:
+def test_resume_continues_a_run_or_is_refused(desk: Desk) -> None:
     assert desk.submit("--resume").startswith("--resume: no run in runs; ")
     assert desk.submit("--resume", "--run-dir=runs/typo").startswith("--resume: no run in runs/typo; ")
     run = desk.folder / "runs" / "r" / "0-seed-0"
@@ -296,13 +296,13 @@ def test_resume_goes_on_with_a_run_or_is_refused(desk: Desk) -> None:
     assert "runs/r/1-seed-1 has not begun" in desk.submit(*sweep, "--array=seed=0,1")
 
 
-def test_ranks_that_are_no_whole_parties_are_refused(desk: Desk) -> None:
+def test_ranks_must_be_a_multiple_of_party_ranks(desk: Desk) -> None:
     words = ["parallel.party_ranks=3", "--ntasks-per-node=4"]
     assert "4 ranks on 1 node cannot be divided into parties of 3" in desk.submit(*words)
     assert "--nodes=3" in desk.submit(*words, "--nodes=3")
 
 
-def test_the_command_line_comes_before_the_sites_file() -> None:
+def test_the_command_line_overrides_cluster_defaults() -> None:
     site = ClusterDefaults(
         partition="a", sbatch={"nodes": 2, "time": "0:07:00", "mem": "4G", "exclusive": True}
     )
@@ -337,7 +337,7 @@ def test_templates_are_bash(template: Path) -> None:
         (0, "", "mpirun does not say so", False),
     ],
 )
-def test_a_job_is_requeued_when_its_run_can_go_on(
+def test_a_job_is_requeued_if_its_run_can_resume(
     tmp_path: Path, code: int, signal: str, trouble: str, requeued: bool
 ) -> None:
     """With programs in place of Slurm and the ranks; the signal reaches the job, and the ranks from there."""
@@ -370,7 +370,7 @@ def test_a_job_is_requeued_when_its_run_can_go_on(
     assert done.returncode == (0 if requeued else code or int(silent))
 
 
-def test_only_what_has_lost_a_node_is_started_again(tmp_path: Path) -> None:
+def test_ranks_are_restarted_only_after_a_node_failure(tmp_path: Path) -> None:
     """On the other nodes, with as many ranks each; a failure with all nodes alive stays one."""
     programs = {
         "mpirun": 'echo "$@"; [[ $* == *--resume* ]] && echo RunFinished >>events.jsonl && exit; exit 137',

@@ -1,4 +1,4 @@
-"""What the process keeps of the memory that it frees."""
+"""The allocator settings that keep freed memory in the process."""
 
 import os
 import subprocess
@@ -55,7 +55,7 @@ def test_rounds_touch_no_new_pages() -> None:
 
 
 @pytest.mark.parametrize("name", ["MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"])
-def test_what_the_user_has_set_stays(name: str) -> None:
+def test_the_users_malloc_settings_are_kept(name: str) -> None:
     value = "0" if name.startswith("MALLOC") else "glibc.malloc.trim_threshold=0"
     told, faults = measured("told", **{name: value})
     assert not told

@@ -1,4 +1,4 @@
-"""Who takes part, what each site says that it has sent, and parties that lie."""
+"""Pre-shared-key authentication, per-site records of sent data, and simulated Byzantine parties."""
 
 import json
 from pathlib import Path
@@ -30,7 +30,7 @@ def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Path | No
 
 
 def answers(paths: list[Path | None]) -> list[str]:
-    """What each rank says: nothing where it may take part."""
+    """Return each rank's error message, which is empty if it was admitted."""
 
     def rank(transport: Transport) -> str:
         try:
@@ -42,7 +42,7 @@ def answers(paths: list[Path | None]) -> list[str]:
     return run_ranks(len(paths), rank)
 
 
-def test_only_who_has_the_key_takes_part(keys: dict[str, Path | None]) -> None:
+def test_ranks_without_the_key_are_refused(keys: dict[str, Path | None]) -> None:
     assert answers([keys["right"]] * 3) == [""] * 3
     assert answers([None] * 3) == [""] * 3
     for stranger, said in {
@@ -57,14 +57,14 @@ def test_only_who_has_the_key_takes_part(keys: dict[str, Path | None]) -> None:
         assert said in second
 
 
-def test_a_site_may_have_the_key_elsewhere(
+def test_the_environment_overrides_the_key_path(
     keys: dict[str, Path | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(VARIABLE, str(keys["right"]))
     assert answers([keys["other"], None]) == ["", ""]
 
 
-def test_each_site_has_an_account_of_what_it_sent(tmp_path: Path) -> None:
+def test_each_site_records_what_it_sent(tmp_path: Path) -> None:
     changes: dict[str, Any] = {
         "telemetry": {"progress": False, "tensorboard": False, "report": False, "audit": True}
     }
@@ -83,23 +83,23 @@ def test_each_site_has_an_account_of_what_it_sent(tmp_path: Path) -> None:
     account.write_text(account.read_text().replace('"allreduce": ', '"allreduce": 1'))
     shown = CliRunner().invoke(app, ["sites", str(folder)])
     assert shown.exit_code == 1
-    assert "rank 0's record says otherwise of round 1" in shown.output
+    assert "differs from rank 0's record in round 1" in shown.output
     account.write_text("".join(f"{json.dumps(one)}\n" for one in sent[1:]))
     shown = CliRunner().invoke(app, ["sites", str(folder)])
     assert shown.exit_code == 1
-    assert "says otherwise of round 1" in shown.output
+    assert "differs from rank 0's record in round 1" in shown.output
     account.write_text("{}\n")
     with pytest.raises(ConfigError, match=r"0001\.jsonl, line 1: damaged"):
         CliRunner().invoke(app, ["sites", str(folder)], catch_exceptions=False)
     account.unlink()
     shown = CliRunner().invoke(app, ["sites", str(folder)])
     assert shown.exit_code == 1
-    assert "rank 1: no account in these folders" in shown.output
+    assert "rank 1: no audit log in these folders" in shown.output
     assert CliRunner().invoke(app, ["sites", str(tmp_path)]).exit_code != 0
 
 
 @pytest.mark.parametrize("name", ["sign_flip", "gaussian", "a_little", "inner_product"])
-def test_liars_send_something_else_and_others_what_they_did(name: str) -> None:
+def test_only_byzantine_parties_alter_their_updates(name: str) -> None:
     rows = torch.randn(10, 6, generator=torch.Generator().manual_seed(0)) + 2
     seen: list[torch.Tensor] = []
 
@@ -117,7 +117,7 @@ def test_liars_send_something_else_and_others_what_they_did(name: str) -> None:
         assert (seen[0][0] < rows[3:].mean(0)).all()
 
 
-def test_a_rule_withstands_what_the_mean_does_not(tmp_path: Path) -> None:
+def test_robust_aggregation_withstands_an_attack_that_breaks_the_mean(tmp_path: Path) -> None:
     changes: dict[str, Any] = {
         "simulate": {"attack": {"name": "inner_product", "parties": 2}}, "rounds": 8,
         "strategy": {"name": "fedavg", "weighting": "equal"},
@@ -132,7 +132,7 @@ def test_a_rule_withstands_what_the_mean_does_not(tmp_path: Path) -> None:
     assert accuracy("median", aggregator="median") < accuracy("mean") - 0.1
 
 
-def test_wrong_labels_are_learned_and_not_judged_by(tmp_path: Path) -> None:
+def test_flipped_labels_affect_training_but_not_evaluation(tmp_path: Path) -> None:
     flipped = {"name": "label_flip", "parties": 6}
     plain, wrong = (
         run(solo(), tmp_path / name, simulate=simulate, rounds=8)
@@ -143,7 +143,7 @@ def test_wrong_labels_are_learned_and_not_judged_by(tmp_path: Path) -> None:
     assert scores[1] < scores[0]
 
 
-def test_a_lie_needs_someone_who_sees_it() -> None:
+def test_incompatible_attack_settings_are_refused() -> None:
     with pytest.raises(ConfigError, match="sums the updates on each rank"):
         config(simulate={"attack": "sign_flip"})
     with pytest.raises(ConfigError, match="leaves no honest party"):
@@ -151,7 +151,7 @@ def test_a_lie_needs_someone_who_sees_it() -> None:
 
 
 @pytest.mark.parametrize("liars", [1, 2, 3])
-def test_liars_may_be_a_majority_of_a_round(liars: int) -> None:
+def test_byzantine_parties_may_be_a_majority_of_a_round(liars: int) -> None:
     rule = with_round(Attacked(Mean(), "a_little", liars), Round(cohort=(0, 1, 2, 3), counted=(0, 1, 2, 3)))
     assert rule(torch.randn(4, 6), torch.ones(4)).isfinite().all()
     assert Median()(torch.tensor([[1.0], [2.0], [9.0]]), torch.ones(3)) == 2

@@ -1,4 +1,4 @@
-"""The Horovod transport without Horovod: requests over one that is made up, and what is said of none."""
+"""The Horovod transport without Horovod: requests on a fake, and the errors for a missing installation."""
 
 import sys
 import types
@@ -15,7 +15,7 @@ from hpc_fl.config.schema import Comm
 from hpc_fl.errors import ConfigError, TransportError, TransportTimeout
 
 
-class MadeUp:
+class FakeHorovod:
     """horovod.torch with one operation: complete after so many polls, then returning or raising."""
 
     def __init__(self, polls: int, outcome: object) -> None:
@@ -33,13 +33,13 @@ class MadeUp:
         return self.outcome
 
 
-def request(hvd: MadeUp, limit: float | None = None, finish: Any = None) -> HorovodRequest:
+def request(hvd: FakeHorovod, limit: float | None = None, finish: Any = None) -> HorovodRequest:
     return HorovodRequest(hvd, Calls("made up"), 7, "rank 0: something", limit, finish)
 
 
-def test_the_result_is_finished_once() -> None:
+def test_the_finish_callback_runs_once() -> None:
     got: list[object] = []
-    hvd = MadeUp(300, "result")
+    hvd = FakeHorovod(300, "result")
     pending = request(hvd, finish=got.append)
     assert not pending.done()
     pending.wait()
@@ -48,8 +48,8 @@ def test_the_result_is_finished_once() -> None:
     assert (got, hvd.synchronized) == (["result"], 1)
 
 
-def test_a_wait_that_gave_up_can_be_made_again() -> None:
-    hvd = MadeUp(10**9, None)
+def test_a_wait_can_be_repeated_after_a_timeout() -> None:
+    hvd = FakeHorovod(10**9, None)
     pending = request(hvd, limit=0.01)
     for timeout in (None, 0.02):
         with pytest.raises(TransportTimeout, match=r"rank 0: something: not complete within 0\.0"):
@@ -59,34 +59,34 @@ def test_a_wait_that_gave_up_can_be_made_again() -> None:
 
 
 @pytest.mark.parametrize("error", [RuntimeError("it broke\nat line 1"), ValueError("it broke")])
-def test_a_failure_stays_one(error: Exception) -> None:
-    pending = request(MadeUp(0, error))
+def test_a_failed_request_keeps_raising(error: Exception) -> None:
+    pending = request(FakeHorovod(0, error))
     for call in (pending.wait, pending.done, pending.wait):
         with pytest.raises(TransportError) as raised:
             call()
         assert str(raised.value) == "rank 0: something failed: it broke"
 
 
-def test_a_refused_result_is_a_failure() -> None:
+def test_an_error_in_the_finish_callback_fails_the_request() -> None:
     def refuse(_result: object) -> None:
         raise TransportError("not what was agreed")
 
-    pending = request(MadeUp(0, None), finish=refuse)
+    pending = request(FakeHorovod(0, None), finish=refuse)
     for call in (pending.wait, pending.done):
         with pytest.raises(TransportError, match="not what was agreed"):
             call()
 
 
-def test_every_configured_transport_has_its_maker() -> None:
+def test_every_configurable_transport_has_a_factory() -> None:
     assert set(get_args(Comm.model_fields["transport"].annotation)) == set(TRANSPORTS)
     assert Comm().transport == "mpi"
 
 
-def test_alone_there_is_nothing_to_carry() -> None:
+def test_a_single_process_does_not_need_horovod() -> None:
     assert start(transport="horovod").name == "in-process"
 
 
-def test_a_missing_horovod_is_a_mistake_of_the_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_horovod_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "horovod", None)
     monkeypatch.delitem(sys.modules, "horovod.torch", raising=False)
     check_installed("mpi")

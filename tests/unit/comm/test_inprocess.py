@@ -86,12 +86,12 @@ def test_a_missing_rank_is_named_when_the_time_is_over() -> None:
 
 def test_a_rank_that_never_ends_is_named() -> None:
     end = threading.Event()
-    with pytest.raises(TransportTimeout, match="rank 1 still at work"):
+    with pytest.raises(TransportTimeout, match="rank 1 still running"):
         run_ranks(2, lambda t: t.rank == 1 and end.wait(), timeout=0.1)
     end.set()
 
 
-def test_different_collectives_are_told_apart() -> None:
+def test_mismatched_collectives_raise() -> None:
     def disagree(t: Transport) -> None:
         if t.rank == 0:
             t.barrier()
@@ -131,7 +131,7 @@ def test_messages_are_copies() -> None:
 
 
 def test_nothing_is_left_in_the_hub() -> None:
-    """Parcels are cleared away once everyone has them, so that long runs do not grow."""
+    """Messages are deleted once all ranks have read them, so that long runs do not grow."""
 
     def work(t: InProcessTransport) -> Hub:
         for _ in range(5):
@@ -142,13 +142,13 @@ def test_nothing_is_left_in_the_hub() -> None:
         return t._hub
 
     hub, *_ = run_ranks(3, work)
-    assert not hub.parcels
+    assert not hub.messages
     assert not hub.taken
 
 
 @pytest.mark.parametrize("staged", [False, True])
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_the_living_go_on_without_a_dead_rank(size: int, staged: bool) -> None:
+def test_survivors_continue_without_a_dead_rank(size: int, staged: bool) -> None:
     run_ranks(size, lambda t: law_the_others_average_on(StagedTransport(t) if staged else t, t.leave))
 
 

@@ -1,4 +1,4 @@
-"""Who launched us, cores and threads, stop signals, and guard around a run of one rank."""
+"""Launcher detection, cores and threads, stop signals, and `guard`."""
 
 import os
 import signal
@@ -46,7 +46,7 @@ def test_launchers_are_told_apart(
     assert launched() == launch
 
 
-def test_by_hand_there_is_one_rank() -> None:
+def test_without_a_launcher_there_is_one_rank() -> None:
     transport = start()
     assert (transport.rank, transport.size) == (0, 1)
     assert transport.name == "in-process"
@@ -60,7 +60,7 @@ def test_ranks_that_mpi_does_not_see_are_an_error(monkeypatch: pytest.MonkeyPatc
         start()
 
 
-def test_cores_are_the_least_of_what_limits_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_available_cores_is_the_minimum_of_all_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 1 <= available_cores() <= len(os.sched_getaffinity(0))
     monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(64)))
     monkeypatch.setattr(mpirun, "_quota_cores", lambda: None)
@@ -72,7 +72,7 @@ def test_cores_are_the_least_of_what_limits_them(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(("text", "wanted"), [("max 100000", None), ("250000 100000", 3), ("1000 100000", 1)])
-def test_container_quota(tmp_path: Path, text: str, wanted: int | None) -> None:
+def test_the_cgroup_quota_is_rounded_up_to_cores(tmp_path: Path, text: str, wanted: int | None) -> None:
     file = tmp_path / "cpu.max"
     assert mpirun._quota_cores(file) is None
     file.write_text(text)

@@ -1,4 +1,4 @@
-"""Ranks that meet at a lead over TLS, on this machine's own addresses."""
+"""The TLS transport between a lead and its sites, on the loopback interface."""
 
 import threading
 import time
@@ -28,7 +28,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def over_tls(keys: Path, sites: int, fn: Callable[[Transport], Any]) -> list[Any]:
-    """What ``fn`` returns on the lead and on each site."""
+    """Run ``fn`` on the lead and on each site, and return the results."""
     hub = LeadHub((HERE, 0), keys / "lead.key", NAMES[:sites], "hello", lambda _: None, 5.0)
     results: dict[int, Any] = {}
 
@@ -99,15 +99,15 @@ def test_a_site_with_an_older_protocol_is_refused(keys, monkeypatch):
     hub.close()
 
 
-def test_only_keys_of_the_study_open_the_door(keys: Path, tmp_path: Path) -> None:
+def test_foreign_and_invalid_keys_are_refused(keys: Path, tmp_path: Path) -> None:
     make_keys(tmp_path, ["mayo"])
     said: list[str] = []
     hub = LeadHub((HERE, 0), keys / "lead.key", NAMES[:1], "", said.append)
     with pytest.raises(ConfigError, match="not of one consortium"):
         SiteHub((HERE, hub.port), tmp_path / "mayo.key", said.append)
-    with pytest.raises(ConfigError, match="'hug' is no site of this run"):
+    with pytest.raises(ConfigError, match="'hug' is not a site of this run"):
         SiteHub((HERE, hub.port), keys / "hug.key", said.append)
-    with pytest.raises(ConfigError, match="no key file"):
+    with pytest.raises(ConfigError, match="not a key file"):
         SiteHub((HERE, hub.port), Path(__file__), said.append)
     hub.close()
     with pytest.raises(ConfigError, match="another name than lead"):
@@ -116,7 +116,7 @@ def test_only_keys_of_the_study_open_the_door(keys: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("silent", [False, True])
-def test_who_connects_again_takes_the_place_of_a_connection_without_an_answer(
+def test_a_reconnecting_site_replaces_its_dead_connection(
     silent: bool, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("hpc_fl.comm.tls.lead.PATIENCE", 2.0)
@@ -130,21 +130,21 @@ def test_who_connects_again_takes_the_place_of_a_connection_without_an_answer(
     lead.wait_for_sites()
     first.join()
     if silent:  # as a machine that sleeps
-        monkeypatch.setattr(made[0], "_take", lambda _: None)
+        monkeypatch.setattr(made[0], "_handle", lambda _: None)
         threading.Thread(
             target=SiteHub, args=((HERE, lead.port), keys / "mayo.key", said.append), daemon=True
         ).start()
-        with pytest.raises(TransportError, match="mayo does not answer, and has connected anew"):
+        with pytest.raises(TransportError, match="mayo stopped answering and has reconnected"):
             transport_of(lead).barrier()
         assert lead.lost
     else:
-        with pytest.raises(ConfigError, match="'mayo' is there already"):
+        with pytest.raises(ConfigError, match="'mayo' is already connected"):
             SiteHub((HERE, lead.port), keys / "mayo.key", said.append)
     for hub in (*made, lead):
         hub.close()
 
 
-def test_a_lead_begins_without_those_who_do_not_come(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lead_begins_without_absent_sites(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpc_fl.comm.tls.lead.AGAIN", 0.1)
     said: list[str] = []
     later: list[str] = []

@@ -1,6 +1,4 @@
-"""hvd.DistributedOptimizer beside plain torch with all ranks' losses, where gradients are unusual; ranks are
-threads.
-"""
+"""DistributedOptimizer with unusual gradients, compared with plain torch on all ranks' losses."""
 
 import copy
 from collections.abc import Callable
@@ -38,7 +36,7 @@ class Branches(nn.Module):
         return (found - x.sin()).square().mean()
 
 
-def beside_plain_torch(
+def train_with_reference(
     module: nn.Module, make: Callable[[Any], torch.optim.Optimizer], train: Train, **options: Any
 ) -> tuple[list[nn.Module], nn.Module]:
     """The ranks' models after the training, and one that was trained along the mean of their losses."""
@@ -80,9 +78,9 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_no_gradient_is_not_a_gradient_of_zero(name: str, overlap: bool) -> None:
+def test_a_parameter_without_a_gradient_is_not_updated(name: str, overlap: bool) -> None:
     """Where no rank has one the parameter stays, whatever momentum and decay would do."""
-    trained, alone = beside_plain_torch(Branches(), OPTIMIZERS[name], usual, overlap=overlap)
+    trained, alone = train_with_reference(Branches(), OPTIMIZERS[name], usual, overlap=overlap)
     require_same(trained, alone)
 
 
@@ -92,16 +90,18 @@ def test_no_gradient_is_not_a_gradient_of_zero(name: str, overlap: bool) -> None
      hvd.Compression.qsgd(4)],
     ids=["fp16", "topk", "onebit", "lowrank", "qsgd"],
 )  # fmt: skip
-def test_nor_is_it_one_that_an_encoding_makes(compression: type[Compressor] | Encoding) -> None:
+def test_a_codec_does_not_update_a_parameter_without_a_gradient(
+    compression: type[Compressor] | Encoding,
+) -> None:
     """What is encoded together with others' gradients still stays as it is."""
     before = Branches()
-    trained, _ = beside_plain_torch(before, OPTIMIZERS["AdamW"], usual, compression=compression)
+    trained, _ = train_with_reference(before, OPTIMIZERS["AdamW"], usual, compression=compression)
     for model in trained:
         require_same([model.get_submodule("unused")], before.unused, atol=0, rtol=0)
         require_same([model], trained[0], atol=0, rtol=0)
 
 
-def test_more_backward_passes_than_were_announced() -> None:
+def test_extra_backward_passes_accumulate() -> None:
     """An epoch's last batches are carried into the next, and halves of a model have a pass each."""
 
     def epochs(_: nn.Module, optimizer: Any, loss: Callable[[int], Tensor]) -> None:
@@ -113,11 +113,11 @@ def test_more_backward_passes_than_were_announced() -> None:
                     optimizer.zero_grad()
 
     for options in ({"backward_passes_per_step": 2}, {}, {"overlap": False}):
-        trained, alone = beside_plain_torch(Branches(), OPTIMIZERS["momentum"], epochs, **options)
+        trained, alone = train_with_reference(Branches(), OPTIMIZERS["momentum"], epochs, **options)
         require_same(trained, alone)
 
 
-def test_a_sum_of_sums_is_refused() -> None:
+def test_extra_backward_passes_are_refused_with_op_sum() -> None:
     def work() -> None:
         model = Branches()
         hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), op=hvd.Sum)
@@ -157,7 +157,7 @@ def test_weights_of_ranks_count_for_sparse_gradients_too() -> None:
                 sum((2 + 3 * rank) / total * model(step, rank) for rank in range(RANKS)).backward()
             optimizer.step()
 
-    trained, alone = beside_plain_torch(module, lambda given: torch.optim.SparseAdam(given, lr=0.1), train)
+    trained, alone = train_with_reference(module, lambda given: torch.optim.SparseAdam(given, lr=0.1), train)
     require_same(trained, alone)
 
 
@@ -178,7 +178,7 @@ class Recurrent(nn.Module):
 
 
 @pytest.mark.parametrize("passes", [1, 2])
-def test_a_layer_that_is_computed_again_several_times(passes: int) -> None:
+def test_a_reused_checkpointed_layer_gets_correct_gradients(passes: int) -> None:
     def train(_: nn.Module, optimizer: Any, loss: Callable[[int], Tensor]) -> None:
         for step in range(5):
             for turn in range(passes):
@@ -187,5 +187,5 @@ def test_a_layer_that_is_computed_again_several_times(passes: int) -> None:
             optimizer.zero_grad()
 
     options = {"backward_passes_per_step": passes}
-    trained, alone = beside_plain_torch(Recurrent(), OPTIMIZERS["AdamW"], train, **options)
+    trained, alone = train_with_reference(Recurrent(), OPTIMIZERS["AdamW"], train, **options)
     require_same(trained, alone)

@@ -1,4 +1,4 @@
-"""What scripts do with hpc_fl.horovod beside steps, as on Horovod; ranks are threads."""
+"""The Horovod API apart from optimiser steps: copies, elastic state and broadcasts. Ranks are threads."""
 
 import copy
 import io
@@ -28,7 +28,7 @@ def saved(pair: Any) -> Any:
     ids=["dense", "topk", "ring"],
 )
 @pytest.mark.parametrize("copied", [copy.deepcopy, lambda pair: pickle.loads(pickle.dumps(pair)), saved])
-def test_a_copy_of_an_optimiser_goes_on_like_the_original(copied: Callable[[Any], Any], options: Any) -> None:
+def test_a_copied_optimiser_trains_like_the_original(copied: Callable[[Any], Any], options: Any) -> None:
     """Also one that is made on some ranks only, and never used there."""
     module = nn.Linear(3, 2)
 
@@ -69,7 +69,7 @@ def schedules(plain: Any, optimizer: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kept", ["sched", "warm", "several"])
-def test_a_schedule_goes_back_with_its_optimiser(kept: str) -> None:
+def test_a_scheduler_is_restored_with_its_optimiser(kept: str) -> None:
     """It sets the rate on all ranks, after the state of rank 0 was taken over and after going back."""
     module = nn.Linear(3, 1)
 
@@ -101,7 +101,7 @@ def test_a_schedule_goes_back_with_its_optimiser(kept: str) -> None:
     assert others == [first] * 2
 
 
-def test_handlers_of_a_script_keep_its_own_types() -> None:
+def test_custom_state_handlers_are_used() -> None:
     elastic = hvd.elastic
 
     class Doubling(elastic.StateHandler):
@@ -129,7 +129,7 @@ def test_handlers_of_a_script_keep_its_own_types() -> None:
         elastic.set_handler_registry(before)
 
 
-def test_an_interrupt_begins_anew_without_going_back() -> None:
+def test_hosts_updated_interrupt_restarts_without_rollback() -> None:
     def work() -> int:
         @hvd.elastic.run
         def train(state: Any) -> int:
@@ -144,7 +144,7 @@ def test_an_interrupt_begins_anew_without_going_back() -> None:
     assert on_ranks(2, work) == [3, 3]
 
 
-def test_functions_travel() -> None:
+def test_functions_can_be_broadcast() -> None:
     def work() -> list[int]:
         rank = hvd.rank()
         return [
@@ -155,7 +155,7 @@ def test_functions_travel() -> None:
     assert on_ranks(2, work) == [[2, 0, 1]] * 2
 
 
-def test_gradients_after_a_broadcast_can_be_read_and_are_none() -> None:
+def test_zero_gradients_left_by_a_broadcast_do_not_move_parameters() -> None:
     """Zeros, as Horovod leaves them; a parameter that takes no part does not move along them."""
     module = nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2)])
 
@@ -191,5 +191,5 @@ def test_splits_are_whole_numbers() -> None:
     on_ranks(2, work)
 
 
-def test_batch_norm_by_keyword() -> None:
+def test_sync_batch_norm_accepts_its_input_by_keyword() -> None:
     assert hvd.SyncBatchNorm(2)(input=torch.ones(3, 2)).shape == (3, 2)

@@ -64,7 +64,7 @@ def test_the_command_holds_ranks_options_and_program(bin_folder: Path) -> None:
 
 
 @pytest.mark.parametrize(("ranks", "cores", "yields"), [(4, 4, False), (5, 4, True), (1, 1, False)])
-def test_crowded_ranks_yield(
+def test_oversubscribed_ranks_yield_when_idle(
     bin_folder: Path, monkeypatch: pytest.MonkeyPatch, ranks: int, cores: int, yields: bool
 ) -> None:
     stand_in(bin_folder, OPEN_MPI_5)
@@ -74,7 +74,9 @@ def test_crowded_ranks_yield(
     assert "--oversubscribe" in command
 
 
-def test_ulfm_only_when_asked_and_there(bin_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ulfm_is_used_only_if_requested_and_available(
+    bin_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stand_in(bin_folder, OPEN_MPI_5)
     assert "--with-ft" not in mpirun_command(2, ["x"])
     for ulfm in (True, None):
@@ -161,7 +163,7 @@ def test_the_options_of_horovodrun_keep_their_meaning(
         (["--ssh-port"], "--ssh-port: it needs a value"),
     ],
 )
-def test_what_horovodrun_has_and_we_do_not_is_named(words: list[str], said: str) -> None:
+def test_unsupported_horovodrun_options_are_named(words: list[str], said: str) -> None:
     done = CliRunner().invoke(app, ["run", "-n", "2", *words])
     assert str(done.exception).startswith(said)
 
@@ -193,13 +195,13 @@ def test_exit_codes_come_through(bin_folder: Path, body: str, code: int) -> None
     ("body", "code", "said"),
     [
         (": > $HPC_FL_ROLL_FOLDER/out-0; : > $HPC_FL_ROLL_FOLDER/out-1", 0, ""),
-        (": > $HPC_FL_ROLL_FOLDER/out-1", 1, "rank 0 did not end in order: killed, or crashed\n"),
-        ("exit 0", 1, "ranks 0, 1 did not end in order: killed, or crashed\n"),
+        (": > $HPC_FL_ROLL_FOLDER/out-1", 1, "rank 0 did not exit normally: killed or crashed\n"),
+        ("exit 0", 1, "ranks 0, 1 did not exit normally: killed or crashed\n"),
         ("exit 75", 75, ""),
     ],
     ids=["all signed out", "one did not", "none did", "mpirun says it"],
 )
-def test_under_ulfm_success_is_that_all_have_signed_out(
+def test_under_ulfm_a_job_succeeds_only_if_all_ranks_sign_out(
     bin_folder: Path, capfd: pytest.CaptureFixture[str], body: str, code: int, said: str
 ) -> None:
     stand_in(bin_folder, OPEN_MPI_5, body)
@@ -219,9 +221,7 @@ def test_launching_imports_only_the_standard_library() -> None:
 
 
 @pytest.mark.usefixtures("mpi")
-def test_folders_that_killed_launchers_left_are_no_obstacle(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stale_session_folders_do_not_block_a_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """mpirun names its folder by its process number, and gives up where it finds one of that name."""
     probe = subprocess.Popen(["true"])
     probe.wait()
@@ -246,7 +246,7 @@ def stuck(folder: Path, *programs: str) -> list[str]:
 def test_an_mpirun_that_outlives_its_ranks_is_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(watches, "_DESERTED", 0.5)
+    monkeypatch.setattr(watches, "_LINGER_SECONDS", 0.5)
     began = time.monotonic()
     assert (
         Job().run(stuck(tmp_path, "sleep 0.5"), os.environ, tmp_path / "report", RollCall(tmp_path, 0)) == 1
@@ -260,7 +260,7 @@ def test_an_mpirun_that_outlives_its_ranks_is_ended(
 def test_ranks_that_wait_for_a_dead_one_are_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], dead: str
 ) -> None:
-    monkeypatch.setattr(watches, "_ABSENT", 0.5)
+    monkeypatch.setattr(watches, "_INIT_SECONDS", 0.5)
     command = stuck(tmp_path, "OMPI_COMM_WORLD_RANK=1 exec sleep 60", f"OMPI_COMM_WORLD_RANK=0 exec {dead}")
     assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     said = "rank 0 ended before MPI had started on ranks 0, 1; the job was ended"
@@ -270,32 +270,32 @@ def test_ranks_that_wait_for_a_dead_one_are_ended(
 def test_ranks_on_which_mpi_has_started_are_left_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(watches, "_ABSENT", 0.3)
+    monkeypatch.setattr(watches, "_INIT_SECONDS", 0.3)
     for rank in (0, 1):
         (tmp_path / f"in-{rank}").touch()
     command = ["sh", "-c", f"sleep 1.5 & sleep 0 & wait; : > {tmp_path}/out-1"]
     assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
-    assert capsys.readouterr().err == "rank 0 did not end in order: killed, or crashed\n"
+    assert capsys.readouterr().err == "rank 0 did not exit normally: killed or crashed\n"
 
 
 def test_ranks_that_wait_at_their_end_for_a_dead_one_are_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(watches, "_STRANDED", 0.5)
+    monkeypatch.setattr(watches, "_FINALIZE_SECONDS", 0.5)
     for sign in ("in-0", "in-1", "out-1"):
         (tmp_path / sign).touch()
     command = stuck(tmp_path, "OMPI_COMM_WORLD_RANK=1 exec sleep 60", "OMPI_COMM_WORLD_RANK=0 exec sleep 1")
     assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
-    assert "rank 0 did not end in order: killed, or crashed; the others" in capsys.readouterr().err
+    assert "rank 0 did not exit normally: killed or crashed; the others" in capsys.readouterr().err
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("heard", [False, True])
-def test_a_rank_that_ends_by_a_code_of_its_own_ends_the_job(
+def test_an_exit_that_mpi_does_not_report_ends_the_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], heard: bool
 ) -> None:
-    """Unless MPI has told the others, who then go on without it."""
-    monkeypatch.setattr(watches, "_UNHEARD", 0.5)
+    """Unless MPI has told the others, which then continue without it."""
+    monkeypatch.setattr(watches, "_UNREPORTED_SECONDS", 0.5)
     for sign in ("in-0", "in-1", "listens", *(["lost-0"] if heard else [])):
         (tmp_path / sign).touch()
     last = f"sleep 2; : > {tmp_path}/out-1"
@@ -309,8 +309,8 @@ def test_a_rank_that_ends_by_a_code_of_its_own_ends_the_job(
 def test_an_mpirun_that_does_not_end_when_asked_is_killed_with_its_ranks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "_ABSENT", 0.3)
-    monkeypatch.setattr(job, "_PATIENCE", 0.3)
+    monkeypatch.setattr(watches, "_INIT_SECONDS", 0.3)
+    monkeypatch.setattr(job, "_KILL_AFTER", 0.3)
     deaf = ["sh", "-c", f"trap '' TERM; sh -c 'echo $$ > {tmp_path}/pid; exec sleep 60' & wait"]
     assert Job().run(deaf, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     deadline = time.monotonic() + 10

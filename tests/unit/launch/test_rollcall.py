@@ -31,14 +31,14 @@ def rank(folder: Path, number: int, last: str) -> int:
     ],
     ids=["end", "exit", "exception", "twice", "_exit", "killed", "a child's end"],
 )
-def test_who_comes_to_its_end_signs_out(tmp_path: Path, last: str, code: int, in_order: bool) -> None:
+def test_only_a_normal_exit_signs_out(tmp_path: Path, last: str, code: int, in_order: bool) -> None:
     roll = RollCall(tmp_path, 1)
     assert (roll.not_started(), roll.not_ended()) == ([0], [0])
     assert rank(tmp_path, 0, last) == code
     assert (roll.not_started(), roll.not_ended()) == ([], [] if in_order else [0])
 
 
-def test_the_absent_are_named(tmp_path: Path) -> None:
+def test_missing_ranks_are_named(tmp_path: Path) -> None:
     for number in (0, 2, 11):
         (tmp_path / f"in-{number}").touch()
     assert RollCall(tmp_path, 4).not_started() == [1, 3]
@@ -47,14 +47,14 @@ def test_the_absent_are_named(tmp_path: Path) -> None:
     assert named(list(range(512))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 504 more"
 
 
-def test_nobody_asks_without_a_launcher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_signing_in_does_nothing_without_a_launcher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv(ROLL_FOLDER, raising=False)
     monkeypatch.chdir(tmp_path)
     sign_in(0)
     assert not list(tmp_path.iterdir())
 
 
-def test_a_launcher_that_cannot_be_told_is_an_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_unwritable_launcher_folder_raises(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv(ROLL_FOLDER, str(tmp_path / "gone"))
     with pytest.raises(TransportError, match="--no-ulfm"):
         sign_in(0)

@@ -10,13 +10,13 @@ from hpc_fl.netlab.lab import NetLab, end
 
 
 @pytest.mark.parametrize("name", ["..", "../x", "", "a/b", "A"])
-def test_only_a_name_is_taken_down(name: str) -> None:
+def test_down_refuses_an_invalid_name(name: str) -> None:
     for act in (end, NetLab.attach):
         with pytest.raises(ConfigError, match="name: got"):
             act(name)
 
 
-def test_without_the_rights_there_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_privileges_are_reported_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(ConfigError, match="need root: use sudo"):
         NetLab(2).up()
@@ -40,6 +40,6 @@ def test_without_the_rights_there_is_one_line(monkeypatch: pytest.MonkeyPatch) -
         ({"ttl": 0.0}, "ttl: got 0"),
     ],
 )
-def test_a_mistake_is_named(mistake: dict[str, object], words: str) -> None:
+def test_an_invalid_option_is_named(mistake: dict[str, object], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         NetLab(**mistake)  # type: ignore[arg-type]

@@ -1,3 +1,3 @@
-"""Horovod, as far as scripts for PyTorch need it: hpc_fl.horovod under its name."""
+"""A stand-in for the ``horovod`` package that forwards its PyTorch API to hpc_fl.horovod."""
 
-__version__ = "0.28.1"  # whose interface it is
+__version__ = "0.28.1"  # the Horovod version whose API is implemented

@@ -1,4 +1,4 @@
-"""What scripts import from here: exceptions and process sets."""
+"""Aliases of ``horovod.common.exceptions`` and ``horovod.common.process_sets`` to hpc_fl.horovod."""
 
 import sys
 

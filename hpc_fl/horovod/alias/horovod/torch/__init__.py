@@ -1,4 +1,4 @@
-"""``import horovod.torch`` gives the module hpc_fl.horovod itself, and so do the parts that it has there."""
+"""Aliases of ``horovod.torch`` and its submodules to hpc_fl.horovod."""
 
 import sys
 
