@@ -4,10 +4,10 @@ name: breast_cancer
 rounds: 20
 parties: 6
 
-data: breast_cancer # features are standardised with the training part's mean and deviation
+data: breast_cancer # features are standardised with the training part's mean and standard deviation
 partition:
   name: dirichlet
-  alpha: 0.5 # some parties see mostly benign tumours: averaging is what mends that
+  alpha: 0.5 # some parties see mostly benign tumours: the data are non-IID
   min_samples: 16 # no party gets less than half a batch
 
 model: logistic

@@ -1,5 +1,5 @@
 # A small decoder learns the topics of Python's documentation, byte by byte: `hpc-fl train -n 4 configs/language.yaml`.
-# Each of four parties has whole topics of its own; they train for 40 steps before they meet. Takes some minutes on 2 cores.
+# Each of four parties has whole topics of its own; a round is 40 local steps (DiLoCo). Takes some minutes on 2 cores.
 name: language
 rounds: 40
 parties: 4

@@ -24,7 +24,7 @@ training:
   batch_size: 10
   optimizer:
     name: SGD
-    lr: 0.05 # 300 steps a round on two labels drift far from the common model: hence less than in digits.yaml
+    lr: 0.05 # 300 steps a round on two labels drift far from the global model: hence less than in digits.yaml
 
 cohort:
   name: uniform

@@ -1,6 +1,6 @@
-# Overhead, not learning: 1,000 parties of 60 samples, multinomial logistic regression with 784 features, 10
+# A test of framework overhead: 1,000 parties of 60 samples, multinomial logistic regression with 784 features, 10
 # parties a round. A training step is so small (10 x 784 times 784 x 10) that what the framework adds shows.
-# The samples are made when they are needed: no files. Accuracy is near 88%, as the classes overlap.
+# The samples are generated on demand, without files. Accuracy is near 88%, as the classes overlap.
 name: synthetic_lr
 rounds: 100
 parties: 1000

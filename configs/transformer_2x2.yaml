@@ -1,12 +1,12 @@
-# Two parties of two ranks each: `hpc-fl train -n 4 configs/transformer_2x2.yaml`. The ranks of a party share a small
-# language model, each with half of its layers, and exchange these with the same half of the other party, compressed.
+# Two parties of two ranks each: `hpc-fl train -n 4 configs/transformer_2x2.yaml`. With pipeline parallelism, each rank
+# holds half the layers of a small language model, and averages them, compressed, with its peer in the other party.
 # `hpc-fl plan configs/transformer_2x2.yaml` shows where the model is cut, and whether that pays on your machine.
 name: transformer_2x2
 rounds: 20
 parties: 2
 
 data:
-  name: synthetic # a made language: each token depends on the one before it
+  name: synthetic # a generated language: each token depends on the one before it
   task: tokens
   samples: 1024
   shape: [32]
@@ -20,8 +20,8 @@ model:
   depth: 4
 
 parallel:
-  party_ranks: 2 # 1 and stages: 2 puts both halves on one rank's devices
-  microbatches: 4 # of each batch; more of them let the ranks wait less
+  party_ranks: 2 # with party_ranks: 1 and stages: 2, both halves run on one rank's devices
+  microbatches: 4 # per batch; more of them shrink the pipeline bubble
 
 training:
   epochs: 1
@@ -33,7 +33,7 @@ training:
 exchange:
   codec:
     name: topk
-    ratio: 0.05 # what is not sent is kept for the next round, by each stage for its own layers
+    ratio: 0.05 # each stage keeps an error-feedback residual for its own layers
 
 evaluate:
-  parties: false # each party's own samples as well would take as long as training
+  parties: false # evaluating on each party's own samples too would take as long as training

@@ -1,5 +1,5 @@
-# Three parties that know different things about the same patients: each has 10 of the 30 measurements of every
-# tumour, and trains the weights of these alone. Only scores travel: 2 numbers a patient and step. It is a simulation: every
+# Vertical federated learning on the same patients: each of three parties has 10 of the 30 measurements of every
+# tumour, and trains the weights of these alone. Only scores are sent: 2 numbers per patient and step. It is a simulation: every
 # rank reads the whole table.
 # `hpc-fl train -n 3 configs/vertical_breast_cancer.yaml` gives the same weights as one hospital with all columns.
 name: vertical_breast_cancer

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Installs Horovod 0.28.1 in .venv, for `comm: {transport: horovod}`: built here (2 to 4 minutes on 2 cores)
-# against the torch and the MPI that .venv has, and tried with an allreduce of 2 ranks.
+# against the torch and the MPI that .venv has, and tested with an allreduce of 2 ranks.
 #
 #   bash scripts/install_horovod.sh
 #
 # Needs scripts/setup.sh to have run, a C++ compiler, make, Python's headers, and the package index of pip. The
 # wheel is kept in ${XDG_CACHE_HOME:-~/.cache}/hpc_fl/horovod, one for each pairing of torch, Python and MPI, so
-# that the next checkout installs it in seconds. Once it is installed and tried, this returns at once:
-# .venv/hpc_fl_horovod.stamp says what was. HOROVOD_GPU_OPERATIONS=NCCL builds for GPUs (nobody has tried it).
+# that the next checkout installs it in seconds. Once .venv/hpc_fl_horovod.stamp records a tested
+# installation, this returns at once. HOROVOD_GPU_OPERATIONS=NCCL builds for GPUs, which is untested.
 set -euo pipefail
 
 version=0.28.1
@@ -32,7 +32,7 @@ fail() {
     exit 1
 }
 
-# What a build is good for: it is linked with this torch and this MPI.
+# Print the cache key of a build, which is linked against this torch and this MPI.
 pairing() {
     "$python" - "$version-$patch${gpu:+-$gpu}" <<'PYTHON'
 import re, sys, sysconfig
@@ -99,7 +99,7 @@ build() (
         "$python" -m pip -v --disable-pip-version-check wheel --no-build-isolation --no-deps -w "$work/wheel" .
 )
 
-# Every 20 seconds, how far the compiler is, by its log ($1).
+# Print the build's progress from its log ($1) every 20 seconds.
 tell_progress() {
     local share
     while sleep 20 >/dev/null 2>&1; do
@@ -161,7 +161,7 @@ pip_install -c constraints.txt "${needs[@]}"
 compgen -G "$cache/$key/*.whl" >/dev/null || make_wheel
 rm -f -- "$stamp"
 pip_install --no-deps --force-reinstall "$cache/$key"/*.whl
-try_it || fail "Horovod was built and installed, but 2 ranks could not add with it (see above)." \
+try_it || fail "Horovod was built and installed, but an allreduce on 2 ranks failed (see above)." \
     "To build anew: rm -r $cache/$key, and run this again"
 printf '%s\n' "$key" >"$stamp"
 say "Horovod $version is installed and works ($key)"

@@ -24,14 +24,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError, HpcFlError, TransportTimeout
 from hpc_fl.netlab.lab import NetLab, end
 
-_ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _TIMED_OUT: Final = 124
 
 
 def _stop(signum: int, _frame: FrameType | None) -> NoReturn:
-    """Leave through every `with` and `finally`, once: a second signal must not interrupt the clearing up."""
-    for ending in _ENDING:
-        signal.signal(ending, signal.SIG_IGN)
+    """Exit through every `with` and `finally`, ignoring further signals so that the clean-up finishes."""
+    for stop_signal in _STOP_SIGNALS:
+        signal.signal(stop_signal, signal.SIG_IGN)
     raise SystemExit(128 + signum)
 
 
@@ -42,39 +42,38 @@ def _pair(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _run(lab: NetLab, given: argparse.Namespace) -> int:
+def _run(lab: NetLab, args: argparse.Namespace) -> int:
     done = lab.run(
-        given.command, ranks=given.ranks, per_host=given.per_host, timeout=given.timeout,
-        env=dict(given.env), options=given.option,
+        args.command, ranks=args.ranks, per_host=args.per_host, timeout=args.timeout,
+        env=dict(args.env), options=args.option,
     )  # fmt: skip
     return done.returncode
 
 
-def _made(given: argparse.Namespace, name: str) -> NetLab:
-    return NetLab(given.hosts, given.rate, name=name, mtu=given.mtu, ttl=given.ttl, delay=given.delay)
+def _new_lab(args: argparse.Namespace, name: str) -> NetLab:
+    return NetLab(args.hosts, args.rate, name=name, mtu=args.mtu, ttl=args.ttl, delay=args.delay)
 
 
-def act(given: argparse.Namespace) -> int:
-    match given.action:
+def act(args: argparse.Namespace) -> int:
+    """Run the parsed subcommand and return the exit code."""
+    match args.action:
         case "up":
-            lab = _made(given, given.name)
+            lab = _new_lab(args, args.name)
             lab.up()
             ends = f"{lab.layout.host_names[0]} to {lab.layout.host_names[-1]}, {lab.layout.network}"
-            print(f"lab {given.name}: {ends}, {given.rate} links, for {given.ttl:g} s")
+            print(f"lab {args.name}: {ends}, {args.rate} links, for {args.ttl:g} s")
         case "down":
-            end(given.name)
+            end(args.name)
         case "run":
-            return _run(NetLab.attach(given.name), given)
+            return _run(NetLab.attach(args.name), args)
         case "with":
-            with _made(given, given.name) as lab:
-                return _run(lab, given)
+            with _new_lab(args, args.name) as lab:
+                return _run(lab, args)
         case "exec":
-            lab = NetLab.attach(given.name)
-            return lab.execute(
-                given.host, given.command, timeout=given.timeout, env=dict(given.env)
-            ).returncode
+            lab = NetLab.attach(args.name)
+            return lab.execute(args.host, args.command, timeout=args.timeout, env=dict(args.env)).returncode
         case "counters":
-            print(json.dumps(NetLab.attach(given.name).counters()))
+            print(json.dumps(NetLab.attach(args.name).counters()))
     return EXIT_OK
 
 
@@ -92,33 +91,37 @@ def parser() -> argparse.ArgumentParser:
         sub = kinds.add_parser(kind, help=text, description=text)
         default = "" if kind == "with" else "lab"
         sub.add_argument(
-            "--name", default=default, help=f"of the lab: letters and digits ({default or 'made up'})"
+            "--name", default=default, help=f"the lab's name (default: {default or 'generated'})"
         )
         if kind in ("up", "with"):
             sub.add_argument("--hosts", type=int, default=4)
-            sub.add_argument("--rate", default="1gbit", help="of each link, as tc writes it; none: unshaped")
+            sub.add_argument("--rate", default="1gbit", help="link rate in tc's notation, or none")
             sub.add_argument("--mtu", type=int, default=9000)
-            sub.add_argument("--delay", type=float, default=0.0, help="SECONDS from host to host, each way")
-            sub.add_argument("--ttl", type=float, default=3600.0, help="down by itself after SECONDS")
+            sub.add_argument("--delay", type=float, default=0.0, help="added one-way latency in seconds")
+            sub.add_argument(
+                "--ttl", type=float, default=3600.0, help="remove the lab after this many seconds"
+            )
         if kind == "exec":
-            sub.add_argument("host", type=int, help="1, 2, ...")
+            sub.add_argument("host", type=int, help="the host's number, from 1")
         if kind in ("run", "with"):
-            sub.add_argument("--ranks", type=int, help="in all, spread evenly")
+            sub.add_argument("--ranks", type=int, help="total number of ranks, spread evenly")
             sub.add_argument("--per-host", type=int, default=1, metavar="K", help="ranks on each host")
             sub.add_argument("--option", action="append", default=[], help="for mpirun: --option=WORD")
         if kind in ("run", "with", "exec"):
-            sub.add_argument("--timeout", type=float, metavar="SECONDS", help="then kill all that it started")
+            sub.add_argument(
+                "--timeout", type=float, metavar="SECONDS", help="kill the command after this time"
+            )
             sub.add_argument("--env", type=_pair, action="append", default=[], metavar="NAME=VALUE")
             sub.add_argument("command", nargs="+", metavar="-- COMMAND")
     return top
 
 
 def main() -> int:
-    given = parser().parse_args()
-    for ending in _ENDING:
-        signal.signal(ending, _stop)
+    args = parser().parse_args()
+    for stop_signal in _STOP_SIGNALS:
+        signal.signal(stop_signal, _stop)
     try:
-        return act(given)
+        return act(args)
     except HpcFlError as error:
         print(error, file=sys.stderr)
         if isinstance(error, TransportTimeout):

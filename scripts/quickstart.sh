@@ -15,4 +15,4 @@ for name in digits digits_topk; do
     .venv/bin/hpc-fl train "configs/$name.yaml" -n 4 --run-dir "$folder/$name" "$@"
 done
 .venv/bin/hpc-fl compare "$folder" -o "$folder/compare.png"
-printf 'the picture: %s\nmore on each run: %s\n' "$PWD/$folder/compare.png" "$PWD/$folder/*/report.html"
+printf 'plot: %s\nreports: %s\n' "$PWD/$folder/compare.png" "$PWD/$folder/*/report.html"

@@ -12,7 +12,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-# Modules of the site, if it has any: the MPI in the image must speak with this Slurm's PMIx (srun --mpi=list).
+# Load the cluster's modules here, if any. The image's MPI must be compatible with this Slurm's PMIx (srun --mpi=list).
 #   module load apptainer
 : "${IMAGE:?the image with hpc_fl: sbatch --export=ALL,IMAGE=/path/to/hpc_fl.sif ...}"
 python=(apptainer exec --bind "$PWD" "$IMAGE" python3) # with GPUs: exec --nv

@@ -3,7 +3,7 @@
 #
 #   sbatch slurm/gpu.sbatch CONFIG.yaml [key.sub=value ...]
 #
-# A model that outgrows a GPU: the same script with parallel.party_ranks=2; a party is then 2 ranks, and 2 GPUs.
+# For a model that does not fit on one GPU, add parallel.party_ranks=2: each party then has 2 ranks and 2 GPUs.
 
 #SBATCH --job-name=hpc-fl-gpu
 #SBATCH --nodes=2

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Sites of unlike nodes in one federation (see train.sbatch):
+# A heterogeneous job: different kinds of nodes in one federation (see train.sbatch):
 #
 #   sbatch slurm/hetjob.sbatch CONFIG.yaml [key.sub=value ...]
 #

@@ -1,16 +1,16 @@
 #!/bin/bash
-# A queue whose jobs others may push aside (see train.sbatch):
+# A preemptible queue (see train.sbatch):
 #
 #   sbatch -p PARTITION slurm/preemptible.sbatch CONFIG.yaml [key.sub=value ...]
 #
-# The job is requeued each time, and goes on till its last round. Where the site has
-# PreemptParameters=send_user_signal, the round under way is ended first; elsewhere ranks are killed, and the run goes
-# on from its newest checkpoint: hence one after each round.
+# The job is requeued after each preemption until its last round. With PreemptParameters=send_user_signal, the
+# current round finishes first. Otherwise the ranks are killed and the run resumes from its newest checkpoint, so
+# this template writes one after every round.
 
 #SBATCH --job-name=hpc-fl-low
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=4
-#SBATCH --time=04:00:00            # short jobs find room sooner
+#SBATCH --time=04:00:00            # short jobs start sooner
 #SBATCH --signal=B:USR1@120
 #SBATCH --requeue                  # without it a job that is preempted is cancelled
 #SBATCH --open-mode=append

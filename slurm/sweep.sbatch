@@ -7,7 +7,7 @@
 # configuration before anything is submitted.
 
 #SBATCH --job-name=hpc-fl-sweep
-#SBATCH --array=0-5%4              # 6 runs, 4 at most side by side; as many as there are in `runs` below
+#SBATCH --array=0-5%4              # 6 runs, at most 4 at a time; the count must match `runs` below
 #SBATCH --nodes=1                  # of each run
 #SBATCH --ntasks-per-node=2
 #SBATCH --time=01:00:00
