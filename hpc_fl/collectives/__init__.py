@@ -1,4 +1,8 @@
-"""What all ranks agree on: a buffer on each rank -> one mixed buffer, the same on every rank."""
+"""Dense and compressed allreduce: every rank passes a buffer and receives the same sum or mean.
+
+Use :func:`allreduce` for a single call, and :func:`reduction` for repeated calls with error feedback. In byte
+formulas, n is the number of elements and P the number of ranks.
+"""
 
 from hpc_fl.collectives.allgather import Allgather, Gathering, allgather_bytes_sent
 from hpc_fl.collectives.collective import Collective, Handle, Reduced, Reduction, Running

@@ -1,4 +1,4 @@
-"""What all ranks must agree on before a collective moves anything, and what each of them brings."""
+"""A handshake that checks that all ranks make the same collective call, and exchanges their weights."""
 
 import json
 import struct
@@ -15,29 +15,29 @@ from hpc_fl.errors import TransportError, TransportTimeout, few
 
 _RECORD: Final = struct.Struct("<Qd")
 RECORD_BYTES: Final = _RECORD.size
-"""Bytes that a rank sends every other one: a digest of the facts, and its number."""
+"""Bytes that a rank sends to each other rank: the signature's digest and one float."""
 _LENGTH_BYTES: Final = 8
-_WORD: Final = 1 << 64
-_ODD: Final = 0x9E3779B97F4A7C15
-_ROLL_CALL: Final = 0x7FF0
-_ANSWER_WITHIN: Final = 2.0
-_GLANCE: Final = 0.01
+_DIGEST_MODULUS: Final = 1 << 64
+_ROUND_MULTIPLIER: Final = 0x9E3779B97F4A7C15
+_ROLL_CALL_TAG: Final = 0x7FF0
+_ROLL_CALL_TIMEOUT: Final = 2.0
+_POLL_INTERVAL: Final = 0.01
 
 
 class CallSignature:
-    """What must be alike on all ranks, described once for any number of calls of :func:`compare`."""
+    """The properties of a call that must match on all ranks, hashed once for reuse in :func:`compare`."""
 
     def __init__(self, facts: Mapping[str, object]) -> None:
         self._texts = {key: str(value) for key, value in facts.items()}
         self._digest = _digest(json.dumps(self._texts, sort_keys=True).encode())
 
     def described(self, round_: int) -> bytes:
-        """All of them and the round, as JSON."""
+        """Return the properties and the round as JSON."""
         return json.dumps(self._texts | {"round": str(round_)}, sort_keys=True).encode()
 
     def digest(self, round_: int, note: bytes) -> int:
-        """64 bits that are others for other facts, another round and another note."""
-        return (self._digest + round_ * _ODD + (_digest(note) if note else 0)) % _WORD
+        """Return a 64-bit hash of the properties, the round and the note."""
+        return (self._digest + round_ * _ROUND_MULTIPLIER + (_digest(note) if note else 0)) % _DIGEST_MODULUS
 
 
 def _digest(data: bytes) -> int:
@@ -45,7 +45,7 @@ def _digest(data: bytes) -> int:
 
 
 class Agreement(NamedTuple):
-    """What each rank has brought, by rank; ``nbytes``: sent to every other one."""
+    """Every rank's number and note, in rank order, and the ``nbytes`` sent to each other rank."""
 
     numbers: tuple[float, ...]
     notes: tuple[bytes, ...]
@@ -59,11 +59,20 @@ def compare(
     note: bytes = b"",
     round_: int = 0,
 ) -> Agreement:
-    """Every rank's ``number`` and ``note``, where ``facts`` and ``round_`` are the same on all (collective).
+    """Check that all ranks make the same call, and gather a number and a note from each.
 
-    One small allgather; notes themselves travel only where they differ. Raises :class:`TransportError` on
-    every rank, with the same text, where the facts differ: it names them and the ranks;
-    :class:`TransportTimeout` names the ranks that did not come.
+    Every rank must call this. It costs one small allgather. The notes are sent only if they differ.
+
+    Args:
+        transport: The ranks.
+        facts: Named properties of the call that must match on all ranks.
+        number: This rank's value to gather, usually its weight.
+        note: This rank's bytes to gather.
+        round_: The call's number, which must match too.
+
+    Raises:
+        TransportError: On every rank, naming the properties and the ranks that differ.
+        TransportTimeout: Naming the ranks that did not join the call.
     """
     if transport.size == 1:
         return Agreement((number,), (note,))
@@ -88,7 +97,7 @@ def compare(
 
 
 def difference(everyone: Mapping[int, Mapping[str, str]]) -> str:
-    """Which facts differ, and between which ranks: each value with the first few ranks that have it."""
+    """Return an error message that lists each differing property, with its values and their ranks."""
     differing = []
     for key in sorted({key for one in everyone.values() for key in one}):
         ranks: dict[str, list[int]] = {}
@@ -101,21 +110,23 @@ def difference(everyone: Mapping[int, Mapping[str, str]]) -> str:
 
 
 def _roll_call(transport: Transport) -> str:
-    """Who waits here too and who does not, as far as messages still pass."""
+    """After a timeout, ping the other ranks and describe which of them have not joined this collective."""
     others = [rank for rank in range(transport.size) if rank != transport.rank]
     word = np.zeros(1, np.uint8)
     answers = {rank: np.empty(1, np.uint8) for rank in others}
     try:
-        calls = [transport.isend(word, rank, _ROLL_CALL) for rank in others]
-        waiting = {rank: transport.irecv(answer, rank, _ROLL_CALL, "no") for rank, answer in answers.items()}
-        end = time.monotonic() + _ANSWER_WITHIN
+        calls = [transport.isend(word, rank, _ROLL_CALL_TAG) for rank in others]
+        waiting = {
+            rank: transport.irecv(answer, rank, _ROLL_CALL_TAG, "no") for rank, answer in answers.items()
+        }
+        end = time.monotonic() + _ROLL_CALL_TIMEOUT
         while waiting and time.monotonic() < end:
             waiting = {rank: request for rank, request in waiting.items() if not request.done()}
             for call in calls:
                 call.done()
-            time.sleep(_GLANCE)
+            time.sleep(_POLL_INTERVAL)
     except TransportError as error:
-        return f"and nobody can be asked: {error}"
+        return f"the other ranks cannot be reached: {error}"
     if not waiting:
         return "all ranks wait in this collective"
     return f"waited for rank {few(list(waiting))}"

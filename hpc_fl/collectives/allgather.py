@@ -1,4 +1,4 @@
-"""Messages of any length from every rank to every rank: for payloads that cannot be added up."""
+"""An allgather of variable-length messages, for payloads that cannot be summed in encoded form."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,34 +12,36 @@ from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
 _PIECE: Final = 1 << 30
-"""Bytes of one MPI message at most; longer ones are cut."""
+"""The maximum size of one MPI message in bytes. Longer messages are split."""
 _LENGTH: Final = 8
-"""Bytes by which a rank tells another how long its message will be."""
+"""Bytes of the length announcement that precedes a message."""
 
 
 def allgather_bytes_sent(nbytes: int, ranks: int) -> int:
-    """Bytes that one rank sends to bring ``nbytes`` to all others: (P-1) * nbytes."""
+    """Return the bytes that one rank sends to deliver ``nbytes`` to all others: ``(ranks - 1) * nbytes``."""
     return (ranks - 1) * nbytes
 
 
 @dataclass(frozen=True)
 class Gathering:
-    """An allgather under way."""
+    """The handle of an allgather in flight."""
 
     messages: Sequence[NDArray[np.uint8]]
     """Every rank's message, by rank; filled after :meth:`wait`."""
     _requests: Sequence[Request]
 
     def wait(self) -> None:
-        """Returns when every message is here and the own one has left."""
+        """Block until all messages have arrived and this rank's message has been sent."""
         wait_for(self._requests)
 
 
 class Allgather:
-    """Every rank's message to every rank, straight from one to the other.
+    """Sends each rank's message directly to every other rank.
 
-    The ledger is charged the payloads in a message as "allgather" and what is around them as "headers", both
-    times P - 1.
+    Args:
+        transport: The ranks.
+        ledger: Counts the payload bytes as "allgather" and the remaining bytes as "headers", both times P -
+            1.
     """
 
     name = "allgather"
@@ -48,10 +50,14 @@ class Allgather:
         self._transport, self._ledger = transport, ledger
 
     def start(self, message: bytes | bytearray, payload_bytes: int) -> Gathering:
-        """Starts to send ``message``, of which ``payload_bytes`` are payloads, and to receive the others'.
+        """Start the allgather, blocking only to exchange the message lengths. Every rank must call this.
 
-        Every rank must call it; it returns when the lengths are known, and the messages travel until the
-        result's ``wait()``. ``message`` must not be changed before.
+        Args:
+            message: This rank's bytes. Do not modify them before ``wait()`` returns.
+            payload_bytes: The part of the message's length that the ledger counts as payload.
+
+        Returns:
+            A handle whose ``messages`` are complete after ``wait()``.
         """
         transport, mine = self._transport, np.frombuffer(message, np.uint8)
         lengths = np.zeros(transport.size, np.int64)

@@ -1,4 +1,4 @@
-"""What every collective is, and the queue in which collectives run beside the training."""
+"""The interfaces of collectives, and the background queue that overlaps them with training."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -29,7 +29,7 @@ def for_rank(work: Callable[P, T]) -> Callable[P, T]:
     streams = [torch.cuda.current_stream(gpu) for gpu in range(torch.cuda.device_count())] if on_gpu else []
 
     @wraps(work)
-    def there(*args: P.args, **kwargs: P.kwargs) -> T:
+    def wrapped(*args: P.args, **kwargs: P.kwargs) -> T:
         torch.set_num_threads(threads)
         for stream in streams:
             if stream != torch.cuda.current_stream(
@@ -40,45 +40,49 @@ def for_rank(work: Callable[P, T]) -> Callable[P, T]:
             torch.cuda.set_device(device)
         return work(*args, **kwargs)
 
-    return there
+    return wrapped
 
 
 class Handle(Protocol):
-    """A collective under way."""
+    """The handle of a collective in flight."""
 
     def wait(self) -> object:
-        """Returns when it is complete. Raises :class:`TransportError` when a rank was lost."""
+        """Block until the collective completes. Raise :class:`TransportError` if a rank was lost."""
         ...
 
 
 class Collective(Protocol):
-    """Sums a float32 buffer over the ranks; all ranks end with identical bits.
+    """The protocol of a dense allreduce, which sums a float32 buffer over all ranks.
 
-    Every rank must make the same calls in the same order.
+    The result is bitwise identical on all ranks. Every rank must make the same calls in the same order.
     """
 
     @property
     def name(self) -> str: ...
 
     def allreduce(self, buffer: Tensor) -> object:
-        """Sums ``buffer`` (n,) in place over all ranks, and waits."""
+        """Sum ``buffer`` (n,) over all ranks in place, blocking until the result is complete."""
         ...
 
     def start(self, buffer: Tensor) -> Handle:
-        """Starts an :meth:`allreduce`; ``buffer`` must not be touched before ``wait()``."""
+        """Start a nonblocking :meth:`allreduce`. Do not use ``buffer`` before ``wait()`` returns."""
         ...
 
 
 class Running(Generic[T]):
-    """A collective under way in a :class:`Lane`."""
+    """The handle of a collective that runs in a background thread."""
 
     def __init__(self, future: Future[T], what: str) -> None:
         self._future, self._what = future, what
 
     def wait(self, timeout: float | None = None) -> T:
-        """The result, when it is complete; raises what the collective raised.
+        """Block until the collective completes, and return its result or raise its exception.
 
-        ``timeout`` in seconds: raises :class:`TransportTimeout` when it passes, the collective going on.
+        Args:
+            timeout: The longest wait in seconds, or None for no limit.
+
+        Raises:
+            TransportTimeout: If the timeout passes. The collective continues and can be waited for again.
         """
         try:
             return self._future.result(timeout)
@@ -86,16 +90,15 @@ class Running(Generic[T]):
             raise TransportTimeout(f"{self._what}: not complete within {timeout} s") from None
 
     def done(self) -> bool:
-        """Whether the collective is complete."""
+        """Return whether the collective has completed."""
         return self._future.done()
 
 
 class Lane:
-    """A thread of its own for the collectives of one transport, made when it is first used.
+    """A background thread that runs one transport's collectives in submission order. It starts on first use.
 
-    Collectives run in the order in which they were submitted, which must be the same on every rank: nothing
-    that finishes early or late on one rank can change it. They overlap with what the training thread
-    computes, as kernels, torch and MPI release the GIL.
+    Every rank must submit in the same order. The collectives overlap with the training thread, because the
+    kernels, torch and MPI release the GIL.
     """
 
     def __init__(self, name: str) -> None:
@@ -104,7 +107,7 @@ class Lane:
         self._last: Future[Any] | None = None
 
     def submit(self, job: Callable[[], T]) -> Running[T]:
-        """Queues ``job``."""
+        """Queue ``job`` and return its handle."""
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, self._name)
         self._last = future = self._pool.submit(for_rank(job))
@@ -112,36 +115,38 @@ class Lane:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is queued."""
+        """Whether all submitted jobs have finished."""
         return self._last is None or self._last.done()
 
     def run(self, job: Callable[[], T]) -> T:
-        """The result of ``job``: run here and now where nothing is queued, else in its turn."""
+        """Run ``job`` after all queued jobs and return its result. An idle queue runs it in this thread."""
         return job() if self.idle else self.submit(job).wait()
 
     def close(self) -> None:
-        """Waits for what is queued, and ends the thread."""
+        """Wait for the queued jobs and stop the thread."""
         if self._pool is not None:
             self._pool.shutdown()
             self._pool = None
 
 
 def check_threads(transport: Transport, what: str) -> None:
-    """Raises :class:`TransportError` where only one thread may use the transport."""
+    """Raise :class:`TransportError`, naming the operation ``what``, if the transport is not thread-safe."""
     if not transport.concurrent:
         raise TransportError(
-            f"{what}: {transport.name} was not started for several threads; start MPI with "
-            "MPI_THREAD_MULTIPLE, or use the call that waits"
+            f"{what}: {transport.name} was not initialised for several threads; start MPI with "
+            "MPI_THREAD_MULTIPLE, or use the blocking allreduce()"
         )
 
 
 @dataclass(frozen=True)
 class Reduced:
-    """How a reduction went, the same on every rank.
+    """The outcome of a reduction, identical on every rank.
 
-    ``weight``: the sum of the weights that entered; ``left_out``: the ranks whose buffer did not, as it held
-    a NaN or an infinity, or came to one with what was kept back. ``notes``: what each rank has said beside
-    its buffer.
+    Attributes:
+        weight: The total weight of the ranks that contributed.
+        left_out: The ranks that were excluded because their buffer, with its error-feedback residual added,
+            held a NaN or an infinity.
+        notes: The ``note`` that each rank passed, in rank order.
     """
 
     weight: float
@@ -150,10 +155,10 @@ class Reduced:
 
 
 class Reduction(ABC):
-    """The weighted sum or mean of the ranks' buffers, encoded on the way; all ranks end with identical bits.
+    """The interface of a weighted, optionally compressed, sum or mean of the ranks' buffers.
 
-    Remembers what the encoding left out, where there is error feedback. Every rank must make the same calls
-    in the same order.
+    The result is bitwise identical on all ranks. With error feedback, the object holds the residual between
+    calls. Every rank must make the same calls in the same order.
     """
 
     name: str
@@ -163,32 +168,46 @@ class Reduction(ABC):
     def allreduce(
         self, buffer: Tensor, weight: float = 1.0, round_: int | None = None, note: bytes = b""
     ) -> Reduced:
-        """Overwrites ``buffer`` (n,) float32 with the result, and waits.
+        """Overwrite ``buffer`` with the weighted sum or mean over all ranks. Every rank must call this.
 
-        ``round_``: the number of the call, which schedules and random streams depend on; None: the next one.
-        ``note``: a few bytes for all ranks, which cost nothing where all have the same.
+        Args:
+            buffer: A contiguous float32 buffer (n,).
+            weight: This rank's finite, non-negative weight. With 0 the rank only receives the result.
+            round_: The call's number, which selects schedules and random streams. The default is the previous
+                call's number plus one, starting at 0.
+            note: A few bytes to deliver to all ranks. Notes cost no traffic if all are equal.
+
+        Returns:
+            The total weight, the excluded ranks and the notes.
         """
 
     @abstractmethod
     def start(self, buffer: Tensor, weight: float = 1.0, round_: int | None = None) -> Running[Reduced]:
-        """Starts an :meth:`allreduce`; ``buffer`` must not be touched before ``wait()``. Several may be under
-        way.
+        """Start a nonblocking :meth:`allreduce`. Several calls may be in flight, and they run in order.
+
+        Args:
+            buffer: A contiguous float32 buffer (n,). Do not use it before ``wait()`` returns.
+            weight: This rank's weight.
+            round_: The call's number, as in :meth:`allreduce`.
+
+        Returns:
+            A handle whose ``wait()`` returns the outcome.
         """
 
     @abstractmethod
     def state(self) -> dict[str, Tensor]:
-        """What is kept between calls, for a checkpoint."""
+        """Return the tensors that persist between calls, such as the residual, for a checkpoint."""
 
     @abstractmethod
     def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """Takes over the :meth:`state` of one rank or of several, of a world of any size."""
+        """Load the :meth:`state` of one or several ranks, which may come from a job of another size."""
 
     @abstractmethod
     def close(self) -> None:
-        """Waits for what is under way, and frees what it holds (collective)."""
+        """Wait for the calls in flight and free all resources. Every rank must call this."""
 
     def _number(self, round_: int | None) -> int:
-        """The number of the present call."""
+        """Return this call's number, ``round_`` if given, and advance the call counter."""
         number = self._calls if round_ is None else round_
         self._calls = number + 1
         return number

@@ -1,4 +1,4 @@
-"""What compressed reductions share: agreement before anything moves, error feedback, one order of calls."""
+"""The base class of compressed reductions: handshake, error feedback and the ordering of calls."""
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
@@ -21,14 +21,14 @@ from hpc_fl.telemetry.ledger import Ledger
 
 @dataclass(frozen=True)
 class CollectiveCall:
-    """One call as every rank knows it: its ``number`` (0, 1, ...) and the ranks' ``weights``."""
+    """The description of a call that all ranks share: its ``number`` (0, 1, ...) and their ``weights``."""
 
     number: int
     weights: tuple[float, ...]
     mean: bool
 
     def shares(self, left_out: Sequence[int] = ()) -> list[float]:
-        """By rank, what its buffer is multiplied by where ``left_out`` do not take part."""
+        """Return each rank's factor: its weight, normalised for a mean, or 0 if it is in ``left_out``."""
         weights = [0.0 if rank in left_out else weight for rank, weight in enumerate(self.weights)]
         total = sum(weights) if self.mean else 1.0
         return [weight / total if total > 0 else 0.0 for weight in weights]
@@ -36,17 +36,24 @@ class CollectiveCall:
 
 @dataclass(eq=False)
 class Compressed(Reduction):
-    """A weighted sum of the ranks' buffers that is encoded by ``codec`` on the way.
+    """The base class of reductions that encode the ranks' buffers with a codec.
 
-    ``feedback``: what the encoding leaves out of a call is added in the next one, times ``decay``. ``mean``:
-    the sum is divided by the sum of the weights. Works on a duplicate of ``transport``. Making one is
-    collective.
+    Create one with :func:`reduction`. Every rank must construct it. A rank whose buffer is not finite is
+    excluded from the result and listed in ``Reduced.left_out``, and its residual is unchanged.
 
-    A call raises, on every rank alike: :class:`TransportError` where the ranks' calls differ (size, dtype,
-    codec, number of the call); :class:`CodecError` for a buffer that the codec cannot take. On the rank that
-    finds it: :class:`WireError`, naming the sender of a message that cannot be read;
-    :class:`TransportTimeout`. A rank whose buffer is not finite is left out of the sum, and named; what it
-    kept back stays as it was.
+    Attributes:
+        transport: The ranks. The reduction works on a duplicate.
+        ledger: Counts the bytes sent.
+        codec: The codec that encodes the buffers.
+        feedback: Whether to use error feedback, which adds one call's compression error to the next buffer.
+        mean: Whether to divide the weighted sum by the total weight.
+        decay: The factor, in (0, 1], by which the residual is multiplied before it is added.
+
+    Raises:
+        TransportError: From a call, on every rank, if size, dtype, codec or call number differ between ranks.
+        CodecError: From a call, on every rank, if a weight is invalid or the codec cannot encode the buffer.
+        WireError: From a call, on the rank that receives a corrupt message. The error names the sender.
+        TransportTimeout: From a call, on a rank that waits too long for another.
     """
 
     transport: Transport
@@ -65,12 +72,12 @@ class Compressed(Reduction):
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
-        """Whether it can add up the payloads of ``codec``."""
+        """Return whether this class can reduce the payloads of ``codec``."""
         return codec.collectives[0] == cls.name
 
     @abstractmethod
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        """Overwrites ``x`` with the result; returns the ranks left out."""
+        """Overwrite ``x`` with the result and return the excluded ranks."""
 
     def allreduce(
         self, buffer: Tensor, weight: float = 1.0, round_: int | None = None, note: bytes = b""
@@ -79,17 +86,19 @@ class Compressed(Reduction):
         return self._lane.run(lambda: self._call(buffer, weight, number, note))
 
     def start(self, buffer: Tensor, weight: float = 1.0, round_: int | None = None) -> Running[Reduced]:
-        """See :class:`Reduction`. Raises :class:`TransportError` where MPI was started without
-        MPI_THREAD_MULTIPLE.
+        """Start a nonblocking allreduce, as described in :meth:`Reduction.start`.
+
+        Raises:
+            TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
         """
         check_threads(self._transport, f"{self.name} allreduce")
         number = self._number(round_)
         return self._lane.submit(lambda: self._call(buffer, weight, number))
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
-        everyone = compare(self._transport, self._facts_of(buffer), weight, note, number)
-        call = CollectiveCall(number, everyone.numbers, self.mean)
-        self._charge_headers(everyone.nbytes)
+        agreement = compare(self._transport, self._facts_of(buffer), weight, note, number)
+        call = CollectiveCall(number, agreement.numbers, self.mean)
+        self._charge_headers(agreement.nbytes)
         if any(not 0 <= one < float("inf") for one in call.weights):
             raise CodecError(f"weights of the ranks: {call.weights[:8]}; finite and 0 or more expected")
         array = as_array(buffer)
@@ -98,11 +107,11 @@ class Compressed(Reduction):
             if self._residual is not None:
                 self._residual.begin(x)
             left_out = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
-        entered = sum(one for rank, one in enumerate(call.weights) if rank not in left_out)
-        return Reduced(entered, left_out, everyone.notes)
+        total_weight = sum(one for rank, one in enumerate(call.weights) if rank not in left_out)
+        return Reduced(total_weight, left_out, agreement.notes)
 
     def _facts_of(self, buffer: object) -> CallSignature:
-        """What the ranks compare before anything is refused; kept for the next buffer of the same kind."""
+        """Return the call's signature, cached by the buffer's type, dtype and shape."""
         kind = type(buffer), getattr(buffer, "dtype", None), getattr(buffer, "shape", None)
         if kind not in self._facts:
             own = {"collective": self.name, "codec": self.codec, "mean": self.mean, "feedback": self.feedback}
@@ -110,7 +119,7 @@ class Compressed(Reduction):
         return self._facts[kind]
 
     def _alone(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        """The only rank's result: nothing travels, so nothing is lost."""
+        """Compute the result of a single-rank job, which is exact because nothing is encoded."""
         if not all_finite(x):
             x.zero_()
             return (0,)
@@ -119,17 +128,17 @@ class Compressed(Reduction):
         x.mul_(call.shares()[0])
         return ()
 
-    def _not_finite(self, sound: bool, *, commit: bool = True) -> tuple[int, ...]:
-        """The ranks whose buffers were not finite, once all have encoded; commits what is kept back here."""
+    def _not_finite(self, finite: bool, *, commit: bool = True) -> tuple[int, ...]:
+        """Gather the ranks whose buffers were not finite, and commit this rank's residual if its own was."""
         flags = np.zeros(self._transport.size, np.uint8)
-        self._transport.allgather(np.array([not sound], np.uint8), flags)
+        self._transport.allgather(np.array([not finite], np.uint8), flags)
         self._charge_headers(1)
-        if sound and commit and self._residual is not None:
+        if finite and commit and self._residual is not None:
             self._residual.commit()
         return tuple(np.flatnonzero(flags).tolist()) if flags.any() else ()
 
     def _encode(self, codec: Codec, x: Tensor) -> Payload:
-        """The payload of the whole buffer, with what was kept back of it."""
+        """Encode the whole buffer, plus its residual if error feedback is on."""
         if self._residual is None:
             return codec.encode(x)
         return self._residual.encode(codec, x, Piece(0, x.numel()))
@@ -138,14 +147,15 @@ class Compressed(Reduction):
         self.ledger.add("headers", allgather_bytes_sent(nbytes, self._transport.size))
 
     def state(self) -> dict[str, Tensor]:
-        """``residual`` (n,): what was kept back here, in units of the input; empty where nothing is."""
+        """Return ``residual`` (n,), in the units of the input, or an empty dict if there is no residual."""
         residual = None if self._residual is None else self._residual.formed()
         return {} if residual is None else {RESIDUAL: residual}
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """Takes over :meth:`state` of one rank, or of several: in a world of another size their sum is kept.
+        """Set the residual to the sum of the residuals in ``states``.
 
-        With ``mean`` and weights that differ between the ranks such a sum is an approximation.
+        Pass several ranks' states to resume on fewer ranks. With ``mean`` and unequal weights, their sum is
+        an approximation.
         """
         if self._residual is not None:
             self._residual.restore([state[RESIDUAL] for state in states if RESIDUAL in state])
@@ -156,12 +166,12 @@ class Compressed(Reduction):
 
 
 def too_large() -> NotFiniteError:
-    """What is raised where finite buffers have a sum that is not."""
+    """Return the error to raise when the sum of finite buffers overflows."""
     return NotFiniteError("the sum over the ranks is not finite: the buffers are too large to add")
 
 
 def _described(buffer: object) -> dict[str, object]:
-    """What the ranks compare of their buffers, of any kind, before anything about them is refused."""
+    """Return a buffer's shape and dtype for the handshake, or its type if it is no array."""
     if not hasattr(buffer, "dtype") or not hasattr(buffer, "shape"):
         return {"buffer": type(buffer).__name__}
     return {"shape": tuple(buffer.shape), "dtype": str(buffer.dtype).removeprefix("torch.")}

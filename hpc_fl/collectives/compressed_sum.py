@@ -1,4 +1,4 @@
-"""What a dense allreduce can add up: buffers as they are, and payloads of which sums decode to sums."""
+"""Reductions that use a dense allreduce, on the buffers themselves or on the payloads of a linear codec."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,12 +29,19 @@ _DENSE: Final[dict[type[Codec], MakeCollective]] = {
     FP16: lambda transport, ledger: Halves(transport, ledger, "fp16"),
     BF16: lambda transport, ledger: Halves(transport, ledger, "bf16"),
 }
-"""What adds up the buffers themselves, the small floats being a matter of the wire."""
+"""The dense allreduce for each codec. The 16-bit codecs only change the wire format."""
 
 
 @dataclass(eq=False)
 class Summed(Compressed):
-    """A weighted sum of the buffers by ``dense``; None: by what the codec stands for."""
+    """A weighted dense allreduce, for the ``identity``, ``fp16`` and ``bf16`` codecs.
+
+    See :class:`Compressed` for the other arguments and for errors.
+
+    Attributes:
+        dense: A function of (transport, ledger) that creates the allreduce. The default is
+            :class:`AutoDense`, or :class:`Halves` for a 16-bit codec.
+    """
 
     name = "dense"
 
@@ -65,7 +72,7 @@ class Summed(Compressed):
     def _add(self, x: Tensor) -> None:
         """Sum ``x`` over the ranks in place. A user's own collective is given host memory."""
         if self._dense is None:
-            # Only now are all ranks known to want the same one: making it is collective.
+            # Construction is collective, so it waits until the handshake has shown that all ranks agree.
             self._dense = self._make(self._transport, self.ledger)
         if isinstance(self._dense, AutoDense | DenseAllreduce | Algorithm):
             self._dense.allreduce(x)
@@ -75,7 +82,10 @@ class Summed(Compressed):
 
 
 class Linear(Summed):
-    """A weighted sum of payloads with one part of float32 that all ranks choose alike (random-k)."""
+    """A dense allreduce of the values of a linear codec (random-k), whose indices are equal on all ranks.
+
+    See :class:`Summed` for the arguments.
+    """
 
     name = "linear"
 
@@ -100,6 +110,6 @@ def weigh(x: Tensor, share: float) -> Tensor:
     """Multiply ``x`` in place by a rank's share and return it. A share of 0 also clears NaNs."""
     if share > 0 and x.is_cpu and x.numel() <= _SHORT and not is_split(x):
         array = x.numpy()
-        np.multiply(array, array.dtype.type(share), out=array)  # the same bits, and 5 us less than by torch
+        np.multiply(array, array.dtype.type(share), out=array)  # Bitwise equal to torch, with less overhead.
         return x
     return x.mul_(share) if share > 0 else x.zero_()  # no product: 0 * NaN is NaN

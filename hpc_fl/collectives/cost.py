@@ -1,7 +1,7 @@
-"""What a reduction will cost, and which codec is worth using: pure functions of what was measured of a world.
+"""Predict the time of a reduction and choose a codec, from measurements of a cluster.
 
-What each collective does stands in :mod:`hpc_fl.collectives.formulas`, how long that takes in
-:mod:`hpc_fl.collectives.world`.
+:mod:`hpc_fl.collectives.formulas` counts the work of each collective, and :mod:`hpc_fl.collectives.world`
+converts work to seconds.
 """
 
 import math
@@ -20,14 +20,14 @@ from hpc_fl.compression.specs import SPECS
 RATIO: Final = 0.01
 RANK: Final = 4
 WORTH: Final = 0.8
-"""What changes the optimisation more must take at most this share of the time of what does less."""
+"""A lossier codec is chosen only if it takes less than this fraction of the best time so far."""
 
 Shapes = Sequence[tuple[int, ...]]
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A codec as the configuration names it, with its ``options``."""
+    """A codec's configuration name and options."""
 
     codec: str
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -38,9 +38,7 @@ class Candidate:
         return SPECS[self.codec].collectives[0]
 
     def made(self, n: int, shapes: Shapes) -> Codec | None:
-        """The codec for a buffer of n elements; None where it needs the tensors' shapes, and they are not
-        those of the whole buffer.
-        """
+        """Build the codec for n elements. Return None for ``lowrank`` if ``shapes`` do not cover them."""
         if self.codec != LowRank.name:
             return CODECS[self.codec](**self.options)
         fits = bool(shapes) and sum(map(prod, shapes)) == n
@@ -49,8 +47,14 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Forecast:
-    """A candidate's ``seconds``, and the ``break_even`` in bytes a second: on networks slower than that it is
-    faster than the dense allreduce (where both do the same work there).
+    """A candidate's predicted time.
+
+    Attributes:
+        candidate: The codec.
+        work: The messages, bytes and compute time of one rank.
+        seconds: The time of one reduction.
+        break_even: The bandwidth in bytes per second below which the codec beats the dense allreduce,
+            assuming that the work of both does not depend on the bandwidth.
     """
 
     candidate: Candidate
@@ -61,7 +65,7 @@ class Forecast:
 
 @dataclass(frozen=True)
 class CodecChoice:
-    """What to use, the forecasts of all candidates (the dense one first), and the reason in one sentence."""
+    """The chosen codec and collective, all forecasts (dense first), and the reason in one sentence."""
 
     codec: str
     collective: str
@@ -71,7 +75,7 @@ class CodecChoice:
 
 
 def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecast, ...]:
-    """Of all candidates that can carry ``n`` elements; ``shapes`` are those of the model's tensors."""
+    """Predict the time to reduce ``n`` elements with each usable candidate, given the tensors' ``shapes``."""
     made = ((one, one.made(n, shapes)) for one in CANDIDATES)
     works = [(one, work_of(world, codec, n)) for one, codec in made if codec is not None]
     dense = works[0][1]
@@ -82,9 +86,9 @@ def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecas
 
 
 def choose_codec(world: ClusterModel, n: int, shapes: Shapes = ()) -> CodecChoice:
-    """The codec for buffers of ``n`` elements: the first candidate, unless a later one saves a fifth.
+    """Choose a codec for ``n`` elements, moving to a lossier candidate only if it saves 20% of the time.
 
-    Ranks that give the same world get the same choice.
+    The choice is deterministic, so ranks with the same ``world`` agree.
     """
     found = forecasts(world, n, shapes)
     best = found[0]
@@ -119,18 +123,20 @@ def _gbit(bandwidth: float) -> str:
 
 
 def agreement(world: ClusterModel) -> float:
-    """Seconds in which ranks agree on a call, and find NaN: two small allgathers."""
+    """Return the seconds of the two small allgathers of each call: the handshake and the NaN check."""
     return 2 * math.ceil(math.log2(world.ranks)) * world.link.latency
 
 
 def _break_even(world: ClusterModel, dense: Work, work: Work) -> float:
-    def later(bandwidth: float) -> float:
-        there = replace(world, link=Link(world.link.latency, bandwidth))
-        return there.seconds(work) - there.seconds(dense)
+    """Return the bandwidth in bytes per second at which ``work`` takes as long as ``dense``."""
 
-    # On a link of one byte a second nearly all of the time is that of the bytes; on an endless one, none.
-    added = later(math.inf)
-    saved = added - later(1.0)
+    def extra_seconds(bandwidth: float) -> float:
+        cluster = replace(world, link=Link(world.link.latency, bandwidth))
+        return cluster.seconds(work) - cluster.seconds(dense)
+
+    # Infinite bandwidth isolates the added compute time, and 1 byte/s isolates the bytes saved.
+    added = extra_seconds(math.inf)
+    saved = added - extra_seconds(1.0)
     if saved <= 0:
         return 0.0
     return saved / added if added > 0 else math.inf
@@ -143,6 +149,4 @@ CANDIDATES: Final = (
     Candidate("topk", {"ratio": RATIO}),
     Candidate("lowrank", {"rank": RANK}),
 )
-"""What needs no tuning by the user. The first loses nothing; the others change the optimisation, each more
-than those before it.
-"""
+"""The codecs that need no tuning, ordered from lossless to the largest effect on training."""

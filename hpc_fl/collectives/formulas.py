@@ -1,6 +1,6 @@
-"""What each collective has to do for a codec's payloads: messages, bytes, computing, by the formulas.
+"""Formulas for the messages, bytes and compute time of each collective.
 
-The letters are those of docs/algorithms/collectives.md: n elements, P ranks, k of them chosen, K their union.
+As in docs/algorithms/collectives.md, each of P ranks selects k of n elements, and their union has K.
 """
 
 import math
@@ -15,20 +15,18 @@ from hpc_fl.compression.indices import usual_bytes
 
 
 def dense_work(world: ClusterModel, n: int) -> Work:
-    """Float32 as it is: the fastest of a ring, recursive doubling and, with several ranks a node, two
-    levels.
-    """
+    """Return the work of the fastest float32 allreduce: ring, recursive doubling or two-level."""
     ranks, nodes, steps = world.ranks, world.nodes, math.ceil(math.log2(world.ranks))
-    adding = world.kernels["identity"].decode * n
-    ways = [
-        Work(2 * (ranks - 1), dense_bytes(n, ranks), adding * (1 - 1 / ranks), "ring"),
-        Work(steps, 4 * n * steps, adding * steps, "pairs"),
+    add_seconds = world.kernels["identity"].decode * n
+    algorithms = [
+        Work(2 * (ranks - 1), dense_bytes(n, ranks), add_seconds * (1 - 1 / ranks), "ring"),
+        Work(steps, 4 * n * steps, add_seconds * steps, "pairs"),
     ]
     if 1 < nodes < ranks and world.near is not None:
-        # Every rank hands in what is not its slice, and reads it back.
+        # Each rank copies the other ranks' slices to their owners, and reads the sums back.
         copied = 2 * world.near.seconds(1, 4 * n * (1 - 1 / world.per_node))
-        ways += [Work(2 * (nodes - 1), dense_bytes(n, nodes), adding, "ring", copied)]
-    return min(ways, key=world.seconds)
+        algorithms += [Work(2 * (nodes - 1), dense_bytes(n, nodes), add_seconds, "ring", copied)]
+    return min(algorithms, key=world.seconds)
 
 
 def _halves(world: ClusterModel, _: Codec, kernel: Kernel, n: int) -> Work:
@@ -46,27 +44,27 @@ def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
 
 
 def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
-    """By the sparse scheme that costs least, of elements at random places."""
+    """Return the work of the cheapest exact sparse scheme, for uniformly random indices."""
     ranks, k, steps = world.ranks, codec.most(n), math.ceil(math.log2(world.ranks))
     unions, whole = [union(k, n, 1 << step) for step in range(steps)], union(k, n, ranks)
 
-    def adding(chosen: float) -> float:
-        # What has filled up is added as it lies, without looking for places.
-        an_element: float = min(kernel.decode * chosen / max(k, 1), world.kernels["identity"].decode)
-        return an_element * n
+    def add_seconds(chosen: float) -> float:
+        # A sum that has become dense is added without indices.
+        per_element: float = min(kernel.decode * chosen / max(k, 1), world.kernels["identity"].decode)
+        return per_element * n
 
     split = (1 - 1 / ranks) * (_chosen_bytes(k, n) + _chosen_bytes(whole, n))
-    ways = (
-        (ranks - 1, (ranks - 1) * _chosen_bytes(k, n), (ranks - 1) * adding(k), "all"),
-        (steps, sum(_chosen_bytes(one, n) for one in unions), sum(map(adding, unions)), "pairs"),
-        (2 * (ranks - 1), split, adding(k) + adding(whole), "all"),
+    schemes = (
+        (ranks - 1, (ranks - 1) * _chosen_bytes(k, n), (ranks - 1) * add_seconds(k), "all"),
+        (steps, sum(_chosen_bytes(one, n) for one in unions), sum(map(add_seconds, unions)), "pairs"),
+        (2 * (ranks - 1), split, add_seconds(k) + add_seconds(whole), "all"),
     )
-    works = (Work(*way[:2], kernel.encode * n + way[2], way[3]) for way in ways)
+    works = (Work(*scheme[:2], kernel.encode * n + scheme[2], scheme[3]) for scheme in schemes)
     return min(works, key=world.network)
 
 
 def union(k: float, n: int, ranks: int) -> float:
-    """How many of n elements some rank brings, where each brings k at random places."""
+    """Return the expected size of the union when each of ``ranks`` selects k of n elements at random."""
     return n * -math.expm1(ranks * math.log1p(-k / n)) if k < n else n
 
 
@@ -99,16 +97,24 @@ WORK: Final[Mapping[str, Callable[[ClusterModel, Any, Kernel, int], Work]]] = {
     "lowrank": _lowrank,
     "allgather": _allgather,
 }
-"""By the names that the codecs' specifications have for collectives."""
+"""The formula of each collective, by the name used in ``Spec.collectives``."""
 
 
 def work_of(world: ClusterModel, codec: Codec, n: int, collective: str = "") -> Work:
-    """What a rank does where ``collective`` (empty: the codec's usual one) carries n elements of ``codec``;
-    nothing where it is the only one, but for the codec's own loss in an allgather.
+    """Return one rank's work to reduce n elements with ``codec``.
 
-    Raises :class:`CodecError` where the codec cannot encode so many.
+    A single rank has no work, except with ``allgather``, which always encodes.
+
+    Args:
+        world: The cluster.
+        codec: The codec.
+        n: The number of elements.
+        collective: The collective's name, by default the codec's preferred one.
+
+    Raises:
+        CodecError: If the codec cannot encode n elements.
     """
-    how = collective or codec.carried_by[0]
-    if world.ranks == 1 and how != "allgather":
+    name = collective or codec.carried_by[0]
+    if world.ranks == 1 and name != "allgather":
         return Work(0, 0, 0.0)
-    return WORK[how](world, codec, world.kernels[codec.name], n)
+    return WORK[name](world, codec, world.kernels[codec.name], n)

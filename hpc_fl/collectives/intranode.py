@@ -1,7 +1,7 @@
-"""Sums and copies between the ranks of one machine: through memory that they share, or by messages.
+"""Reduce-scatter and allgather between the ranks of one machine, through shared memory or by messages.
 
-A buffer is cut into slices; the first ranks of the machine own one each. First every owner gets the machine's
-sum of its slice (:meth:`Node.gather`); in the end every rank gets every slice (:meth:`Node.spread`).
+A buffer is cut into slices, and rank i of the machine owns slice i. :meth:`Node.gather` gives each owner the
+machine's sum of its slice, and :meth:`Node.spread` copies every slice to every rank.
 """
 
 import mmap
@@ -21,38 +21,36 @@ from hpc_fl.comm.transport import Transport
 
 _FOLDER: Final = Path("/dev/shm")
 _PIECE: Final = 1 << 17
-"""Elements of a slice that go through the shared memory at once: 512 KB. They stay in the cache, and with
-more ranks than cores a barrier takes as long as it takes to copy them.
+"""Elements of a slice that pass through shared memory at once (512 KB).
+
+They stay in the cache, and copying them takes about as long as a barrier on an oversubscribed machine.
 """
 _LINE: Final = 16
-"""Elements of a cache line, which two ranks are not to write at the same time."""
+"""Elements per cache line. Rows are padded to this size to avoid false sharing."""
 _SHARED: Final = 8 << 20
-"""Elements of a machine's shared memory at most, 32 MB: with many ranks the pieces are smaller."""
+"""The maximum number of elements in a machine's shared memory (32 MB). More ranks get smaller pieces."""
 
 
 def host_names(transport: Transport) -> list[str]:
-    """Every rank's machine, by rank. Every rank must call it."""
+    """Return the host name of each rank. Every rank must call this."""
     return [name.decode() for name in allgather_bytes(transport, os.uname().nodename.encode())]
 
 
 class Node:
-    """The ranks of one machine, which ``transport`` holds and no others; it is closed with the node.
+    """Reduce-scatter and allgather between the ranks of one machine, by messages.
 
-    Here they exchange messages. Every rank must make the same calls; slice i is rank i's, and the slices
-    follow one another from 0 on.
+    ``transport`` holds exactly those ranks and is closed with this object. Every rank must make the same
+    calls. The slices are consecutive from element 0, and rank i owns slice i.
     """
 
     kind: ClassVar[str] = "allreduce"
-    """As what the ledger is charged what the ranks hand each other."""
+    """The ledger category of the bytes that the ranks exchange."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
-        """Adds to each slice, in place on its owner, what the other ranks have there.
-
-        What is in the slices of others is left alone.
-        """
+        """Reduce-scatter in place: sum each slice on its owner, and leave a rank's other slices unchanged."""
         transport, mine, counts = self._transport, self._own(array, slices), self._counts(slices)
         theirs = np.empty(transport.size * len(mine), np.float32)
         transport.alltoallv(array, counts, theirs, [len(mine)] * transport.size)
@@ -60,33 +58,34 @@ class Node:
             np.add(mine, theirs[other * len(mine) : (other + 1) * len(mine)], out=mine)
 
     def spread(self, array: Floats, slices: Sequence[slice]) -> None:
-        """Copies each slice from its owner to all others."""
+        """Allgather in place: copy each slice from its owner to all other ranks."""
         self._transport.allgatherv(self._own(array, slices).copy(), array, self._counts(slices))
 
     def _own(self, array: Floats, slices: Sequence[slice]) -> Floats:
-        """This rank's slice, empty where it has none."""
+        """Return this rank's slice of ``array``, which is empty if the rank owns none."""
         return array[slices[self._transport.rank]] if self._transport.rank < len(slices) else array[:0]
 
     def _counts(self, slices: Sequence[slice]) -> list[int]:
-        """By rank, the elements of its slice."""
+        """Return the length of each rank's slice."""
         return [*map(length, slices), *[0] * (self._transport.size - len(slices))]
 
     def nbytes_from(self, slices: Sequence[slice]) -> int:
-        """The bytes that others get from this rank in a :meth:`gather` and a :meth:`spread`."""
+        """Return the bytes that this rank sends in one :meth:`gather` and one :meth:`spread`."""
         counts = self._counts(slices)
         mine = counts[self._transport.rank]
         return 4 * (sum(counts) - mine + mine * (self._transport.size - 1))
 
     def close(self) -> None:
-        """Frees the memory and the transport."""
+        """Free the memory and close the transport."""
         self._transport.close()
 
 
 class SharedNode(Node):
-    """Through ``memory`` of :meth:`nbytes` bytes that all ranks read, each writing its own part.
+    """A :class:`Node` that communicates through shared ``memory`` of :meth:`nbytes` bytes.
 
-    It has two halves, for pieces in turn. Between writing a piece and reading it is a barrier. Who is past
-    that has read the piece before, so that its half may be written again: one barrier a piece is enough.
+    Each rank writes only its own part. The memory is double-buffered, with a barrier between writing a piece
+    and reading it. A rank that has passed the barrier has read the previous piece, whose half can then be
+    reused. One barrier per piece is therefore enough.
     """
 
     kind = "shared_memory"
@@ -97,7 +96,7 @@ class SharedNode(Node):
 
     @staticmethod
     def nbytes(ranks: int) -> int:
-        """Size of the memory of so many ranks."""
+        """Return the size of the shared memory that ``ranks`` ranks need."""
         return 2 * 4 * ranks * max(ranks, min(ranks * _PIECE, _SHARED // (2 * ranks)))
 
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
@@ -132,36 +131,38 @@ class SharedNode(Node):
 
 
 def _pieces(slices: Sequence[slice], most: int) -> Iterator[list[slice]]:
-    """Consecutive pieces of ``most`` elements of all slices at once; empty where a slice has no more."""
+    """Yield the next ``most`` elements of every slice at each step. Exhausted slices give empty pieces."""
     for start in range(0, max(length(s) for s in slices), most):
         yield [slice(min(s.start + start, s.stop), min(s.start + start + most, s.stop)) for s in slices]
 
 
 def node_of(transport: Transport) -> Node:
-    """The ranks of one machine: through shared memory where all of them can open it, else by messages. Every
-    rank must call it.
+    """Return a :class:`SharedNode` if all ranks can open shared memory, and a :class:`Node` otherwise.
+
+    Every rank must call this.
     """
     memory = open_shared(transport, SharedNode.nbytes(transport.size))
     return Node(transport) if memory is None else SharedNode(transport, memory)
 
 
 class Common:
-    """Buffers that the ranks of a machine read from each other: nothing is copied on the way to a sum.
+    """An allreduce of buffers that already are in shared memory, so the inputs need not be copied.
 
     ::
 
         rank 0   [ a0 | a1 ]  ->  [ a0 + b0 | a1      ]  ->  out: [ a0 + b0 | a1 + b1 ]
         rank 1   [ b0 | b1 ]  ->  [ b0      | a1 + b1 ]  ->  out: [ a0 + b0 | a1 + b1 ]
 
-    One of ``rows`` (ranks, n) for each rank of ``transport``; ``mine`` (n,): this one's.
+    ``rows`` (ranks, n) holds the buffer of each rank of ``transport``, and ``mine`` (n,) is this rank's row.
     """
 
     def __init__(self, transport: Transport, rows: Floats) -> None:
         self._transport, self._rows, self.mine = transport, rows, rows[transport.rank]
 
     def allreduce(self, out: Floats) -> None:
-        """Overwrites ``out`` (n,), memory of this rank's own, by the sum of ``mine`` over the ranks, each of
-        which must call it; identical bits on all.
+        """Write the sum of all ranks' ``mine`` to the private array ``out`` (n,). Every rank must call this.
+
+        The result is bitwise identical on all ranks. Part of ``mine`` is overwritten.
         """
         rank, slices = self._transport.rank, cut(len(self.mine), self._transport.size)
         sums = self.mine[slices[rank]]
@@ -171,12 +172,13 @@ class Common:
         self._transport.barrier()
         for owner, part in enumerate(slices):
             out[part] = self._rows[owner, part]
-        self._transport.barrier()  # until then others read what is here
+        self._transport.barrier()  # Other ranks read this rank's row until here.
 
 
 def make_common(transport: Transport, n: int) -> Common | None:
-    """Zeros for n elements on each rank; None on all where they are on several machines, or short of shared
-    memory. Every rank must call it.
+    """Allocate a zeroed shared-memory buffer of n elements for each rank. Every rank must call this.
+
+    Return None on all ranks if they span several machines or shared memory is short.
     """
     width = n // _LINE * _LINE + _LINE
     memory = open_shared(transport, 4 * width * transport.size)
@@ -184,21 +186,21 @@ def make_common(transport: Transport, n: int) -> Common | None:
 
 
 def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Floats | None:
-    """The same ``nbytes`` bytes of zeros for all ranks, as float32; None on all when one cannot open them, or
-    ``folder`` would have less left than they take.
+    """Map ``nbytes`` of zeroed float32 memory that all ranks share. Every rank must call this.
 
-    Every rank must call it. The memory is given back when the last rank has dropped its array.
+    Return None on all ranks if one cannot open it, or if it would take over half of the free space in
+    ``folder``. The memory is freed when the last rank drops its array.
 
-    It is a file in memory that has no name any more once all have opened it, rather than a window of MPI's:
-    Open MPI 5.0.11 prints a warning on every rank for each of those, and ranks that are threads, or whose
-    device tensors are staged, have none.
+    The memory is a file that is unlinked once all ranks have opened it. An MPI window is not used, because
+    Open MPI 5.0.11 prints a warning on every rank for each window, and thread and staging transports have
+    none.
     """
     path, memory = b"", None
     with ExitStack() as stack:
         if transport.rank == 0:
             with suppress(OSError):
                 if disk_usage(folder).free < 2 * nbytes:
-                    raise OSError("others need some of it too")
+                    raise OSError("not enough free shared memory")
                 file = stack.enter_context(NamedTemporaryFile(prefix="hpc_fl-", dir=folder))
                 # Without this, a full folder would end the process at a write.
                 os.posix_fallocate(file.fileno(), 0, nbytes)
@@ -212,7 +214,7 @@ def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Fl
 
 
 def _open(path: Path, nbytes: int) -> mmap.mmap | None:
-    # Another file of that name, and shorter, on a machine of its own: ValueError.
+    # mmap raises ValueError if another machine has a shorter file of the same name.
     with suppress(OSError, ValueError), path.open("r+b") as file:
         return mmap.mmap(file.fileno(), nbytes)
     return None

@@ -1,11 +1,11 @@
-"""PowerSGD: the ranks' matrices have one mean low-rank factorisation, found by two small dense allreduces.
+"""PowerSGD: a low-rank approximation of the ranks' mean, computed with two small dense allreduces.
 
 ::
 
-    P = sum of share * C_r Q        one allreduce of all matrices' P, and of what is sent as it is
+    P = sum of share * C_r Q        one allreduce of all matrices' P, and of the uncompressed tensors
     P = orthonormal basis of P      the same on every rank
     Q = sum of share * C_r^T P      one allreduce of all matrices' Q; the next call starts from it
-    result = P Q^T                  kept back here: C_r - P (C_r^T P)^T
+    result = P Q^T                  this rank's residual: C_r - P (C_r^T P)^T
 
 Vogels, Karimireddy, Jaggi: PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization,
 NeurIPS 2019. Two collectives in one fixed order, whatever the number of matrices.
@@ -35,23 +35,27 @@ _STRIPE: Final = 1 << 19
 
 
 def lowrank_bytes(codec: LowRank, n: int, ranks: int) -> int:
-    """Bytes that a rank sends: 2 (P-1)/P * 4 r (m + q) for each matrix, in two allreduces."""
-    codec.nbytes(n)  # refuses another n
+    """Return the bytes that a rank sends in both allreduces: 2 (P-1)/P * 4 r (m + q) for each matrix."""
+    codec.nbytes(n)  # Raises if n does not match the shapes
     return dense_bytes(sum(_left(codec)), ranks) + dense_bytes(sum(_right(codec)), ranks)
 
 
 class LowRankMean(Summed):
-    """The reduction above; also keeps ``factors``: where the next iteration starts, the same on all ranks."""
+    """The PowerSGD reduction, for the :class:`~hpc_fl.compression.LowRank` codec.
+
+    Besides the residual, it stores the Q factors that warm-start the next power iteration, which are
+    identical on all ranks. See :class:`Compressed` for the arguments and for errors.
+    """
 
     name = "lowrank"
     codec: LowRank
     _start: Tensor | None = None
     _sent: tuple[list[Tensor], list[Tensor]] | None = None
-    """This rank's factors of the last call: what was encoded is kept back less their product."""
+    """This rank's factors from the last call. The residual is the stored buffer minus their product."""
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         codec, rank = self.codec, self._transport.rank
-        codec.nbytes(x.numel())  # refuses another n, before anything is sent
+        codec.nbytes(x.numel())  # Raises if n does not match the shapes, before anything is sent
         starts = self._starts(x)
         corrected = x if self._residual is None else self._residual.both()[1]
         left_sum, lefts = _bucket(_left(codec), codec, x)
@@ -82,11 +86,11 @@ class LowRankMean(Summed):
         return left_out
 
     def _project(self, x: Tensor, corrected: Tensor, index: int, start: Tensor, left: Tensor) -> None:
-        """left = C start, for C = x + what was kept back, formed on the way; C itself for what is sent so."""
+        """Compute ``left = C @ start`` for one block of C = x + residual, or copy C if it is uncompressed."""
         block = self.codec.blocks[index]
         for stripe in _stripes(block, x):
             if self._residual is not None:
-                # What was kept back is formed only now: one pass over it less.
+                # Forming the residual lazily, here, saves one pass over memory.
                 now, after = self._residual.both()
                 kept = now if self._sent is None else self._form(index, stripe, now, after)
                 torch.add(stripe.of(x), stripe.of(kept), out=stripe.of(after))
@@ -98,7 +102,7 @@ class LowRankMean(Summed):
                 left[stripe.start - block.start : stripe.stop - block.start].copy_(rows)
 
     def _form(self, index: int, stripe: Piece, held: Tensor, out: Tensor) -> Tensor:
-        """out = (held less what this rank's own factors sent of it) * decay; 0 for what was sent as it is."""
+        """Write a stripe's residual, decay * (held - product of this rank's last factors), to ``out``."""
         assert self._sent is not None
         block, left, right = self.codec.blocks[index], self._sent[0][index], self._sent[1][index]
         if block.columns:
@@ -110,7 +114,7 @@ class LowRankMean(Summed):
         return out
 
     def _starts(self, x: Tensor) -> list[Tensor]:
-        """Where the iteration of each block starts: views of the factors."""
+        """Return each block's warm-start factor as a view, drawing the factors on first use."""
         if self._start is None:
             self._start = self.codec.start(as_array(x))
             for start in _cut(self._start, _right(self.codec), self.codec):  # the codec's are (q, r)
@@ -119,7 +123,7 @@ class LowRankMean(Summed):
         return _cut(self._start, _right(self.codec), self.codec)
 
     def state(self) -> dict[str, Tensor]:
-        """Also ``factors``: where the next iteration starts."""
+        """Return ``residual`` and ``factors``, the warm start of the next power iteration."""
         if self._sent is not None and self._residual is not None:
             now, _ = self._residual.both()
             for index, block in enumerate(self.codec.blocks):
@@ -145,23 +149,23 @@ class LowRankMean(Summed):
 
 
 def _left(codec: LowRank) -> list[int]:
-    """Elements of each block's P; of the block itself, where it is sent as it is."""
+    """Return the size of each block's P factor, or of the block itself if it is uncompressed."""
     return [b.rows * (b.rank(codec.rank) if b.columns else 1) for b in codec.blocks]
 
 
 def _right(codec: LowRank) -> list[int]:
-    """Elements of each block's Q."""
+    """Return the size of each block's Q factor."""
     return [b.columns * b.rank(codec.rank) for b in codec.blocks]
 
 
 def _bucket(sizes: list[int], codec: LowRank, like: Tensor) -> tuple[Tensor, list[Tensor]]:
-    """Memory for one side's factors of all blocks, and each block's part of it."""
+    """Allocate one flat tensor for the P or Q factors of all blocks, and return it with each block's view."""
     flat = torch.empty(sum(sizes), device=factor_device(like))
     return flat, _cut(flat, sizes, codec)
 
 
 def _cut(flat: Tensor, sizes: list[int], codec: LowRank) -> list[Tensor]:
-    """Views of a bucket: (r, rows) or (r, columns) of each block; (rows,) and () of what is sent as it is."""
+    """Split a bucket into an (r, rows) or (r, columns) view per block. Uncompressed blocks stay flat."""
     starts = accumulate(sizes, initial=0)
     pieces = (flat[start : start + size] for start, size in zip(starts, sizes, strict=False))
     return [

@@ -1,6 +1,6 @@
-"""Payloads as messages between two ranks, and what messages cost.
+"""Point-to-point transfer of payloads, and the latency-bandwidth model of a link.
 
-An empty message says that there is nothing finite to send.
+An empty message means that the sender has no finite data to send.
 """
 
 import math
@@ -19,16 +19,20 @@ from hpc_fl.errors import CodecError, WireError
 from hpc_fl.telemetry.ledger import Ledger
 
 ENVELOPE: Final = 1024
-"""Bytes of a message around its payload, at most: header, meta, table."""
+"""The room in bytes that a receiver reserves for a payload's header, meta and table."""
 _MAGIC: Final = 4
 
 
 @dataclass(frozen=True)
 class Link:
-    """A rank's way to the others: seconds for a message of no bytes, and bytes per second, each way.
+    """The latency and bandwidth of a network link. The defaults describe TCP over 1 Gbit/s Ethernet.
 
-    Unless given: Ethernet and TCP at 1 Gbit/s, the slow network that compression is for. Raises
-    :class:`CodecError` for a latency below 0 or a bandwidth that is not above 0.
+    Attributes:
+        latency: The seconds that an empty message takes.
+        bandwidth: Bytes per second in each direction.
+
+    Raises:
+        CodecError: If the latency is negative or not finite, or the bandwidth is not positive.
     """
 
     latency: float = 50e-6
@@ -39,21 +43,21 @@ class Link:
             raise CodecError(f"link: latency >= 0 s and bandwidth > 0 bytes/s expected; given: {self}")
 
     def seconds(self, messages: float, nbytes: float) -> float:
-        """How long a rank sends ``messages`` of ``nbytes`` in all."""
+        """Return the time to send ``messages`` messages with ``nbytes`` bytes in total."""
         return messages * self.latency + nbytes / self.bandwidth
 
 
 def others(transport: Transport) -> list[int]:
-    """The other ranks. A rank begins with its neighbour, or all would send to rank 0 first."""
+    """Return the other ranks, starting with the next one so that not all ranks send to rank 0 first."""
     return [(transport.rank + step) % transport.size for step in range(1, transport.size)]
 
 
 def send_payload(
     transport: Transport, ledger: Ledger, payload: Payload | None, ranks: Sequence[int], kind: str
 ) -> list[Request]:
-    """Sends a payload (None: an empty message) to each of ``ranks``, and returns the requests.
+    """Start sending a payload, or an empty message for None, to each of ``ranks``, and return the requests.
 
-    The ledger counts it as ``kind``, and what is around it as "headers".
+    The ledger counts the payload's body as ``kind`` and its header as "headers".
     """
     if not ranks:
         return []
@@ -69,7 +73,7 @@ send_gossip = partial(send_payload, kind="gossip")
 
 @dataclass
 class Arrival:
-    """A payload of ``n`` elements under way from ``source``."""
+    """A pending receive of a payload for ``n`` elements from the rank ``source``."""
 
     source: int
     n: int
@@ -78,21 +82,25 @@ class Arrival:
 
     @classmethod
     def expect(cls, transport: Transport, source: int, n: int, nbytes: int) -> Self:
-        """Posts the receive, with room for a payload of ``nbytes``."""
+        """Post a nonblocking receive with room for a payload body of ``nbytes``."""
         memory = np.empty(nbytes + ENVELOPE, np.uint8)
         memory[:_MAGIC] = 0
         return cls(source, n, memory, transport.irecv(memory, source))
 
     def done(self) -> bool:
-        """Whether it is here; lets MPI move what is under way."""
+        """Return whether the message has arrived. Polling also lets MPI make progress."""
         return self._request.done()
 
     def wait(self, timeout: float | None = None) -> None:
-        """Returns when it is here; ``timeout`` in seconds."""
+        """Block until the message has arrived, for at most ``timeout`` seconds."""
         self._request.wait(timeout)
 
     def payload(self) -> Payload | None:
-        """Waits for it; None for an empty message. Raises :class:`WireError`, naming the sender."""
+        """Wait for the message and return its payload, or None if it is empty.
+
+        Raises:
+            WireError: If the message is corrupt or has the wrong size. The error names the sender.
+        """
         self._request.wait()
         if not self._memory[:_MAGIC].any():
             return None
@@ -105,7 +113,7 @@ class Arrival:
 
 @contextmanager
 def sent_by(rank: int) -> Iterator[None]:
-    """Names the sender in every :class:`WireError` raised inside."""
+    """Prefix every :class:`WireError` raised inside the block with the sender's rank."""
     try:
         yield
     except WireError as error:
@@ -113,12 +121,12 @@ def sent_by(rank: int) -> Iterator[None]:
 
 
 def progress(requests: Sequence[Request]) -> None:
-    """Lets MPI move what is under way: looking at one request moves all."""
+    """Let MPI advance all pending requests, by polling one of them."""
     if requests:
         requests[-1].done()
 
 
 def wait_for(requests: Sequence[Request]) -> None:
-    """Returns when all are complete."""
+    """Block until all requests are complete."""
     for request in requests:
         request.wait()

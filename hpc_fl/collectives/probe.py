@@ -1,4 +1,4 @@
-"""How fast the present world is: its network, and the kernels of codecs while all ranks compute."""
+"""Microbenchmarks of the job's network, and of the codec kernels while all ranks compute."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -19,21 +19,23 @@ from hpc_fl.compression import BF16, Codec, Kept, LowRank, OneBit, TopK
 _TAG: Final = 0x5052
 _SIDE: Final = 1024
 _ELEMENTS: Final = _SIDE * _SIDE
-"""1 million, 4 MB an array: more than a core's own cache, and a few milliseconds a call."""
+"""The size of the kernels' input (4 MB): larger than a core's cache, and a few milliseconds per call."""
 _PINGS: Final = 20
 _SIZES: Final = (1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24)
-"""Bytes of a message: larger ones are tried until one takes long enough."""
+"""Message sizes in bytes, tried in order until one takes ``_LONG_ENOUGH``."""
 _LONG_ENOUGH: Final = 0.03
-"""Seconds, in which 1 Gbit/s moves 4 MB, more than what switches and sockets hold. A kernel that has taken as
-long is not timed again: others may use the machine as well.
+"""Seconds after which a measurement suffices.
+
+In this time 1 Gbit/s moves 4 MB, more than switches and sockets buffer. Kernel timing stops here too, because
+the machine may be shared.
 """
 _TIMES: Final = 3
 
 
 def measure_world(transport: Transport) -> ClusterModel:
-    """The present world, the same numbers on all ranks: those of the slowest. Every rank must call it.
+    """Measure the network and the kernels, and return the slowest rank's numbers on all ranks.
 
-    Takes less than a second at 1 Mbit/s or more.
+    Every rank must call this. It takes less than a second at 1 Mbit/s or more.
     """
     if transport.size == 1:
         return ClusterModel(1, Link(0.0), kernels(transport))
@@ -42,29 +44,33 @@ def measure_world(transport: Transport) -> ClusterModel:
 
 
 def latencies(transport: Transport, times: int = _TIMES + 1) -> list[float]:
-    """Seconds of a message of no bytes, measured so often (collective); at least 2 ranks."""
-    return [_round_the_ring(transport, 8, _PINGS) for _ in range(times)]
+    """Return ``times`` measurements of the message latency in seconds.
+
+    Every rank must call this, and there must be at least two.
+    """
+    return [_time_ring_step(transport, 8, _PINGS) for _ in range(times)]
 
 
 def bandwidths(transport: Transport, times: int = _TIMES) -> list[float]:
-    """Bytes a second that a rank sends and receives while all others do, measured so often (collective); at
-    least 2 ranks.
+    """Return ``times`` measurements of a rank's bytes per second while all ranks send and receive.
+
+    Every rank must call this, and there must be at least two.
     """
     seconds: list[float] = []
     for nbytes in _SIZES:
-        seconds = [_round_the_ring(transport, nbytes)]
+        seconds = [_time_ring_step(transport, nbytes)]
         if seconds[0] >= _LONG_ENOUGH or nbytes == _SIZES[-1]:
-            seconds += (_round_the_ring(transport, nbytes) for _ in range(times - 1))
-        # Perhaps a rank only had to wait for a core the first time, and larger messages are worth a trial.
+            seconds += (_time_ring_step(transport, nbytes) for _ in range(times - 1))
+        # One slow sample may be a rank waiting for a core, so stop only if all samples were slow.
         if min(seconds) >= _LONG_ENOUGH:
             break
     return [nbytes / one for one in seconds]
 
 
-def _round_the_ring(transport: Transport, nbytes: int, times: int = 1) -> float:
-    """Seconds of one step in which all ranks send so much to the right and receive as much from the left."""
+def _time_ring_step(transport: Transport, nbytes: int, times: int = 1) -> float:
+    """Return the seconds in which all ranks send ``nbytes`` to the right and receive them from the left."""
     rank, size = transport.rank, transport.size
-    out, into = np.ones(nbytes, np.uint8), np.ones(nbytes, np.uint8)  # not zeros: memory that is there
+    out, into = np.ones(nbytes, np.uint8), np.ones(nbytes, np.uint8)  # Zeros would be mapped lazily.
     transport.barrier()
     start = time.perf_counter()
     for _ in range(times):
@@ -75,9 +81,7 @@ def _round_the_ring(transport: Transport, nbytes: int, times: int = 1) -> float:
 
 
 def kernels(transport: Transport, codecs: Sequence[Codec] = ()) -> dict[str, Kernel]:
-    """By codec, what it takes while all ranks compute (collective): those of :data:`CANDIDATES` and, with the
-    options given, ``codecs``.
-    """
+    """Time the default candidate codecs and ``codecs`` while all ranks compute. Every rank must call this."""
     generator = torch.Generator().manual_seed(transport.rank)
     x, out = torch.randn(_ELEMENTS, generator=generator), torch.zeros(_ELEMENTS)
     adding = _time(transport, lambda: torch.add(out, x, out=out))
@@ -89,7 +93,7 @@ def kernels(transport: Transport, codecs: Sequence[Codec] = ()) -> dict[str, Ker
 
 
 def _kernel(transport: Transport, codec: Codec, x: Tensor, out: Tensor) -> Kernel:
-    """With error feedback where the codec needs it."""
+    """Time one codec's encoding, with error feedback if it needs that, and its accumulation."""
     kept: Kept | None = None
     spares = [torch.zeros_like(x), torch.zeros_like(x)]
     payload = codec.encode(x)
@@ -108,7 +112,7 @@ def _kernel(transport: Transport, codec: Codec, x: Tensor, out: Tensor) -> Kerne
 
 
 def _time(transport: Transport, work: Callable[[], object]) -> float:
-    """The least seconds of a few calls while all ranks do it, after one that does not count."""
+    """Return the best of a few timings of ``work`` after one warm-up call, on the slowest rank."""
     work()
     transport.barrier()
     taken: list[float] = []

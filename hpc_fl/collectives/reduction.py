@@ -1,4 +1,4 @@
-"""Reductions by their codec alone: as an object for many calls, as one call, or dense for the first calls."""
+"""The entry points that choose a reduction from its codec, and the dense warm-up wrapper."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 Ranks: TypeAlias = "Transport | MPI.Comm"
-"""What programs may give as the ranks to work with: see :func:`transport_of`."""
+"""A transport or an mpi4py communicator. See :func:`transport_of`."""
 REDUCTIONS: Final[dict[str, type[Compressed]]] = {
     "dense": Summed,
     "halves": Summed,
@@ -35,7 +35,7 @@ REDUCTIONS: Final[dict[str, type[Compressed]]] = {
     "linear": Linear,
     "lowrank": LowRankMean,
 }
-"""What adds up payloads, by the names that the codecs' specifications have for it."""
+"""The reduction classes, by the names used in ``Spec.collectives``."""
 
 
 def reduction(
@@ -48,20 +48,42 @@ def reduction(
     collective: type[Compressed] | None = None,
     **options: Any,
 ) -> Compressed:
-    """What reduces buffers over ``comm`` by ``codec`` (None: float32 as it is). Every rank must call it.
+    """Create a reusable, optionally compressed allreduce. Every rank must call this.
 
-    ``feedback``: what the encoding leaves out is added in the next call; None: as the codec needs it.
-    ``mean``: the weighted mean, else the weighted sum. ``ledger``: counts the bytes sent. ``collective``: the
-    class that carries the payloads, None for the usual one; ``options``: that class's own, and all of them
-    take a ``decay`` of what was left out. Keep one object for each buffer: it remembers what was left out of
-    it. Raises :class:`CodecError` for a pairing that cannot work.
+    Use one object per buffer, because it holds that buffer's error-feedback residual.
+
+    Args:
+        comm: An mpi4py communicator or a transport.
+        codec: The codec, or None to send uncompressed float32.
+        feedback: Whether to add one call's compression error to the next buffer. The default is
+            ``codec.needs_feedback``.
+        mean: Whether to compute the weighted mean instead of the weighted sum.
+        ledger: Counts the bytes sent.
+        collective: The reduction class, by default the codec's preferred one.
+        **options: Further arguments of that class. All classes accept the residual's ``decay``.
+
+    Returns:
+        The reduction. Call its ``close()`` on every rank when you are done.
+
+    Raises:
+        CodecError: If the collective does not support the codec, or an option is invalid.
+
+    Example:
+        ```python
+        averager = reduction(MPI.COMM_WORLD, TopK(ratio=0.01))
+        for gradient in gradients:  # flat float32 tensors
+            averager.allreduce(gradient)
+        averager.close()
+        ```
     """
     codec = codec or Identity()
-    carrier = collective or REDUCTIONS[codec.collectives[0]]
-    if not carrier.carries(codec):
-        raise CodecError(f"collective {carrier.name} cannot carry {codec.name}")
-    keeps = codec.needs_feedback if feedback is None else feedback
-    return carrier(transport_of(comm), ledger or Ledger(), codec, feedback=keeps, mean=mean, **options)
+    reduction_class = collective or REDUCTIONS[codec.collectives[0]]
+    if not reduction_class.carries(codec):
+        raise CodecError(f"collective {reduction_class.name} cannot carry {codec.name}")
+    use_feedback = codec.needs_feedback if feedback is None else feedback
+    return reduction_class(
+        transport_of(comm), ledger or Ledger(), codec, feedback=use_feedback, mean=mean, **options
+    )
 
 
 def allreduce(
@@ -73,15 +95,36 @@ def allreduce(
     mean: bool = True,
     ledger: Ledger | None = None,
 ) -> Reduced:
-    """Overwrites ``buffer`` (n,) float32 by the ranks' weighted mean (or sum). Every rank must call it.
+    """Overwrite ``buffer`` with the weighted mean or sum over all ranks. Every rank must call this.
 
-    ``buffer``: a torch tensor, NumPy or CuPy array. One call alone: nothing is kept back for a next one, for
-    which :func:`reduction` is there. Errors are those of :class:`Compressed`.
+    A single call has no error feedback. Use :func:`reduction` for repeated calls with a lossy codec.
+
+    Args:
+        buffer: A contiguous float32 torch tensor, NumPy array or CuPy array of shape (n,).
+        comm: An mpi4py communicator or a transport.
+        codec: The codec, or None to send uncompressed float32.
+        weight: This rank's finite, non-negative weight, such as its number of samples.
+        mean: Whether to compute the weighted mean instead of the weighted sum.
+        ledger: Counts the bytes sent.
+
+    Returns:
+        The total weight, and the ranks that were excluded because their buffers were not finite.
+
+    Raises:
+        TransportError: If the ranks pass different sizes, dtypes or codecs, or a rank is lost.
+        CodecError: If a weight is invalid or the codec cannot encode the buffer.
+        WireError: If a received message is corrupt.
+
+    Example:
+        ```python
+        update = torch.randn(1_000_000)
+        allreduce(update, MPI.COMM_WORLD, OneBit(), weight=128.0)
+        ```
     """
     transport = transport_of(comm)
     once = reduction(transport, codec, feedback=False, mean=mean, ledger=ledger)
     reduced = once.allreduce(buffer, weight)
-    once.close()  # not after an error, when other ranks may be elsewhere
+    once.close()  # Skipped after an error: closing is collective, and other ranks may not get here.
     if is_communicator(comm):
         transport.close()
     return reduced
@@ -110,15 +153,23 @@ def transport_of(comm: Ranks) -> Transport:
 
 
 class DenseFirst(Reduction):
-    """``dense`` for the calls with a number below ``rounds``, then ``compressed``; closes both.
+    """A warm-up wrapper that uses a dense reduction for the first calls and a compressed one afterwards.
 
-    Updates change fastest at the beginning, when an encoding with few bits is furthest behind. Tang et al.:
-    1-bit Adam, ICML 2021, begin with dense rounds; Lin, Han, Mao, Wang, Dally: Deep Gradient Compression,
-    ICLR 2018, with a larger ratio.
+    Updates change fastest early in training, when a low-bit encoding lags most. Tang et al.: 1-bit Adam, ICML
+    2021, begin with dense rounds; Lin, Han, Mao, Wang, Dally: Deep Gradient Compression, ICLR 2018, with a
+    larger ratio.
 
-    The number of the call decides, which must be the same on every rank: on both sides of the switch they
-    would wait for each other until :class:`TransportTimeout`. Calls without a number are counted from 0, in a
-    resumed run again: give the number there. Raises :class:`CodecError` for ``rounds`` below 0.
+    The call's number selects the reduction. Ranks on different sides of the switch would wait for each other
+    until a :class:`TransportTimeout`. Unnumbered calls count from 0, also after a restore, so pass ``round_``
+    in a resumed run.
+
+    Args:
+        dense: The reduction for calls with a number below ``rounds``. It is closed with this object.
+        compressed: The reduction for later calls. It is closed with this object.
+        rounds: The number of warm-up calls.
+
+    Raises:
+        CodecError: If ``rounds`` is negative.
     """
 
     def __init__(self, dense: Compressed, compressed: Compressed, rounds: int) -> None:
@@ -128,7 +179,7 @@ class DenseFirst(Reduction):
         self.name = compressed.name
 
     def at(self, number: int) -> Compressed:
-        """What carries call ``number`` (0, 1, ...)."""
+        """Return the reduction that handles call ``number`` (0, 1, ...)."""
         return self._dense if number < self._rounds else self._compressed
 
     def allreduce(
@@ -142,11 +193,11 @@ class DenseFirst(Reduction):
         return self.at(number).start(buffer, weight, number)
 
     def state(self) -> dict[str, Tensor]:
-        """The state of ``compressed`` by its own names, that of ``dense`` as a part of this name."""
+        """Return the compressed reduction's state, with the dense one's nested under the name ``dense``."""
         return flatten_state({"dense": self._dense.state()}) | self._compressed.state()
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """Takes over :meth:`state`, or the state of the compressed reduction alone."""
+        """Load the result of :meth:`state`, or the state of the compressed reduction alone."""
         self._dense.restore(*(substate(state, "dense") for state in states))
         self._compressed.restore(*states)
 

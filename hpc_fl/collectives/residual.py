@@ -27,6 +27,7 @@ class Piece:
         return self.stop - self.start
 
     def of(self, x: Tensor) -> Tensor:
+        """Return this range of ``x`` as a view."""
         return x[self.start : self.stop]
 
 
@@ -52,7 +53,7 @@ class Residual:
         self._layout: DeviceLayout | None = None
         self._omitted = Piece(0, 0)
         self._buffers: tuple[Tensor, Tensor] | None = None
-        self._owed: Tensor | None = None
+        self._restored: Tensor | None = None
         """A restored residual, until the next commit. It waits on the host to save device memory."""
 
     def begin(self, x: Tensor, *, over: bool = False) -> None:
@@ -66,9 +67,9 @@ class Residual:
         Raises:
             CodecError: If n differs from that of earlier calls.
         """
-        if self._owed is not None:
-            _require_length(x, self._owed.numel())
-            x.add_(place_like(self._owed, x))
+        if self._restored is not None:
+            _require_length(x, self._restored.numel())
+            x.add_(place_like(self._restored, x))
         if self._layout is None:
             self._layout = layout_of(x)
         _require_length(x, self._layout.n)
@@ -109,7 +110,7 @@ class Residual:
     def commit(self) -> None:
         """Make the residual of everything encoded since :meth:`begin` the current one."""
         now, after = self.both()
-        self._buffers, self._kept, self._owed = (after, now), self._new, None
+        self._buffers, self._kept, self._restored = (after, now), self._new, None
 
     def formed(self) -> Tensor | None:
         """Return the residual (n,), or None if there is none yet.
@@ -118,7 +119,7 @@ class Residual:
         result is a copy on the host.
         """
         if self._layout is None:
-            return self._owed
+            return self._restored
         now, _ = self.both()
         for piece, (codec, kept) in self._kept.items():
             codec.form_residual({RESIDUAL: self._stored(piece).of(now), **kept})
@@ -128,17 +129,17 @@ class Residual:
             whole[self._omitted.stop :].copy_(now[start:])
             now = whole
         # A restored residual is still pending if every call since the restore was rolled back.
-        return now if self._owed is None else now + place_like(self._owed, now)
+        return now if self._restored is None else now + place_like(self._restored, now)
 
     def restore(self, residuals: Sequence[Tensor]) -> None:
         """Replace the residual by the sum of ``residuals``, which may be on any devices."""
         self._layout, self._buffers, self._kept, self._new = None, None, {}, {}
-        self._omitted, self._owed = Piece(0, 0), None
+        self._omitted, self._restored = Piece(0, 0), None
         for residual in residuals:
-            if self._owed is None:
-                self._owed = torch.empty(residual.shape, dtype=residual.dtype).copy_(residual)
+            if self._restored is None:
+                self._restored = torch.empty(residual.shape, dtype=residual.dtype).copy_(residual)
             else:
-                self._owed.add_(place_like(residual, self._owed))
+                self._restored.add_(place_like(residual, self._restored))
 
     def _stored(self, piece: Piece) -> Piece:
         """Return the position of a piece in the two buffers, which lack the omitted elements."""

@@ -1,10 +1,10 @@
-"""Every rank owns a shard: encoded pieces go to their owners, who add them up, encode the sums and send them.
+"""Compressed reduce-scatter and allgather, in which each rank owns one shard of the buffer.
 
 ::
 
     phase 1   a rank encodes its buffer piece by piece, and sends each to the owner of the shard; meanwhile
-              it adds up those pieces of its own that have arrived: its own, as it is, + the others' decoded
-    check     whose buffers were not finite? The owners leave these out, of sums already made too
+              it sums the pieces of its own shard as they arrive: its own uncompressed, the others decoded
+    check     ranks with non-finite buffers are excluded, and the owners recompute their sums without them
     phase 2   an owner encodes its sums and sends them to all; all decode them, the owner as well
 
 Both encodings have error feedback; that of the second one is kept by the owner. A rank sends 2 (P-1) encoded
@@ -38,26 +38,35 @@ from hpc_fl.errors import NotFiniteError
 from hpc_fl.multidevice import MultiDeviceTensor
 
 Found = dict[int, Payload | None]
-"""A piece as encoded by each rank; None where it was not finite, or is taken as it is."""
+"""Each rank's payload of one piece, or None if the piece was not finite or was not encoded."""
 
 
 def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0) -> int:
-    """Payload bytes that ``rank`` sends: the pieces of the others' shards once, each of its own P-1 times.
+    """Return the payload bytes that one rank sends in a :class:`Sharded` reduction.
 
-    Exact where the codec's ``nbytes`` is, else a bound. For the 1-bit codec at most 2 (P-1) (ceil(n / 8P) +
-    4 m) with m pieces a shard.
+    The rank sends the other shards once and its own P-1 times. The result is exact if ``codec.nbytes`` is,
+    and an upper bound otherwise. For the 1-bit codec it is at most 2 (P-1) (ceil(n / 8P) + 4 m), with m
+    pieces per shard.
+
+    Args:
+        codec: The codec.
+        n: The number of elements.
+        ranks: The number of ranks, P.
+        rank: The sender.
+        servers: The number of server ranks, as in :class:`Sharded`.
     """
     pieces = ShardOwnership.cut(n, ranks, servers, codec.grain).turns(0)
     return sum(codec.nbytes(len(piece)) * (ranks - 1 if owner == rank else 1) for owner, piece in pieces)
 
 
 def add_up(
-    codec: Codec, came: Sequence[tuple[int, float, Payload]], out: Tensor, *, begun: bool = False
+    codec: Codec, received_payloads: Sequence[tuple[int, float, Payload]], out: Tensor, *, begun: bool = False
 ) -> None:
-    """Adds what has come, each from a rank, decoded and times its share, to ``out``, or, unless that is
-    ``begun``, puts it in place of what is there: the first one that counts whole costs no more than a copy.
+    """Write the weighted sum of (rank, weight, payload) triples to ``out``, or add it if ``begun`` is set.
+
+    If the first payload has weight 1, it is decoded directly into ``out``.
     """
-    for source, share, payload in came:
+    for source, share, payload in received_payloads:
         with sent_by(source):
             if not begun and share == 1.0:
                 codec.decode(payload, out)
@@ -76,7 +85,7 @@ class Sharded(ShardedState):
 
     See :class:`hpc_fl.collectives.compressed.Compressed` for the other arguments and for errors.
 
-    Args:
+    Attributes:
         servers: If positive, the last ``servers`` ranks (at most half of all) own the shards and contribute
             no buffer. With 0, every rank does both.
     """
@@ -85,7 +94,7 @@ class Sharded(ShardedState):
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
-        # Parts of a buffer can be encoded by codecs for which there is something better as well.
+        # Any divisible codec works here, even if it prefers another collective.
         return codec.divisible if cls is Sharded else super().carries(codec)
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
@@ -161,7 +170,7 @@ class Sharded(ShardedState):
             self._add_up(self.codec, piece.of(x), found[piece], shares, self._within(piece).of(sums))
 
         def take(wait: bool) -> None:
-            """Adds up, in order, the pieces that all ranks have sent; all of them with ``wait``."""
+            """Sum, in order, the pieces that have arrived from all ranks, or all pieces if ``wait``."""
             while expected:
                 piece, arrivals = expected[0]
                 if not (wait or (piece in found and all(arrival.done() for arrival in arrivals))):
@@ -170,17 +179,17 @@ class Sharded(ShardedState):
                 add_up(piece, call.shares())
                 expected.popleft()
 
-        sends, sound = self._scatter(x, call, found, lambda: take(False))
+        sends, finite = self._scatter(x, call, found, lambda: take(False))
         take(True)
         wait_for(sends)
-        left_out = self._not_finite(sound, commit=call.shares()[rank] > 0)
+        left_out = self._not_finite(finite, commit=call.shares()[rank] > 0)
         for piece in own if left_out else ():
             add_up(piece, call.shares(left_out))
         self._spread(x, sums, call)
         return left_out
 
     def _within(self, piece: Piece) -> Piece:
-        """A piece of the own shard as one of the sums."""
+        """Convert a piece of this rank's shard to its position in the buffer of sums."""
         start = self._shards.start(self._transport.rank)
         return Piece(piece.start - start, piece.stop - start)
 
@@ -199,25 +208,25 @@ class Sharded(ShardedState):
         sends: list[Request] = []
         takes_part = call.shares()[rank] > 0
         own = self._shards.of[rank]
-        sound = not takes_part or self.encodes_own or all(all_finite(one.of(x)) for one in own)
+        finite = not takes_part or self.encodes_own or all(all_finite(one.of(x)) for one in own)
         # A rank begins with its neighbour, or all would send to rank 0 first.
         for owner, piece in self._shards.turns(rank + 1):
-            encodes = takes_part and sound and (owner != rank or self.encodes_own)
-            payload = self._encoded(self._residual, x, piece, call, 0) if encodes else None
-            sound = sound and (payload is not None or not encodes)
+            encodes = takes_part and finite and (owner != rank or self.encodes_own)
+            payload = self._try_encode(self._residual, x, piece, call, 0) if encodes else None
+            finite = finite and (payload is not None or not encodes)
             if owner != rank:
                 sends += send_payload(self._transport, self.ledger, payload, [owner], "allreduce")
             else:
                 found[piece] = {rank: payload}
             progress(sends)
             take()
-        return sends, sound
+        return sends, finite
 
-    def _encoded(
+    def _try_encode(
         self, residual: Residual | None, x: Tensor, piece: Piece, call: CollectiveCall, phase: int
     ) -> Payload | None:
-        """The payload of a piece of ``x``; None where it is not finite."""
-        # What is drawn at random must not be the same for two ranks, phases or pieces.
+        """Return the payload of a piece of ``x``, or None if the piece is not finite."""
+        # Each rank, phase and piece needs its own random stream.
         stream = (2 * self._transport.rank + phase) * x.numel() + piece.start
         codec = self.codec.at(call.number, stream)
         try:
@@ -231,8 +240,10 @@ class Sharded(ShardedState):
         begun = shares[rank] > 0 and not self.encodes_own
         if begun:
             torch.mul(own, shares[rank], out=out)
-        came = [(source, payload) for source, payload in sorted(found.items()) if payload is not None]
-        add_up(codec, [(one, shares[one], payload) for one, payload in came], out, begun=begun)
+        received_payloads = [
+            (source, payload) for source, payload in sorted(found.items()) if payload is not None
+        ]
+        add_up(codec, [(one, shares[one], payload) for one, payload in received_payloads], out, begun=begun)
 
     def _spread(self, x: Tensor, sums: Tensor, call: CollectiveCall) -> None:
         """Encode and send the own sums, and decode the sums of all owners into ``x``."""
@@ -241,29 +252,29 @@ class Sharded(ShardedState):
         arrivals = deque((self._expect(owner, piece), piece) for owner, piece in turns)
         if self._server is not None:
             self._server.begin(sums, over=True)
-        sends, sound = [], True
+        sends, finite = [], True
 
         def take(wait: bool) -> bool:
-            """Decodes the sums that have arrived, all of them with ``wait``; whether they were finite."""
-            finite = True
+            """Decode the sums that have arrived, or all if ``wait``. Return whether they were finite."""
+            received_finite = True
             while arrivals and (wait or arrivals[0][0].done()):
                 arrival, piece = arrivals.popleft()
                 payload = arrival.payload()
-                finite = finite and payload is not None
+                received_finite = received_finite and payload is not None
                 if payload is not None:
                     with sent_by(arrival.source):
                         self.codec.decode(payload, piece.of(x))
-            return finite
+            return received_finite
 
         for piece in self._shards.of[rank]:
-            payload = self._encoded(self._server, sums, self._within(piece), call, 1)
+            payload = self._try_encode(self._server, sums, self._within(piece), call, 1)
             sends += send_payload(self._transport, self.ledger, payload, peers, "allreduce")
             progress(sends)
             if payload is not None:
                 self.codec.decode(payload, piece.of(x))
-            sound = take(False) and payload is not None and sound
-        sound = take(True) and sound
+            finite = take(False) and payload is not None and finite
+        finite = take(True) and finite
         wait_for(sends)
-        if not sound:
+        if not finite:
             raise too_large()
         self._commit_sums()

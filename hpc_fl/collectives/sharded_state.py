@@ -62,12 +62,12 @@ class ShardedState(Compressed):
         if self.servers:
             server = self._hand_over(server, to_servers=False)
         if server is not None:
-            start = self._cut(kept[RESIDUAL].numel()).start(self._keeps_of)
+            start = self._cut(kept[RESIDUAL].numel()).start(self._saved_owner)
             kept |= {_SERVER: server, _PLACE: torch.tensor([start, self._transport.size])}
         return kept
 
     @property
-    def _keeps_of(self) -> int:
+    def _saved_owner(self) -> int:
         """The owner whose residual this rank saves in its checkpoints: itself, or a server."""
         return self._transport.rank + (self._transport.size - self.servers if self.servers else 0)
 
@@ -77,7 +77,7 @@ class ShardedState(Compressed):
         serves = transport.rank >= first
         if not serves and transport.rank >= self.servers:
             return None
-        other = transport.rank - first if serves else self._keeps_of
+        other = transport.rank - first if serves else self._saved_owner
         length = np.array([0 if kept is None else len(kept)])
         if serves != to_servers:
             transport.send(length, other)
@@ -99,7 +99,7 @@ class ShardedState(Compressed):
             super().restore(*states)
             return
         owned = [state for state in states if _SERVER in state]
-        home = len(states) == 1 and bool(owned) and self._is_home(states[0])
+        home = len(states) == 1 and bool(owned) and self._matches_saved_shard(states[0])
         server = states[0][_SERVER] if home else None
         if self.servers:
             server = self._hand_over(server, to_servers=True)
@@ -107,9 +107,9 @@ class ShardedState(Compressed):
         again = [] if home else [self._as_residual(state) for state in owned]
         self._residual.restore([state[RESIDUAL] for state in states if RESIDUAL in state] + again)
 
-    def _is_home(self, state: Mapping[str, Tensor]) -> bool:
+    def _matches_saved_shard(self, state: Mapping[str, Tensor]) -> bool:
         """Return whether ``state`` belongs to the shard whose residual this rank saves."""
-        owner, size = self._keeps_of, self._transport.size
+        owner, size = self._saved_owner, self._transport.size
         if owner >= size:
             return False
         shards = self._cut(state[RESIDUAL].numel())

@@ -1,4 +1,4 @@
-"""Each element takes the sign that most ranks have: one bit an element both ways, counted by its owner.
+"""signSGD with majority vote: one bit per element in each direction, counted by the owner of each shard.
 
 Bernstein, Wang, Azizzadenesheli, Anandkumar: signSGD: Compressed Optimisation for Non-Convex Problems, ICML
 2018 (majority vote); the owners share the counting as in Bernstein, Zhao, Azizzadenesheli, Anandkumar:
@@ -19,10 +19,11 @@ from hpc_fl.compression.arrays import HOST, brought
 
 
 class Vote(Sharded):
-    """``codec.scale`` with the majority's sign, on all ranks; a tie is positive. ``codec``: SignSGD.
+    """A majority vote on the sign of each element, for the :class:`~hpc_fl.compression.SignSGD` codec.
 
-    Every rank with a weight above 0 has one vote, whatever the weight. The result is no mean, and keeps
-    nothing back of the counting; ``feedback`` is for the rank's own signs.
+    The result is ``codec.scale`` with the majority's sign, and positive in a tie. It is not a mean: every
+    rank with a positive weight has one vote. Error feedback applies only to a rank's own signs, not to the
+    vote. See :class:`Sharded` for the arguments.
     """
 
     name = "vote"

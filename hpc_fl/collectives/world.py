@@ -1,9 +1,11 @@
-"""The ranks of a job as the cost model sees them: links, kernels, cores; and how long a piece of work takes.
+"""The cost model of a cluster, which converts messages, bytes and compute time to seconds.
+
+::
 
     seconds = messages * latency + bytes / bandwidth + crowding * computing
 
-Hockney, The communication challenge for MPP, 1994 (the first two terms). Ranks of a node share its way to the
-other nodes; which part of a rank's bytes takes that way depends on who sends to whom (:data:`ROUTES`).
+The first two terms are from Hockney: The communication challenge for MPP, 1994. The ranks of a node share its
+network link, and the communication pattern (:data:`ROUTES`) decides which fraction of their bytes uses it.
 """
 
 import math
@@ -16,7 +18,7 @@ from hpc_fl.collectives.messages import Link
 
 @dataclass(frozen=True)
 class Kernel:
-    """Seconds an element of the buffer: to encode it, error feedback included; to add a decoded payload."""
+    """A codec's seconds per element to ``encode``, with error feedback, and to ``decode`` and accumulate."""
 
     encode: float
     decode: float
@@ -24,10 +26,14 @@ class Kernel:
 
 @dataclass(frozen=True)
 class Work:
-    """What one rank does in an exchange, once all ranks have agreed on it.
+    """One rank's work in an exchange, excluding the handshake.
 
-    ``messages``: one after the other; ``nbytes``: sent in them, by a ``route`` of :data:`ROUTES`;
-    ``computing``: seconds on cores of its own; ``inside``: seconds of what else is copied inside of a node.
+    Attributes:
+        messages: The number of sequential messages.
+        nbytes: The total bytes in those messages.
+        computing: The seconds of computation on dedicated cores.
+        route: The communication pattern, a key of :data:`ROUTES`.
+        inside: The seconds of additional copies within a node.
     """
 
     messages: float
@@ -39,11 +45,15 @@ class Work:
 
 @dataclass(frozen=True)
 class ClusterModel:
-    """``ranks`` ranks, ``per_node`` of them on each node, and by codec the ``kernels``' speed.
+    """The parameters of a cluster in the cost model.
 
-    ``link``: a node's way to the others. ``near``: between two ranks of a node; None: as between nodes.
-    ``crowding``: ranks for each core, where they are more than the cores: computing takes so many times as
-    long as the kernels say.
+    Attributes:
+        ranks: The number of ranks.
+        link: A node's link to the other nodes.
+        kernels: The kernel speeds by codec name.
+        per_node: The number of ranks on each node.
+        near: The link between two ranks of a node, by default ``link``.
+        crowding: The oversubscription factor (ranks per core, at least 1), which multiplies compute times.
     """
 
     ranks: int
@@ -55,20 +65,20 @@ class ClusterModel:
 
     @property
     def nodes(self) -> int:
-        """How many nodes the ranks fill."""
+        """The number of nodes."""
         return -(-self.ranks // self.per_node)
 
     def network(self, work: Work) -> float:
-        """Seconds of the messages of ``work``."""
+        """Return the communication time of ``work`` in seconds."""
         return ROUTES[work.route](self).seconds(work.messages, work.nbytes) + work.inside
 
     def seconds(self, work: Work) -> float:
-        """Seconds of ``work``. Nothing overlaps: what takes little of either is a little faster in truth."""
+        """Return the communication plus compute time of ``work``, assuming that they do not overlap."""
         return self.network(work) + self.crowding * work.computing
 
 
 def _ring(world: ClusterModel) -> Link:
-    """To the next rank: only one rank of a node sends to another node, and all wait for the slowest."""
+    """Return the effective link of a ring: the slowest hop, with one rank per node using the network."""
     near = world.near or world.link
     if world.nodes == 1:
         return near
@@ -76,17 +86,17 @@ def _ring(world: ClusterModel) -> Link:
 
 
 def _all(world: ClusterModel) -> Link:
-    """To everybody alike."""
+    """Return the effective link when each rank sends equally to all others."""
     return _mixed(world, (world.ranks - world.per_node) / max(1, world.ranks - 1))
 
 
 def _pairs(world: ClusterModel) -> Link:
-    """To partners at distances 1, 2, 4, ...: the first of them are on the same node."""
+    """Return the effective link of recursive doubling, whose first partners are on the same node."""
     return _mixed(world, math.log2(world.nodes) / math.log2(max(2, world.ranks)))
 
 
 def _mixed(world: ClusterModel, far: float) -> Link:
-    """What a rank has of a link of which all ranks of its node send the share ``far`` to other nodes."""
+    """Return a rank's effective link when the fraction ``far`` of all bytes goes to other nodes."""
     near, far = world.near or world.link, min(1.0, max(0.0, far))
     seconds = far * world.per_node / world.link.bandwidth + (1 - far) / near.bandwidth
     latency = far * world.link.latency + (1 - far) * near.latency
@@ -94,4 +104,4 @@ def _mixed(world: ClusterModel, far: float) -> Link:
 
 
 ROUTES: Final[Mapping[str, Callable[[ClusterModel], Link]]] = {"ring": _ring, "all": _all, "pairs": _pairs}
-"""By whom a rank sends to: the link that it has while all ranks do the same."""
+"""For each communication pattern, a function that returns a rank's effective link."""

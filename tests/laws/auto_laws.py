@@ -1,5 +1,6 @@
-"""What the choice between dense allreduces must do. Every rank calls each law with its transport; rank 0's
-cache folder is used, and must be empty.
+"""Properties of the automatic choice of a dense allreduce.
+
+Every rank calls each function with its transport. Rank 0's cache folder is used, and must be empty.
 """
 
 import json
@@ -17,7 +18,7 @@ from hpc_fl.telemetry.ledger import Ledger
 
 
 def law_ranks_choose_alike(t: Transport) -> None:
-    """One algorithm at each size, which is the fastest or the usual one, and adds rightly."""
+    """All ranks choose the same algorithm, the fastest or the default, and it computes the right sum."""
     auto = AutoDense(t, Ledger())
     for n in (0, 1000, 100_003):
         choice = auto.choice(n)
@@ -32,7 +33,7 @@ def law_ranks_choose_alike(t: Transport) -> None:
 
 
 def law_measured_once(t: Transport) -> None:
-    """The traffic of measuring is charged as such; another one in the same world finds the choice."""
+    """Measurement traffic is counted as "measuring", and a second object reuses the cached choice."""
     ledgers = Ledger(), Ledger()
     for ledger in ledgers:
         auto = AutoDense(t, ledger)
@@ -49,7 +50,7 @@ def law_measured_once(t: Transport) -> None:
 
 
 def law_damaged_choices_are_measured_anew(t: Transport) -> None:
-    """A file that cannot be read, or a folder that cannot be written, is no reason to stop."""
+    """An unreadable cache file or an unwritable cache folder only causes a new measurement."""
     for text in ("{", "[]", "3"):
         if t.rank == 0:
             cache_path("allreduce").parent.mkdir(parents=True, exist_ok=True)
@@ -67,7 +68,7 @@ def law_damaged_choices_are_measured_anew(t: Transport) -> None:
 
 
 def law_started_ones_are_like_the_others(t: Transport) -> None:
-    """Started at once, of sizes with unlike algorithms: the bits of blocking ones."""
+    """Concurrent nonblocking calls with different algorithms are bitwise identical to blocking calls."""
     auto = AutoDense(t, Ledger())
     given = [inputs(t.size, n)[t.rank] for n in (20_000, 10, 100_003, 0)]
     alone = [summed(auto, x) for x in given]
@@ -81,7 +82,7 @@ def law_started_ones_are_like_the_others(t: Transport) -> None:
 
 
 def law_other_numbers_go_the_usual_way(t: Transport) -> None:
-    """What the algorithms written in Python refuse is MPI's."""
+    """Dtypes other than float32 use MPI's allreduce."""
     auto = AutoDense(t, Ledger())
     for n in (5, 100_003):
         for dtype in (torch.float64, torch.int32):

@@ -1,5 +1,6 @@
-"""What every dense allreduce must do, for any number of ranks. Every rank calls each law with its transport,
-and with the case: how the algorithm is made, and what it promises.
+"""Properties of every dense allreduce, for any number of ranks.
+
+Every rank calls each function with its transport and a :class:`Case`, which builds the algorithm.
 """
 
 from collections import Counter
@@ -40,7 +41,7 @@ def pairs(ranks: int) -> list[int]:
 
 
 def scattered(ranks: int) -> list[int]:
-    """Machines of unlike size, their ranks not in a row: 1 0 2 0 2 2 1 2."""
+    """Assign ranks non-contiguously to machines of different sizes: 1 0 2 0 2 2 1 2."""
     return [(1, 0, 2, 0, 2, 2, 1, 2)[rank] for rank in range(ranks)]
 
 
@@ -103,7 +104,7 @@ CASES = {
 
 
 class Counting:
-    """A transport, and all made of it, whose sends are counted in bytes."""
+    """A transport wrapper that counts the bytes sent through it and the transports derived from it."""
 
     def __init__(self, inner: Transport, sent: list[int]) -> None:
         self._inner, self.sent = inner, sent
@@ -137,7 +138,7 @@ class Counting:
 
 @contextmanager
 def made(case: Case, t: Transport, ledger: Ledger | None = None) -> Iterator[Collective]:
-    """The algorithm, closed in the end."""
+    """Build the case's algorithm, and close it on exit."""
     collective = case.make(t, ledger or Ledger())
     yield collective
     if isinstance(collective, TwoLevel):
@@ -149,7 +150,7 @@ def sizes(ranks: int) -> list[int]:
 
 
 def inputs(ranks: int, n: int) -> list[Floats]:
-    """Every rank's numbers, of all magnitudes that 16 bits can hold."""
+    """Return every rank's input, with magnitudes over the range of 16-bit floats."""
     rngs = [np.random.default_rng([rank, n]) for rank in range(ranks)]
     return [(rng.standard_normal(n) * 10.0 ** rng.integers(-6, 4)).astype(np.float32) for rng in rngs]
 
@@ -162,16 +163,14 @@ def summed(collective: Collective, x: Floats) -> Floats:
 
 
 def agree(t: Transport, x: Floats) -> bool:
-    """Whether all ranks hold the same bits."""
+    """Return whether the buffer is bitwise identical on all ranks."""
     marks = np.zeros(t.size, np.int64)
     t.allgather(np.array([crc32(x.tobytes())], np.int64), marks)
     return len(set(marks.tolist())) == 1
 
 
 def law_it_is_the_sum(t: Transport, case: Case) -> None:
-    """Equal to the sum in float64, but for P roundings of what is no larger than the sum of magnitudes; the
-    same bits on all ranks, and the same again.
-    """
+    """The result is the float64 sum within P roundings, bitwise identical across ranks and repeated calls."""
     with made(case, t) as collective:
         for n in sizes(t.size):
             everyone = np.stack(inputs(t.size, n)).astype(np.float64)
@@ -183,7 +182,7 @@ def law_it_is_the_sum(t: Transport, case: Case) -> None:
 
 
 def law_bytes_are_those_of_the_formula(t: Transport, case: Case) -> None:
-    """The ledger has what was passed to send, which is what the formula says."""
+    """The ledger, the bytes actually sent and the formula agree."""
     counting, ledger = Counting(t, []), Ledger()
     with made(case, cast(Transport, counting), ledger) as collective:
         for n in sizes(t.size):
@@ -198,7 +197,7 @@ def law_bytes_are_those_of_the_formula(t: Transport, case: Case) -> None:
 
 
 def law_started_ones_complete_in_order(t: Transport, case: Case) -> None:
-    """Several at once, of unlike size, and a blocking one behind them: each has the bits it has alone."""
+    """Several nonblocking calls followed by a blocking one give the same results as separate calls."""
     with made(case, t) as collective:
         given = [inputs(t.size, n)[t.rank] for n in (1000, 7, 30_011, 0, 1)]
         alone = [summed(collective, x) for x in given]
@@ -217,7 +216,7 @@ def law_started_ones_complete_in_order(t: Transport, case: Case) -> None:
 
 
 def law_nothing_around_it_changes(t: Transport, case: Case) -> None:
-    """Rows of a matrix are summed where they lie."""
+    """Summing one row of a matrix in place leaves the other rows unchanged."""
     with made(case, t) as collective:
         whole = torch.ones(4, 33)
         collective.allreduce(whole[1:3])
@@ -225,7 +224,7 @@ def law_nothing_around_it_changes(t: Transport, case: Case) -> None:
 
 
 def law_what_is_not_finite_agrees(t: Transport, case: Case) -> None:
-    """Of infinities, and of NaN with unlike bits on each rank, all ranks get the same bits."""
+    """Infinities, and NaNs with different bits on each rank, give bitwise identical results."""
     if case.make is DenseAllreduce:
         return  # nothing is known of MPI's
     x = np.ones(1000, np.float32)
@@ -238,7 +237,7 @@ def law_what_is_not_finite_agrees(t: Transport, case: Case) -> None:
 
 
 def law_unusable_buffers_are_refused(t: Transport, case: Case) -> None:
-    """Before anything is sent: other numbers than float32, and what is not contiguous."""
+    """Non-float32 and non-contiguous buffers are refused before anything is sent."""
     with made(case, t) as collective:
         refused = [torch.zeros(4, 4)[:, 1]]
         if case.make is not DenseAllreduce:

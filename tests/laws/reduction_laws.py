@@ -1,5 +1,6 @@
-"""What every compressed reduction must do, for any number of ranks. Every rank calls each law with its
-transport and a case.
+"""Properties of every compressed reduction, for any number of ranks.
+
+Every rank calls each function with its transport and a :class:`Case`.
 """
 
 import zlib
@@ -49,7 +50,7 @@ SIZES: Final = (0, 1, 7, 8, 9, 31, 33, 100)
 
 @dataclass(frozen=True)
 class Case:
-    """``exact``: the result is the weighted mean to so much of the largest value, without feedback."""
+    """A reduction under test. ``exact`` bounds its error without feedback, relative to the largest value."""
 
     carrier: type[Compressed]
     codec: Codec
@@ -83,7 +84,7 @@ CASES: Final[dict[str, Case]] = {
 
 
 def buffer(rank: int, round_: int = 0, n: int = N) -> torch.Tensor:
-    """What a rank brings in a round."""
+    """Return a rank's input in a round."""
     return torch.randn(n, generator=torch.Generator().manual_seed(1000 * round_ + rank))
 
 
@@ -101,7 +102,7 @@ def everyones(transport: Transport, x: torch.Tensor) -> NDArray[np.float64]:
 
 
 def kept(transport: Transport, reduction: Compressed) -> NDArray[np.float64]:
-    """All that all ranks keep back of a weighted sum, in its units."""
+    """Return the total of all ranks' residuals, in the units of the weighted sum."""
     state = reduction.state()
     mine = torch.zeros(N) if RESIDUAL not in state else state[RESIDUAL].clone()
     if "server" in state:
@@ -134,7 +135,7 @@ def law_what_is_sent_and_kept_is_what_was_given(transport: Transport, case: Case
 
 
 def law_what_is_kept_counts_less_by_the_decay(transport: Transport, case: Case) -> None:
-    """In each call: what arrives + what is kept / decay = what is given + what was kept."""
+    """In each call, result + new residual / decay = input + old residual."""
     if not case.feedback or transport.size == 1:
         return
     reduction, before = case.make(transport, mean=False, decay=0.5), np.zeros(N)
@@ -193,7 +194,7 @@ def law_a_rank_that_is_not_finite_is_left_out(transport: Transport, case: Case) 
 
 
 def law_large_values_are_averaged_or_named(transport: Transport, case: Case) -> None:
-    """Those whose sum leaves the range of float32, and whose mean does not."""
+    """Inputs whose sum overflows float32, but whose mean does not, are averaged or reported."""
     x = torch.full((N,), 3e38)
     reduced = case.make(transport).allreduce(x)
     assert x.isfinite().all()
@@ -231,7 +232,7 @@ def law_started_ones_end_in_order_with_the_same_bits(transport: Transport, case:
 
 
 class Counting:
-    """A transport that counts what is given to ``isend``, and may change it."""
+    """A transport wrapper that counts, and may corrupt, the messages passed to ``isend``."""
 
     def __init__(self, inner: Transport) -> None:
         self._inner = inner
@@ -272,7 +273,7 @@ def law_the_ledger_has_what_was_sent(transport: Transport, case: Case) -> None:
 
 
 def law_a_changed_message_names_its_sender(transport: Transport, case: Case) -> None:
-    """Rank 0 sends rank 1 a message with one bit turned; ranks must be threads, as they part ways here."""
+    """One bit of rank 0's message to rank 1 is flipped. The ranks must be threads, as they diverge."""
     if transport.size < 2 or not issubclass(case.carrier, Sharded):
         return
     counting = Counting(transport)
@@ -305,7 +306,7 @@ def law_it_goes_on_from_what_it_kept(transport: Transport, case: Case) -> None:
 
 
 def law_it_goes_on_in_a_smaller_world(transport: Transport, case: Case) -> None:
-    """What all ranks kept is taken over by half of them, and arrives there or is kept on."""
+    """Half of the ranks restore all residuals, which then appear in their results or residuals."""
     if not case.feedback:
         return
     reduction = case.make(transport, mean=False)

@@ -1,4 +1,4 @@
-"""What a sparse reduction sends, for any number of ranks; see sparse_laws."""
+"""Properties of the traffic of sparse reductions, for any number of ranks. See sparse_laws."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -44,9 +44,9 @@ def split_bytes(k: int, union: int, n: int, ranks: int) -> int:
 
 
 def sparse_doubling_bytes(k: int, union: int, n: int, ranks: int) -> int:
-    """A bound for a rank that brings k of n, as all do: a message of min(2^s k, union) in each step s.
+    """Return an upper bound when each rank selects k of n: min(2^s k, union) elements in step s.
 
-    Of P that is no power of two, the ranks that were folded into get one message more to send.
+    If P is not a power of two, the partners of folded ranks send one more message.
     """
     core = 1 << (ranks.bit_length() - 1)
     fold = 0 if core == ranks else 1
@@ -81,7 +81,7 @@ def law_bytes_stay_below_the_formulas(transport: Transport) -> None:
 
 
 def law_parts_are_even_on_uneven_data(transport: Transport) -> None:
-    """All that is large lies in a tenth of the buffer: one rank's, were the parts of equal length."""
+    """Traffic is balanced even if all large elements lie in one tenth of the buffer."""
     ranks, n, k = transport.size, 40_000, 1000
     for call in range(2):
         x = random(transport.rank, n)
@@ -92,8 +92,9 @@ def law_parts_are_even_on_uneven_data(transport: Transport) -> None:
 
 
 def law_regions_keep_about_k(transport: Transport) -> None:
-    """k/2 to 2k elements, with a threshold of another call, exactly k where it is computed; the small
-    collectives that find it run only then, or when it no longer fits.
+    """A reused threshold passes k/2 to 2k elements, and a recomputed one exactly k.
+
+    The threshold is recomputed only when a refresh is due or the old one no longer fits.
     """
     if transport.size == 1:
         return
@@ -113,7 +114,7 @@ def law_regions_keep_about_k(transport: Transport) -> None:
 
 
 def law_uneven_owners_deal_out_again(transport: Transport) -> None:
-    """What the ranks bring lies evenly, what is large of the sum in one owner's part."""
+    """Owners rebalance when the selections are uniform but the sum's largest elements share a shard."""
     ranks, k = transport.size, 800
     n = 4 * k * ranks
     x = torch.zeros(n)
@@ -144,7 +145,7 @@ def sent_by(
 
 
 class Counting:
-    """A transport that counts what it is given to send, its duplicates included."""
+    """A transport wrapper that counts the bytes sent through it and its duplicates."""
 
     def __init__(self, transport: Transport, counts: dict[str, int] | None = None) -> None:
         self._transport, self._counts = transport, {} if counts is None else counts

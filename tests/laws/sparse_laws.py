@@ -1,5 +1,6 @@
-"""What a sparse reduction must do, for any number of ranks. Every rank calls each law with its transport, and
-with what makes the reduction: of one scheme.
+"""Properties of every sparse reduction, for any number of ranks.
+
+Every rank calls each function with its transport and a factory for the reduction with one scheme.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -60,7 +61,7 @@ def reducing(make: Make, transport: Transport, codec: Sparse, **options: Any) ->
 
 
 def buffer(rank: int, n: int, number: int = 0) -> torch.Tensor:
-    """A rank's buffer (n,) of a call, the same wherever it is made; half of it is that of all ranks."""
+    """Return a rank's deterministic input (n,) for a call. Half of it is common to all ranks."""
     common = torch.randn(n, generator=torch.Generator().manual_seed(1000 + number))
     return common + torch.randn(n, generator=torch.Generator().manual_seed(7919 * rank + number))
 
@@ -86,7 +87,7 @@ def residual_of(reduction: SparseSum, n: int) -> torch.Tensor:
 
 
 def everybodys(transport: Transport, x: torch.Tensor) -> torch.Tensor:
-    """A row for each rank, as float64."""
+    """Gather one float64 row from each rank."""
     rows = np.empty(transport.size * x.numel(), np.float32)
     transport.allgather(x.numpy(), rows)
     return torch.from_numpy(rows).view(transport.size, x.numel()).double()
@@ -99,7 +100,7 @@ def mean_of(rows: torch.Tensor, weights: list[float]) -> torch.Tensor:
 def law_the_exact_schemes_give_the_mean_of_the_payloads(
     transport: Transport, make: Make, cases: Cases = ALL
 ) -> None:
-    """Of the decoded payloads, weighted; and the sum, where that is wanted. (Exact schemes only.)"""
+    """The exact schemes return the weighted mean, or sum, of the decoded payloads."""
     ranks = range(transport.size)
     weights = [1.0 + rank for rank in ranks]
     for n, codec in cases:
@@ -118,9 +119,7 @@ def law_the_exact_schemes_give_the_mean_of_the_payloads(
 
 
 def law_nothing_is_lost(transport: Transport, make: Make, cases: Cases = ALL) -> None:
-    """Weighted mean of the inputs = result + weighted mean of what the residuals changed by, before they
-    decay.
-    """
+    """Weighted mean of the inputs = result + weighted mean of the residuals' changes before decay."""
     weights = [1.0 + rank % 3 for rank in range(transport.size)]
     for index, (n, codec) in enumerate(cases):
         decay = (1.0, 0.5)[index % 2]
@@ -183,7 +182,7 @@ def law_a_rank_without_weight_brings_nothing(transport: Transport, make: Make) -
 
 
 def law_a_sum_that_is_too_large_changes_nothing(transport: Transport, make: Make) -> None:
-    """Finite buffers whose sum is not: an error on every rank, and what was kept back stays."""
+    """An overflowing sum of finite buffers raises on every rank and leaves the residuals unchanged."""
     n = 64
     with reducing(make, transport, TopK(k=5), mean=False) as reduction:
         for weight in (1.0, 1e30):
@@ -199,7 +198,7 @@ def law_a_sum_that_is_too_large_changes_nothing(transport: Transport, make: Make
 
 
 def law_the_k_largest_of_the_sum(transport: Transport, make: Make) -> None:
-    """Exactly k of them, ties by lower index; what is dropped returns. (Global top-k only.)"""
+    """Global top-k keeps exactly k elements, ties by lower index, and returns the rest to the residuals."""
     if transport.size == 1:
         return
     ranks = range(transport.size)
@@ -252,7 +251,7 @@ def law_options_that_differ_are_named(transport: Transport, make: Make) -> None:
 
 
 def law_ranks_choose_alike_whatever_they_bring(transport: Transport) -> None:
-    """With a threshold, ranks bring nothing, few or all."""
+    """Ranks choose the same scheme when a threshold selects none, few or all of their elements."""
     n = 3000
     with reducing(EXACT["auto"], transport, Threshold(3.0)) as reduction:
         for number in range(4):

@@ -1,1 +1,1 @@
-"""Allreduces of float32 buffers: one file an algorithm, and what chooses between them."""
+"""Dense float32 allreduce algorithms, and the automatic choice between them."""

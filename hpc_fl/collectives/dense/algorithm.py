@@ -1,4 +1,4 @@
-"""The MPI library's own allreduce, and what those written in Python share: checks, queue, messages."""
+"""The MPI library's allreduce, and the base class and helpers of the allreduces written in Python."""
 
 import time
 from abc import ABC, abstractmethod
@@ -21,32 +21,40 @@ from hpc_fl.telemetry.ledger import Ledger
 
 Floats: TypeAlias = NDArray[np.float32]
 TAG: Final = 0x4446
-"""Of all messages of these algorithms, so that they meet no others of the same transport."""
+"""The tag of these algorithms' messages, which separates them from other traffic on the transport."""
 _NOT_FLOAT32: Final = "this allreduce adds float32; convert it with x.float()"
-_WITHOUT_NAP: Final = 5
-_FIRST_NAP: Final = 10e-6
-_LONGEST_NAP: Final = 100e-6
-_LOOKS: Final = 700
-"""Which take a tenth of a second."""
+_BUSY_POLLS: Final = 5
+_MIN_SLEEP: Final = 10e-6
+_MAX_SLEEP: Final = 100e-6
+_MAX_POLLS: Final = 700
+"""Polls before falling back to a blocking wait. They take about a tenth of a second."""
 
 _abandoned: Final[list[object]] = []
 
 
 def dense_bytes(n: int, ranks: int, itemsize: int = 4) -> int:
-    """Bytes that one rank sends to allreduce ``n`` elements: 2 (P-1)/P * n * itemsize, the ring's (rounded
-    up).
+    """Return the bytes that one rank sends in a bandwidth-optimal allreduce: 2 (P-1)/P * n * itemsize.
 
-    Patarasuk, Yuan: Bandwidth optimal all-reduce algorithms for clusters of workstations, 2009. No algorithm
-    sends less.
+    The ring attains this lower bound (Patarasuk, Yuan: Bandwidth optimal all-reduce algorithms for clusters
+    of workstations, 2009). The result is rounded up.
+
+    Args:
+        n: The number of elements.
+        ranks: The number of ranks, P.
+        itemsize: Bytes per element on the wire.
     """
     return -(-2 * (ranks - 1) * n * itemsize // ranks)
 
 
 class DenseAllreduce:
-    """Sums with :meth:`Transport.allreduce`, for any buffer and dtype that the transport accepts.
+    """The transport's own allreduce (MPI_Allreduce), for any buffer and dtype that the transport accepts.
 
     ``allreduce`` stages a long device buffer in chunks, unless the transport reads device memory directly.
     ``start`` stages it whole. The ledger is charged :func:`dense_bytes`, a lower bound of what MPI sends.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent.
     """
 
     name = "dense"
@@ -118,7 +126,7 @@ class Algorithm(ABC):
 
     @abstractmethod
     def _sum(self, array: Floats) -> None:
-        """Sums ``array`` (n,) in place over the ranks, and charges the ledger."""
+        """Sum ``array`` (n,) over the ranks in place, and count the bytes in the ledger."""
 
     def _send(self, part: NDArray[Any], dest: int) -> Request | None:
         return self._transport.isend(part, dest, TAG) if len(part) else None
@@ -128,7 +136,7 @@ class Algorithm(ABC):
 
 
 def floats(buffer: Tensor) -> Floats:
-    """The memory of a CPU tensor of float32, flat. Raises :class:`TransportError` for anything else."""
+    """Return a flat NumPy view of a float32 CPU tensor. Raise :class:`TransportError` for other buffers."""
     array = host_array(buffer, written=True)
     if array.dtype != np.float32:
         raise unusable(buffer, _NOT_FLOAT32)
@@ -136,41 +144,41 @@ def floats(buffer: Tensor) -> Floats:
 
 
 def wait_all(*requests: Request | None) -> None:
-    """Returns when all are complete; None stands for an empty message, which is not sent.
+    """Block until all requests are complete, skipping None, which stands for an empty message.
 
-    Polls with naps, which grow: at 1 Gbit/s MPI need not look more often, and ranks that look all the time
-    take the cores from those that add. What takes long is waited for as the transport does it.
+    Polls with exponential backoff: at 1 Gbit/s MPI needs no faster progress, and busy polling would take
+    cores from the ranks that are adding. Long waits fall back to the transport's own wait.
     """
     for request in requests:
         if request is None:
             continue
-        looks, nap = 0, _FIRST_NAP
+        polls, delay = 0, _MIN_SLEEP
         while not request.done():
-            looks += 1
-            if looks > _LOOKS:
+            polls += 1
+            if polls > _MAX_POLLS:
                 request.wait()
                 break
-            if looks > _WITHOUT_NAP:
-                time.sleep(nap)
-                nap = min(2 * nap, _LONGEST_NAP)
+            if polls > _BUSY_POLLS:
+                time.sleep(delay)
+                delay = min(2 * delay, _MAX_SLEEP)
 
 
 @contextmanager
-def kept_if_it_fails(*under_way: object) -> Iterator[None]:
-    """After a failure MPI may still use the buffers of ``under_way``: they are then kept for good."""
+def kept_if_it_fails(*in_flight: object) -> Iterator[None]:
+    """Keep ``in_flight`` alive forever if the block raises, because MPI may still use its buffers."""
     try:
         yield
     except BaseException:
-        _abandoned.append(under_way)
+        _abandoned.append(in_flight)
         raise
 
 
 def cut(n: int, parts: int) -> Sequence[slice]:
-    """0 to n in ``parts`` slices, whose lengths differ by one at most."""
+    """Split ``range(n)`` into ``parts`` slices whose lengths differ by at most one."""
     return [slice(i * n // parts, (i + 1) * n // parts) for i in range(parts)]
 
 
 def length(part: slice) -> int:
-    """The elements of a slice."""
+    """Return the number of elements in a slice."""
     n: int = part.stop - part.start
     return n

@@ -1,7 +1,7 @@
-"""The dense allreduce that is the fastest for a buffer of its size, measured once for each set of machines.
+"""Choose the fastest dense allreduce for each buffer size, by measuring once per set of machines.
 
-The answers are kept in a file, so that a run started again on the same machines computes the same bits: which
-algorithm adds decides in which order.
+The choices are cached in a file. The algorithm fixes the order of additions, so the cache makes a repeated
+run on the same machines bitwise identical.
 """
 
 import os
@@ -28,48 +28,53 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.telemetry.ledger import Ledger
 
 SIZES: Final = (1 << 10, 1 << 15, 1 << 18, 1 << 20, 1 << 23)
-"""Elements at which is measured: 4 KB, 128 KB, 1 MB, 4 MB, 32 MB."""
+"""The buffer sizes that are measured, in elements: 4 KB, 128 KB, 1 MB, 4 MB and 32 MB."""
 _UP_TO: Final = (1 << 13, 1 << 17, 1 << 19, 1 << 22)
-"""The largest buffers for which the measurement at each of SIZES speaks; the last one for all beyond."""
+"""The largest buffer that each entry of SIZES represents. The last entry of SIZES covers all larger ones."""
 _SMALL: Final = 1
-"""Up to SIZES[1], 128 KB, recursive doubling is worth a trial; from there on the ring."""
+"""Recursive doubling is tried up to this index of SIZES (128 KB), and the ring from this index on."""
 _TOO_LONG: Final = 0.06
-"""Seconds: the last size is not measured where an allreduce would take longer, but done as the one before."""
+"""If the largest size is predicted to take more seconds than this, it reuses the previous size's choice."""
 _MARGINS: Final = (0.6, 0.75, 0.9, 0.9, 0.9)
-"""Another algorithm than the first must take less than this share of its time, at each of SIZES: machines are
-noisy, and the more so the shorter the message.
+"""For each of SIZES, the fraction of the default algorithm's time that another must beat.
+
+Timings of short messages are noisier, so their margin is wider.
 """
 _SECONDS: Final = 0.05
-"""An algorithm is measured for about so long, but at least three times and at most twenty."""
+"""The time budget for measuring one algorithm, within limits of 3 and 20 repetitions."""
 _RULE: Final = 3
-"""Raised when choices are made in another way: those kept by an earlier version are then not used."""
+"""The version of the selection rule. Incrementing it invalidates cached choices."""
 _SETTINGS: Final = tuple(f"OMPI_MCA_{kind}" for kind in ("btl", "coll", "mpi", "mtl", "osc", "pml"))
-_REMEMBERED: Final = 1024
-"""Sizes of buffers for which the way is known without another thought."""
+_CACHED_SIZES: Final = 1024
+"""The number of buffer sizes whose allreduce function is cached."""
 
 
 @dataclass(frozen=True)
 class DenseChoice:
-    """Which algorithm, and the seconds that each one took (as the slowest rank saw it)."""
+    """The chosen algorithm's name, and the seconds that each candidate took on the slowest rank."""
 
     name: str
     seconds: Mapping[str, float]
 
 
 class AutoDense:
-    """MPI's own allreduce, the ring, recursive doubling or two levels: what a short measurement found.
+    """A dense allreduce that uses the fastest of MPI's own, the ring, recursive doubling and two levels.
 
-    See :class:`Collective`. Making one is collective: every rank must. A size is measured when it is first
-    used, for about a second at 1 Gbit/s, and the choice kept: :class:`KeptAnswer`. What is sent for that is
-    charged as "measuring". Buffers of other dtypes than float32 always use MPI's allreduce. ``start`` runs
-    in a thread of its own, on a duplicate of the transport, with the same result.
+    It implements :class:`Collective`, and every rank must construct it. Each size class is measured on first
+    use, for about a second at 1 Gbit/s, and the choice is cached on disk. Dtypes other than float32 always
+    use MPI's allreduce. ``start`` runs in a background thread on a duplicate of the transport, and gives the
+    same result as ``allreduce``.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent. The traffic of the measurements is counted as "measuring".
     """
 
     name = "auto"
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._own = DenseAllreduce(transport, ledger)
+        self._native = DenseAllreduce(transport, ledger)
         self._transport = transport.dup()
         self._lane = Lane("dense allreduce")
         hosts = host_names(transport)
@@ -77,44 +82,44 @@ class AutoDense:
         self._choices = Choices(self._transport, hosts, self._measure)
         self._made: dict[str, Collective] = {}
         self._chosen: dict[int, Collective] = {}
-        self._way = lru_cache(_REMEMBERED)(self._find_way)
+        self._cached_allreduce = lru_cache(_CACHED_SIZES)(self._find_allreduce)
 
     def allreduce(self, buffer: Tensor) -> None:
-        # One look-up before MPI's own, which takes 3 us for 4 KB between two ranks of a machine.
-        self._way(buffer.numel())(buffer)
+        # Only one cached look-up is added, because a small MPI allreduce takes just microseconds.
+        self._cached_allreduce(buffer.numel())(buffer)
 
     def start(self, buffer: Tensor) -> Handle:
-        if not _is_ours(buffer):
-            return self._own.start(buffer)
+        if not _is_float32(buffer):
+            return self._native.start(buffer)
         return self._lane.submit(partial(self._algorithm(buffer.numel()).allreduce, buffer))
 
     def choice(self, n: int) -> DenseChoice:
-        """What is used for ``n`` elements, and why (collective: it may have to be measured first)."""
+        """Return the choice for ``n`` elements, measuring it if needed. Every rank must call this."""
         return self._lane.run(partial(self._choices.at, bisect_left(_UP_TO, n)))
 
     def close(self) -> None:
-        """Ends the thread, and frees what was made for the choices (collective)."""
+        """Stop the background thread and free the algorithms. Every rank must call this."""
         self._lane.close()
         _close(self._made)
         self._transport.close()
 
-    def _find_way(self, n: int) -> Callable[[Tensor], None]:
-        """What sums buffers of ``n`` elements at once."""
+    def _find_allreduce(self, n: int) -> Callable[[Tensor], None]:
+        """Return the blocking allreduce function for buffers of ``n`` elements."""
         algorithm = self._algorithm(n)
-        # MPI's own goes over the transport itself, beside what is queued over the duplicate.
+        # MPI's allreduce uses the original transport, so it need not wait for the duplicate's queue.
         mpi = algorithm.name == DenseAllreduce.name
-        return self._own.allreduce if mpi else partial(self._in_turn, algorithm)
+        return self._native.allreduce if mpi else partial(self._run_in_order, algorithm)
 
-    def _in_turn(self, algorithm: Collective, buffer: Tensor) -> None:
-        if _is_ours(buffer):
+    def _run_in_order(self, algorithm: Collective, buffer: Tensor) -> None:
+        if _is_float32(buffer):
             self._lane.run(partial(algorithm.allreduce, buffer))
         else:
-            self._own.allreduce(buffer)
+            self._native.allreduce(buffer)
 
     def _algorithm(self, n: int) -> Collective:
-        """The fastest for ``n`` elements, over the duplicate."""
+        """Return the fastest algorithm for ``n`` elements, on the duplicate transport."""
         index = bisect_left(_UP_TO, n)
-        # Asked in its turn once, and then no more: what is queued would have to be waited for.
+        # Cached, because choice() has to wait for all queued calls.
         if index not in self._chosen:
             name = self.choice(n).name
             if name not in self._made:
@@ -143,10 +148,10 @@ ALGORITHMS: Final[dict[str, Callable[[Transport, Ledger], Collective]]] = {
     Doubling.name: Doubling,
     TwoLevel.name: TwoLevel,
 }
-"""By name: what is chosen among."""
+"""The candidate algorithms by name."""
 
 
-def _is_ours(buffer: Tensor) -> bool:
+def _is_float32(buffer: Tensor) -> bool:
     """Return whether the Python algorithms accept the buffer. Ranks on different devices must agree."""
     return buffer.dtype == torch.float32
 
@@ -158,9 +163,9 @@ def _close(algorithms: Mapping[str, Collective]) -> None:
 
 
 def _medians(transport: Transport, candidates: Mapping[str, Collective], n: int) -> dict[str, float]:
-    """Seconds that each candidate takes for ``n`` float32: medians of what the slowest rank saw (collective).
+    """Return each candidate's median seconds for ``n`` floats on the slowest rank. Every rank must call this.
 
-    Candidates take turns, so that what disturbs the machines disturbs all of them.
+    The candidates are interleaved, so that background load affects all of them alike.
     """
     buffer = torch.zeros(n)
 
@@ -170,23 +175,26 @@ def _medians(transport: Transport, candidates: Mapping[str, Collective], n: int)
         candidate.allreduce(buffer)
         return slowest(transport, time.perf_counter() - start)
 
-    for candidate in candidates.values():  # memory is touched, and connections made, for the first time
+    for candidate in candidates.values():  # Warm up memory and connections.
         seconds(candidate)
     times = {name: [seconds(candidate)] for name, candidate in candidates.items()}
-    # How often is decided from numbers on which all ranks agree.
-    often = {name: max(3, min(20, int(_SECONDS / taken[0]))) for name, taken in times.items()}
-    for turn in range(1, max(often.values())):
+    # The repetition counts derive from timings that are identical on all ranks.
+    repeats = {name: max(3, min(20, int(_SECONDS / taken[0]))) for name, taken in times.items()}
+    for turn in range(1, max(repeats.values())):
         for name, candidate in candidates.items():
-            if turn < often[name]:
+            if turn < repeats[name]:
                 times[name].append(seconds(candidate))
     return {name: float(np.median(taken)) for name, taken in times.items()}
 
 
 class Choices:
-    """The choices for the ranks of a transport. Making one is collective: every rank must.
+    """The cached choice of algorithm for each size class. Every rank must construct it.
 
-    ``measure(i)``: the seconds of each algorithm at ``SIZES[i]``, the usual one first; called on all ranks,
-    with the same result. ``hosts``: every rank's machine, by rank.
+    Args:
+        transport: The ranks.
+        hosts: The host name of each rank.
+        measure: Maps i to the seconds of each algorithm at ``SIZES[i]``, the default algorithm first. It is
+            called on all ranks and must return the same result on each.
     """
 
     def __init__(
@@ -204,7 +212,7 @@ class Choices:
         self._known = [DenseChoice(**choice) for choice in self._kept.known or ()]
 
     def at(self, index: int) -> DenseChoice:
-        """The choice for buffers of the size ``index``; measures what is not known yet (collective)."""
+        """Return the choice for ``SIZES[index]``, measuring any missing sizes. Every rank must call this."""
         while len(self._known) <= index:
             self._known.append(self._next(len(self._known)))
             self._kept.keep([asdict(choice) for choice in self._known])
@@ -216,5 +224,5 @@ class Choices:
             if growth * max(below.seconds.values()) > _TOO_LONG:
                 return DenseChoice(below.name, {name: growth * took for name, took in below.seconds.items()})
         seconds = self._measure(index)
-        usual, best = next(iter(seconds)), min(seconds, key=seconds.__getitem__)
-        return DenseChoice(best if seconds[best] < _MARGINS[index] * seconds[usual] else usual, seconds)
+        default, best = next(iter(seconds)), min(seconds, key=seconds.__getitem__)
+        return DenseChoice(best if seconds[best] < _MARGINS[index] * seconds[default] else default, seconds)

@@ -1,9 +1,9 @@
-"""Allreduce by recursive doubling: few steps, for messages so small that only their number counts.
+"""Allreduce by recursive doubling: few steps, for small messages whose time is dominated by latency.
 
 Thakur, Rabenseifner, Gropp: Optimization of Collective Communication Operations in MPICH, 2005.
-Of six ranks::
+With six ranks::
 
-    fold        1 -> 0, 3 -> 2          0, 2, 4, 5 go on, as 0 to 3
+    fold        1 -> 0, 3 -> 2          0, 2, 4, 5 continue, as 0 to 3
     distance 1  0 <-> 1   2 <-> 3       each sends its sum and adds the other's
     distance 2  0 <-> 2   1 <-> 3
     unfold      0 -> 1, 2 -> 3
@@ -15,8 +15,14 @@ from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, kept_if_it_fai
 
 
 def doubling_bytes(n: int, ranks: int, rank: int) -> int:
-    """Bytes that ``rank`` sends to allreduce ``n`` float32: 4n per step, log2(P) steps; where P is no power
-    of two, ranks that are folded send 4n, and those that take them in 4n more than the others.
+    """Return the bytes that one rank sends in a recursive-doubling allreduce: 4n in each of log2(P) steps.
+
+    If P is not a power of two, each folded rank sends only 4n, and its partner sends an extra 4n.
+
+    Args:
+        n: The number of float32 elements.
+        ranks: The number of ranks, P.
+        rank: The sender.
     """
     steps = ranks.bit_length() - 1
     folded = ranks - (1 << steps)
@@ -26,9 +32,10 @@ def doubling_bytes(n: int, ranks: int, rank: int) -> int:
 
 
 class Doubling(Algorithm):
-    """4n bytes in each of log2(P) steps; see :class:`Algorithm`. Holds n floats as scratch memory.
+    """A recursive-doubling allreduce for small float32 buffers. It implements :class:`Collective`.
 
-    Partners add the same two numbers in the same order, so that all ranks have the same bits after each step.
+    A rank sends 4n bytes in each of log2(P) steps and holds n floats of scratch memory. Partners add the same
+    two numbers in the same order, so their sums are bitwise identical after each step.
     """
 
     name = "doubling"
@@ -55,13 +62,13 @@ class Doubling(Algorithm):
             self._exchange(array, None, rank + 1)
 
     def _double(self, array: Floats, other: Floats, place: int, active: int) -> None:
-        """The steps of the ranks that go on; ``place`` is this one's number among them."""
+        """Run the doubling steps among the ``active`` unfolded ranks, as their number ``place``."""
         folded = self._transport.size - active
         distance = 1
         while distance < active:
             partner = place ^ distance
             self._exchange(array, other, 2 * partner if partner < folded else partner + folded)
-            # In the order of ranks: of two NaN, an addition returns the first.
+            # Add in rank order, because the sum of two NaNs has the bits of the first.
             first, second = (array, other) if place < partner else (other, array)
             np.add(first, second, out=array)
             distance *= 2
@@ -72,4 +79,4 @@ class Doubling(Algorithm):
         with kept_if_it_fails(self, receive, send):
             for request in (receive, send):
                 if request is not None:
-                    request.wait()  # without naps, which would take longer than the messages
+                    request.wait()  # Sleeping between polls would take longer than the messages.

@@ -1,7 +1,7 @@
-"""Allreduce round a ring: every rank adds to what it gets from the left and passes it to the right.
+"""Ring allreduce: each rank adds its data to the chunk from its left neighbour and sends the sum right.
 
 Patarasuk, Yuan: Bandwidth optimal all-reduce algorithms for clusters of workstations, 2009. The buffer is cut
-into P chunks. Of three ranks, chunks that travel at each step (``+``: added on arrival)::
+into P chunks. With three ranks, these chunks are sent at each step (``+``: added on arrival)::
 
     step   0 -> 1   1 -> 2   2 -> 0
     0        0+       1+       2+
@@ -9,8 +9,8 @@ into P chunks. Of three ranks, chunks that travel at each step (``+``: added on 
     2        1        2        0
     3        0        1        2
 
-Chunks travel in segments, several at once: a segment is added, and passed on, while those behind it are on
-their way. So every link is busy in both directions from the first step to the last.
+Chunks are pipelined in segments: one segment is added and forwarded while the following ones are still in
+flight. So every link is busy in both directions from the first step to the last.
 """
 
 from collections import deque
@@ -27,19 +27,26 @@ from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
 SEGMENT: Final = 1 << 16
-"""Elements of a segment: 256 KB. Its addition stays in the cache; a message costs 20 us, and travels 2 ms at
-1 Gbit/s. (Four hosts at 1 Gbit/s, 25 million elements, medians of four: 1.252 s with 512 KB and 16 under way,
-1.242 s with 32, 1.234 s with 256 KB and 64.)
+"""Elements per segment (256 KB).
+
+A segment is added in the cache, and its message overhead is small compared with its transfer time at 1
+Gbit/s.
 """
 AHEAD: Final = 64
-"""Segments under way at once, each way: 16 MB are 134 ms at 1 Gbit/s, in which a neighbour may be late."""
+"""Segments in flight in each direction. Their 16 MB hide a neighbour's delay of 134 ms at 1 Gbit/s."""
 _HALVES: Final = {"fp16": torch.float16, "bf16": torch.bfloat16}
 
 
 def ring_bytes(n: int, ranks: int, rank: int, itemsize: int = 4) -> int:
-    """Bytes that ``rank`` sends to allreduce ``n`` elements: each chunk twice, but for two of them once.
+    """Return the exact bytes that one rank sends in a ring allreduce: 2 (P-1)/P * n * itemsize on average.
 
-    On average over the ranks 2 (P-1)/P * n * itemsize.
+    A rank sends two of the P chunks once and all others twice.
+
+    Args:
+        n: The number of elements.
+        ranks: The number of ranks, P.
+        rank: The sender.
+        itemsize: Bytes per element on the wire.
     """
     chunks = cut(n, ranks)
     once = [chunks[(rank + i) % ranks] for i in (1, 2)]
@@ -47,10 +54,10 @@ def ring_bytes(n: int, ranks: int, rank: int, itemsize: int = 4) -> int:
 
 
 class Course:
-    """Which segment travels when; item k is segment ``k % segments`` of step ``k // segments``.
+    """One rank's message schedule in a ring. Item k is segment ``k % segments`` of step ``k // segments``.
 
-    ``items``: how many a rank sends, and receives. Those before ``added`` are added on arrival, the others
-    are final.
+    A rank sends and receives ``items`` items. The first ``added`` are partial sums (the reduce-scatter), and
+    the others are final (the allgather).
     """
 
     def __init__(self, n: int, ranks: int, rank: int, segments: int) -> None:
@@ -63,19 +70,25 @@ class Course:
         ]
 
     def sent(self, item: int) -> slice:
-        """The elements of the buffer that leave as this item."""
+        """Return the slice of the buffer that is sent as this item."""
         step, segment = divmod(item, self.segments)
         return self._chunks[(self.rank - step) % self.ranks][segment]
 
     def received(self, item: int) -> slice:
-        """Those that arrive as this item; they leave again one step later."""
+        """Return the slice of the buffer that is received as this item, and forwarded one step later."""
         return self.sent(item + self.segments)
 
 
 class Ring(Algorithm):
-    """2 (P-1)/P * 4n bytes, in 2 (P-1) steps; see :class:`Algorithm`.
+    """A pipelined ring allreduce for large float32 buffers. It implements :class:`Collective`.
 
-    Holds ``ahead`` segments of ``segment`` elements as scratch memory, whatever the size of the buffer.
+    A rank sends 2 (P-1)/P * 4n bytes in 2 (P-1) steps. Its scratch memory does not depend on n.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent.
+        segment: The maximum number of elements per message.
+        ahead: The number of segments in flight, and in scratch memory.
     """
 
     name = "ring"
@@ -92,29 +105,29 @@ class Ring(Algorithm):
 
     def _sum(self, array: Floats) -> None:
         if self._transport.size > 1:
-            course = self._course(len(array))
-            self._go_round(array, course, range(course.items))
+            plan = self._plan(len(array))
+            self._run_items(array, plan, range(plan.items))
 
-    def _course(self, n: int) -> Course:
-        """Of a buffer of ``n`` elements, whose bytes it charges."""
+    def _plan(self, n: int) -> Course:
+        """Return the message schedule for ``n`` elements, and count its bytes in the ledger."""
         transport = self._transport
         chunk = -(-n // transport.size)
-        # A chunk of a few segments at least, or neighbours would wait for each other at every step.
+        # Use several segments per chunk, or neighbours would wait for each other at every step.
         segments = max(1, -(-chunk // self._segment), min(self._ahead, chunk * 4 // self._segment))
         self._ledger.add("allreduce", ring_bytes(n, transport.size, transport.rank, self.itemsize))
         return Course(n, transport.size, transport.rank, segments)
 
-    def _go_round(self, array: NDArray[Any], course: Course, items: range) -> None:
-        """Sends and receives these items, whose number is 0 or a whole number of steps."""
-        left, right = (course.rank - 1) % course.ranks, (course.rank + 1) % course.ranks
-        ahead = min(self._ahead, course.segments)
+    def _run_items(self, array: NDArray[Any], plan: Course, items: range) -> None:
+        """Send and receive ``items``, which must cover a whole number of steps."""
+        left, right = (plan.rank - 1) % plan.ranks, (plan.rank + 1) % plan.ranks
+        ahead = min(self._ahead, plan.segments)
         receives: deque[Request | None] = deque()
         sends: deque[Request | None] = deque()
 
         def begin(item: int) -> None:
-            target = self._target(array, course, item)
+            target = self._target(array, plan, item)
             receives.append(self._receive(target, left))
-            sends.append(self._send(self._source(array, course, item), right))
+            sends.append(self._send(self._source(array, plan, item), right))
 
         # A segment leaves a step after it arrived, which is ``ahead`` items later or more. It is received
         # where it was sent from, P - 1 steps earlier: that message is complete by then.
@@ -123,49 +136,56 @@ class Ring(Algorithm):
                 begin(item)
             for item in items:
                 wait_all(receives[0])
-                self._arrived(array, course, item)
+                self._on_received(array, plan, item)
                 wait_all(sends[0])
-                self._left(array, course, item)
+                self._on_sent(array, plan, item)
                 receives.popleft(), sends.popleft()
                 if item + ahead < items.stop:
                     begin(item + ahead)
 
-    def _target(self, array: NDArray[Any], course: Course, item: int) -> NDArray[Any]:
-        """Where an item is received: what is final, where it belongs."""
-        part = course.received(item)
-        return self._slot(item, part) if item < course.added else array[part]
+    def _target(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+        """Return an item's receive buffer: scratch memory for a partial sum, or ``array`` for a final one."""
+        part = plan.received(item)
+        return self._slot(item, part) if item < plan.added else array[part]
 
-    def _source(self, array: NDArray[Any], course: Course, item: int) -> NDArray[Any]:
-        """What is sent as an item."""
-        return array[course.sent(item)]
+    def _source(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+        """Return an item's send buffer."""
+        return array[plan.sent(item)]
 
-    def _arrived(self, array: NDArray[Any], course: Course, item: int) -> None:
-        """Takes up an item that was received."""
-        if item < course.added:
-            part = course.received(item)
+    def _on_received(self, array: NDArray[Any], plan: Course, item: int) -> None:
+        """Add a received partial sum to ``array``."""
+        if item < plan.added:
+            part = plan.received(item)
             mine = array[part]
             np.add(mine, self._slot(item, part), out=mine)
 
-    def _left(self, array: NDArray[Any], course: Course, item: int) -> None:
-        """Called once an item has been sent; its memory may be written to."""
+    def _on_sent(self, array: NDArray[Any], plan: Course, item: int) -> None:
+        """Do nothing. Subclasses may reuse an item's memory here, because its send has completed."""
 
     def _slot(self, item: int, part: slice) -> NDArray[Any]:
-        """Scratch memory for an item under way; used again ``ahead`` items later."""
+        """Return the scratch memory of an item in flight, which is reused ``ahead`` items later."""
         if not self._scratch:
             self._scratch = [np.empty(self._segment, np.float32) for _ in range(self._ahead)]
         return self._scratch[item % self._ahead][: length(part)]
 
 
 class Halves(Ring):
-    """2 (P-1)/P * 2n bytes, as ``kind``: "fp16" or "bf16"; see :class:`Ring`. Sums are float32.
+    """A :class:`Ring` allreduce that sends fp16 or bf16 and adds in float32: 2 (P-1)/P * 2n bytes per rank.
 
-    A segment is rounded (to nearest, ties to even; what is too large becomes the largest finite value) each
-    time that it leaves, P times in all, and added as float32. The rank that has a whole sum rounds its own
-    copy too: all ranks end with the same bits, of values that 16 bits can hold. IEEE 754-2008 (binary16);
-    Kalamkar et al.: A Study of BFLOAT16 for Deep Learning Training, 2019.
+    A segment is rounded each time it is sent, P times in all: to nearest with ties to even, saturating at the
+    largest finite value. The rank that completes a sum rounds its own copy too, so the result is bitwise
+    identical on all ranks. IEEE 754-2008 (binary16); Kalamkar et al.: A Study of BFLOAT16 for Deep Learning
+    Training, 2019.
 
     A device buffer is rounded on the device, so only 2n bytes are copied each way. Its values are therefore
     rounded once more than a CPU buffer's, before they are added.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent.
+        kind: The wire format.
+        segment: The maximum number of elements per message.
+        ahead: The number of segments in flight.
     """
 
     itemsize = 2
@@ -187,28 +207,28 @@ class Halves(Ring):
         self._halves: list[Tensor] = []
         self._wide = torch.empty(0)
 
-    def _target(self, array: NDArray[Any], course: Course, item: int) -> NDArray[Any]:
-        return _wire(self._half(item % self._ahead, course.received(item)))
+    def _target(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+        return _wire(self._half(item % self._ahead, plan.received(item)))
 
-    def _source(self, array: NDArray[Any], course: Course, item: int) -> NDArray[Any]:
-        part = course.sent(item)
+    def _source(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+        part = plan.sent(item)
         mine, half = torch.from_numpy(array[part]), self._half(self._ahead + item % self._ahead, part)
         half.copy_(torch.clamp(mine, -self._largest, self._largest, out=self._wide[: len(mine)]))
-        if course.added <= item < course.added + course.segments:
-            mine.copy_(half)  # the whole sum: what the others will have
-        # What was received in 16 bits leaves as it came: rounding it again changes nothing.
+        if plan.added <= item < plan.added + plan.segments:
+            mine.copy_(half)  # Round the complete sum to the value that the other ranks will receive.
+        # Final values were received in 16 bits, so rounding them again changes nothing.
         return _wire(half)
 
-    def _arrived(self, array: NDArray[Any], course: Course, item: int) -> None:
-        part = course.received(item)
+    def _on_received(self, array: NDArray[Any], plan: Course, item: int) -> None:
+        part = plan.received(item)
         mine, half = torch.from_numpy(array[part]), self._half(item % self._ahead, part)
-        if item < course.added:
+        if item < plan.added:
             mine.add_(self._wide[: len(mine)].copy_(half))
         else:
             mine.copy_(half)
 
     def _half(self, slot: int, part: slice) -> Tensor:
-        """Scratch memory: ``ahead`` slots for items received, then as many for items sent."""
+        """Return a 16-bit scratch slot. The first ``ahead`` slots are for receiving, the rest for sending."""
         if not self._halves:
             self._wide = torch.empty(self._segment)
             self._halves = list(torch.empty(2 * self._ahead, self._segment, dtype=self._dtype))
@@ -216,6 +236,6 @@ class Halves(Ring):
 
 
 def _wire(half: Tensor) -> NDArray[Any]:
-    """The memory as numpy, which has no bfloat16, can show it."""
+    """View a 16-bit tensor as a NumPy int16 array, because NumPy has no bfloat16."""
     bits: NDArray[Any] = half.view(torch.int16).numpy()
     return bits

@@ -1,14 +1,14 @@
-"""Allreduce in two levels: inside each machine through shared memory, between machines round rings.
+"""Hierarchical allreduce: shared memory inside each machine, and rings between machines.
 
-Of two machines with two ranks each, the buffer in two slices; the rings of both slices run side by side, so
-that every rank drives the network::
+With two machines of two ranks each, the buffer has two slices. Their rings run concurrently, so every rank
+drives the network::
 
     machine A   rank 0   slice 0 of 0 + 1   <- ring ->   slice 0 of 2 + 3   rank 2   machine B
                 rank 1   slice 1 of 0 + 1   <- ring ->   slice 1 of 2 + 3   rank 3
 
-There are as many slices as every machine has ranks: with unequal machines the surplus ranks of the larger
-ones only hand in and read back, and where one machine has a single rank, one rank of each is the leader.
-Over the network travels what one rank a machine would send in a ring, not what all ranks would.
+The number of slices is the smallest number of ranks on any machine. The surplus ranks of larger machines only
+contribute their buffers and read the result. The network carries as many bytes as a ring with one rank per
+machine.
 """
 
 from collections import Counter
@@ -25,12 +25,17 @@ from hpc_fl.telemetry.ledger import Ledger
 
 
 class TwoLevel(Algorithm):
-    """Per machine 2 (M-1)/M * 4n bytes between M machines; see :class:`Algorithm`.
+    """A hierarchical float32 allreduce for several ranks per machine. It implements :class:`Collective`.
 
-    What the ranks of a machine read of each other, (R-1)/R * 8n bytes a rank, is charged as "shared_memory".
-    Where they have none they exchange messages. Making one is collective: every rank must. ``nodes``: a
-    number >= 0 for each rank's machine, where it is not the real one. ``between``: makes the allreduce of a
-    slice over the machines.
+    Each of M machines sends 2 (M-1)/M * 4n bytes over the network. The R ranks of a machine exchange (R-1)/R
+    * 8n bytes each through shared memory, or by messages if there is none. Every rank must construct it.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent. Shared-memory traffic is counted as "shared_memory".
+        nodes: A non-negative machine number for each rank. By default ranks are grouped by host name.
+        between: Creates the allreduce of a slice between machines.
+        inside: Creates the exchange inside a machine.
     """
 
     name = "twolevel"
@@ -64,6 +69,6 @@ class TwoLevel(Algorithm):
         self._ledger.add(self._node.kind, self._node.nbytes_from(slices))
 
     def close(self) -> None:
-        """Frees the shared memory and the groups (collective)."""
+        """Free the shared memory and the sub-communicators. Every rank must call this."""
         self._node.close()
         self._across.close()

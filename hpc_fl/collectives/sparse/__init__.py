@@ -1,14 +1,14 @@
-"""The sum of what the ranks' codecs select, by whichever sparse scheme costs least.
+"""Sparse allreduce of the elements that each rank selects, by the cheapest of several schemes.
 
 ===========  =======================================================  =====================
-``gather``   everything to everybody                                  8k (P-1) bytes a rank
+``gather``   every rank sends to all                                  8k (P-1) bytes a rank
 ``doubling`` pairs exchange their sums, log2(P) times                 8 (k + 2k + 4k ...), at most 8K log2(P)
 ``split``    each rank adds up one part and sends the sum to all      (P-1)/P (8k + 8K)
 ``regions``  as split; of the sum, about the k largest                24k (P-1)/P
 ===========  =======================================================  =====================
 
 K is the size of the union. The first three are exact and give the same sum, up to the order of adding:
-``auto`` takes the one of least cost. Indices are coded by size, so that less is sent than the formulas say.
+``auto`` takes the one of least cost. Indices are compressed, so fewer bytes are sent than the formulas say.
 """
 
 from collections.abc import Callable, Mapping
@@ -34,7 +34,7 @@ from hpc_fl.errors import CodecError, NotFiniteError
 
 AUTO: Final = "auto"
 EXACT: Final[dict[str, type[SparseScheme]]] = {one.name: one for one in (Gather, SparseDoubling, SplitScheme)}
-"""What ``auto`` chooses among: the result is the same."""
+"""The schemes that compute the exact sum, among which ``auto`` chooses."""
 SCHEMES: Final = (AUTO, *EXACT, Regions.name)
 _LARGEST: Final = float(np.finfo(np.float32).max)
 _NOT_FINITE: Final = -1
@@ -44,15 +44,22 @@ _AGREED: Final = "agreed"
 
 @dataclass(eq=False)
 class SparseSum(Compressed):
-    """The weighted sum of what ``codec`` (top-k, threshold) selects on each rank.
+    """A sparse allreduce of the elements that a top-k or threshold codec selects on each rank.
 
-    ``scheme``: one of :data:`SCHEMES`. ``global_k``: of the sum only the k largest elements are the result,
-    ties by lower index; k is what the rank that brings the most brings. What is dropped, so or by regions,
-    goes back to what the ranks that brought it keep back, where there is feedback. ``refresh``: calls for
-    which owners keep their parts, and regions their threshold. ``link``: what ``auto`` counts with.
+    With error feedback, elements that ``global_k`` or ``regions`` drop from the sum return to the residuals
+    of the ranks that sent them. See :class:`Compressed` for the other arguments and errors.
 
-    Raises :class:`CodecError` for a codec that does not send selected elements as they are, and for options
-    out of range; :class:`TransportError` on all ranks where they differ.
+    Attributes:
+        scheme: ``gather``, ``doubling``, ``split``, ``regions``, or ``auto`` for the cheapest of the first
+            three.
+        global_k: Whether to keep only the k largest elements of the sum, where k is the largest number that
+            any rank selected. Ties go to the lower index.
+        refresh: The number of calls between updates of the shard bounds and of the ``regions`` threshold.
+        link: The network that ``auto`` assumes.
+
+    Raises:
+        CodecError: If the codec is not top-k or threshold, or an option is out of range.
+        TransportError: On all ranks, if their options differ.
     """
 
     name = "sparse"
@@ -83,15 +90,15 @@ class SparseSum(Compressed):
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank, output = self._transport.rank, output_for(x)
-        mine, code = self._selected(x, call)
+        selected, code = self._selected(x, call)
         counts = self._peers.allgather(code)[:, 0].tolist()
         if _TOO_LARGE in counts:
             raise too_large()
         left_out = tuple(one for one, count in enumerate(counts) if count == _NOT_FINITE)
-        brought = tuple(max(0, count) for count in counts)
-        load = Load(x.numel(), brought, call.number, self._growth, max(brought) if self.global_k else None)
+        sizes = tuple(max(0, count) for count in counts)
+        load = Load(x.numel(), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
         if any(load.counts):
-            scaled = mine.scaled(call.shares(left_out)[rank])
+            scaled = selected.scaled(call.shares(left_out)[rank])
             union = self.choose(load).reduce(scaled, load, output.put)
             output.flush()
             if union is not None:
@@ -100,7 +107,7 @@ class SparseSum(Compressed):
             x.zero_()
         if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
             if self.global_k or Regions.name in self._schemes:
-                output.return_dropped(mine, self._residual.both()[1], self.decay)
+                output.return_dropped(selected, self._residual.both()[1], self.decay)
             self._residual.commit()
         return left_out
 
@@ -122,19 +129,20 @@ class SparseSum(Compressed):
         return mine, len(mine)
 
     def choose(self, load: Load) -> SparseScheme:
-        """The scheme for such a call: the same on every rank, as all that it depends on is."""
+        """Return the cheapest scheme for ``load``. Every rank makes the same choice."""
         return min(self._schemes.values(), key=lambda scheme: scheme.seconds(load, self.link))
 
     def state(self) -> dict[str, Tensor]:
-        """Also ``agreed``: what the ranks found in earlier calls and build upon, so that a run that is
-        resumed takes the same way: growth of the union, threshold of the sum, bounds of the regions.
+        """Return ``residual`` and ``agreed``, with which a resumed run makes the same choices.
+
+        ``agreed`` holds the union's growth exponent, the sum's threshold and the shard bounds.
         """
         split = [one for one in self._schemes.values() if isinstance(one, SplitScheme)]
         agreed = [self._growth, *(number for one in split for number in one.agreed())]
         return super().state() | {_AGREED: torch.tensor(agreed, dtype=torch.float64)}
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """Of another world, what was agreed on is found anew."""
+        """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
         super().restore(*states)
         agreed = states[0][_AGREED].tolist() if len(states) == 1 and _AGREED in states[0] else [1.0]
         self._growth = agreed[0]

@@ -1,4 +1,4 @@
-"""The k largest elements of a sum of which every rank owns a part: found by few numbers, brought to all."""
+"""Distributed top-k of a sum that is sharded over the ranks, and the allgather of the selected elements."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -15,11 +15,11 @@ _MAGNITUDE: Final = 0x7FFFFFFF
 _DIGIT: Final = 8
 """Bits found by one round of counts: 4 rounds of 2 KiB find a threshold among any number of elements."""
 ROUNDS: Final = 2 + 32 // _DIGIT
-"""Small collectives of an exact choice."""
+"""The number of small collectives in an exact selection."""
 
 
 class Largest:
-    """Which elements pass. The threshold is kept, and may be used for sums that are not much different."""
+    """Selects the global top-k of a sharded sum, and caches the threshold for later, similar sums."""
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
@@ -29,12 +29,20 @@ class Largest:
     def choose(
         self, sum_: SparseVector | None, k: int, *, exact: bool
     ) -> tuple[SparseVector, list[int], int]:
-        """Those of the own part's sum that pass, how many pass on each rank, and the union's size.
+        """Select this rank's part of the global top-k. Every rank must call this.
 
-        ``exact``: the k largest of all, ties by lower index, where there are so many. Otherwise those above
-        the last threshold, unless these are fewer than k/2, more than 2k, or so uneven that to send them
-        might cost more than 24k (P-1)/P bytes. Raises :class:`NotFiniteError` on all ranks where a sum is
-        None (collective).
+        Args:
+            sum_: The sum of this rank's shard, or None if it is not finite.
+            k: The number of elements to select over all ranks.
+            exact: Whether to select exactly the k largest, with ties going to the lower index. Otherwise the
+                last threshold is reused, unless fewer than k/2 or more than 2k elements pass it, or they are
+                so unbalanced that sending them might exceed 24k (P-1)/P bytes.
+
+        Returns:
+            The selected local elements, the number selected on each rank, and the size of the whole sum.
+
+        Raises:
+            NotFiniteError: On all ranks, if any rank's sum is None.
         """
         magnitudes = None if sum_ is None else sum_.values.view("uint32") & np.uint32(_MAGNITUDE)
         threshold = None if exact else self.threshold
@@ -45,7 +53,7 @@ class Largest:
         if sum_ is None or magnitudes is None or (everyone[:, 0] < 0).any():
             raise too_large()
         sizes, counts = everyone.T.tolist()
-        if threshold is not None and _fits(counts, k):
+        if threshold is not None and _threshold_usable(counts, k):
             return sum_.at(magnitudes >= threshold), counts, sum(sizes)
         if sum(sizes) <= k:
             self.threshold = None
@@ -58,9 +66,9 @@ class Largest:
         self.threshold, ties = self._kth(magnitudes, k)
         passes = magnitudes > self.threshold
         equal = np.flatnonzero(magnitudes == self.threshold)
-        above, even = self._peers.allgather(int(passes.sum()), equal.size).T
-        # Parts ascend with the ranks: so do the indices by which ties are decided.
-        taken = np.clip(ties - (np.cumsum(even) - even), 0, even)
+        above, tied = self._peers.allgather(int(passes.sum()), equal.size).T
+        # Shards ascend with the rank, so giving ties to lower ranks gives them to lower indices.
+        taken = np.clip(ties - (np.cumsum(tied) - tied), 0, tied)
         passes[equal[: int(taken[self._peers.rank])]] = True
         return passes, (above + taken).tolist()
 
@@ -83,34 +91,35 @@ class Largest:
 
 
 def gathered(peers: Peers, chosen: SparseVector, counts: Sequence[int], k: int) -> SparseVector:
-    """Everybody's chosen elements, which ascend with the ranks; ``counts`` of them by rank (collective).
+    """Allgather the selected elements, of which rank r holds ``counts[r]``. Every rank must call this.
 
-    Uneven ones are first dealt out again, for each rank to send as many as any other.
+    Indices must ascend with the rank. Very unequal counts are rebalanced first, so that all ranks send the
+    same amount.
     """
     if max(counts) > 2 * -(-k // peers.size):
-        chosen, counts = _dealt(peers, chosen, counts)
-    return _exchanged(peers, [(chosen, peers.others)], chosen, counts)
+        chosen, counts = _rebalance(peers, chosen, counts)
+    return _exchange(peers, [(chosen, peers.others)], chosen, counts)
 
 
-def _dealt(peers: Peers, chosen: SparseVector, counts: Sequence[int]) -> tuple[SparseVector, list[int]]:
-    """The elements after dealing out, as many for each rank, in the same order."""
+def _rebalance(peers: Peers, chosen: SparseVector, counts: Sequence[int]) -> tuple[SparseVector, list[int]]:
+    """Redistribute the elements evenly and in order. Return this rank's elements and all counts."""
     rank, held = peers.rank, np.cumsum([0, *counts]).tolist()
     wanted = [target * held[-1] // peers.size for target in range(peers.size + 1)]
 
     def moves(source: int, target: int) -> slice:
-        """Which of a source's elements become the target's."""
+        """Return the slice of the source's elements that moves to the target."""
         low, high = max(held[source], wanted[target]), min(held[source + 1], wanted[target + 1])
         return slice(low - held[source], max(low, high) - held[source])
 
     sent = [(chosen.at(moves(rank, target)), [target]) for target in peers.others]
     coming = [move.stop - move.start for move in (moves(source, rank) for source in range(peers.size))]
-    return _exchanged(peers, sent, chosen.at(moves(rank, rank)), coming), np.diff(wanted).tolist()
+    return _exchange(peers, sent, chosen.at(moves(rank, rank)), coming), np.diff(wanted).tolist()
 
 
-def _exchanged(
+def _exchange(
     peers: Peers, sent: Sequence[tuple[SparseVector, list[int]]], own: SparseVector, counts: Sequence[int]
 ) -> SparseVector:
-    """Sends elements to the ranks named with them; the ``own`` ones and the others' ``counts``, by rank."""
+    """Send each vector in ``sent`` to its ranks, and join ``own`` with the received vectors in rank order."""
     arrivals = {
         source: peers.expect(source, own.n, counts[source]) for source in peers.others if counts[source]
     }
@@ -120,7 +129,7 @@ def _exchanged(
     return joined(sound([part for _, part in sorted({**parts, peers.rank: own}.items())]))
 
 
-def _fits(counts: Sequence[int], k: int) -> bool:
-    """Whether so many by rank may be sent as they are: without dealing out again more than k."""
+def _threshold_usable(counts: Sequence[int], k: int) -> bool:
+    """Return whether k/2 to 2k elements passed, and at most k of them would need rebalancing."""
     total = sum(counts)
     return k <= 2 * total and total <= 2 * k and (total <= k or max(counts) <= 2 * -(-k // len(counts)))

@@ -1,4 +1,4 @@
-"""What the ways to add up sparse buffers have in common: what they know, what they cost, how they send."""
+"""The interface of sparse allreduce schemes, and their shared messaging and cost inputs."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -20,18 +20,23 @@ from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
 TOUCH: Final = 8e-9
-"""Seconds to merge or scatter an element on a core: what counts where the network is fast."""
+"""Seconds to merge or scatter one element on one core. This term dominates on fast networks."""
 PIECE: Final = 1 << 18
-"""Bytes that are worth a message of their own."""
+"""The minimum bytes per piece when a message is split."""
 _PIECES: Final = 4
 
 
 @dataclass(frozen=True)
 class Load:
-    """A call as every rank knows it: ``n`` elements, of which rank r brings ``counts[r]``.
+    """The description of a sparse allreduce call that all ranks share.
 
-    ``growth``: how their union grows with the ranks, see :func:`hpc_fl.collectives.sparse.vector.growth_of`.
-    ``number``: of the call. ``keep``: of the sum, the k largest are the result; None where it is all of it.
+    Attributes:
+        n: The length of the dense buffer.
+        counts: The number of elements that each rank selected.
+        number: The call's number.
+        growth: The exponent with which the union grows in the number of ranks. See
+            :func:`hpc_fl.collectives.sparse.vector.growth_of`.
+        keep: The number of largest elements of the sum to keep, or None for all.
     """
 
     n: int
@@ -46,22 +51,22 @@ class Load:
 
     @property
     def most(self) -> int:
-        """What the rank that brings the most brings."""
+        """The largest number of elements that any rank selected."""
         return max(self.counts)
 
     def union(self, ranks: int) -> int:
-        """How many elements the sum of so many ranks has, as far as can be told before."""
+        """Estimate the number of elements in the sum of ``ranks`` ranks' selections."""
         return min(self.n, int(self.most * float(ranks) ** self.growth))
 
 
 Put = Callable[[Piece, Sequence[SparseVector]], None]
-"""Takes a piece of the result: what is to be added up there."""
+"""A callback that sets a piece of the result to the sum of the given vectors."""
 
 
 class Peers:
-    """The ranks, which exchange sparse vectors and small numbers.
+    """Exchanges sparse vectors and a few integers between the ranks.
 
-    The ledger is charged payloads as "allreduce", and what is around them and the numbers as "headers".
+    The ledger counts payload bodies as "allreduce", and their headers and the integers as "headers".
     """
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
@@ -69,17 +74,17 @@ class Peers:
         self.rank, self.size, self.others = transport.rank, transport.size, others(transport)
 
     def send(self, vector: SparseVector | None, ranks: Sequence[int]) -> list[Request]:
-        """Starts to send it to each of ``ranks``; None says that a sum is not finite."""
+        """Start sending ``vector`` to each of ``ranks``. None signals a sum that is not finite."""
         payload = vector.payload() if vector is not None and ranks else None
         return send_payload(self._transport, self._ledger, payload, ranks, "allreduce")
 
     def expect(self, source: int, n: int, most: int) -> Arrival:
-        """Starts to receive a vector of ``n`` elements, of which it brings ``most`` at most."""
+        """Post a receive for a vector of length ``n`` with at most ``most`` entries."""
         return Arrival.expect(self._transport, source, n, sparse_size(min(n, most), n))
 
     @staticmethod
     def receive(arrival: Arrival, like: Array) -> SparseVector | None:
-        """Waits for it. Raises :class:`WireError`, naming the sender, for anything else."""
+        """Wait for a vector, or None for an empty message. Raise :class:`WireError` for a corrupt one."""
         payload = arrival.payload()
         if payload is None:
             return None
@@ -87,19 +92,19 @@ class Peers:
             return SparseVector.read(payload, like)
 
     def allgather(self, *numbers: int) -> NDArray[np.int64]:
-        """Everybody's numbers: a row for each rank (collective)."""
+        """Gather ``numbers`` into one row per rank. Every rank must call this."""
         everyone = allgather_integers(self._transport, *numbers)
         self._ledger.add("headers", allgather_bytes_sent(8 * len(numbers), self.size))
         return everyone
 
     def allreduce(self, numbers: NDArray[np.int64] | NDArray[np.float64]) -> None:
-        """Sums a few numbers over the ranks, in place (collective); charged as the ring would send them."""
+        """Sum a few numbers over the ranks in place, counted as a ring's bytes. Every rank must call this."""
         self._transport.allreduce(numbers)
         self._ledger.add("headers", dense_bytes(numbers.size, self.size, numbers.itemsize))
 
 
 class SparseScheme(ABC):
-    """A way to add up what the ranks bring; all of them end with identical bits."""
+    """An algorithm that sums the ranks' sparse vectors, with a bitwise identical result on all ranks."""
 
     name: str
 
@@ -109,27 +114,32 @@ class SparseScheme(ABC):
     @staticmethod
     @abstractmethod
     def seconds(load: Load, link: Link) -> float:
-        """What a call costs about, by the formula."""
+        """Estimate the time of one call."""
 
     @abstractmethod
     def reduce(self, mine: SparseVector, load: Load, put: Put) -> int | None:
-        """Puts the sum of what the ranks bring, all pieces of 0..n; returns the size of the union, the same
-        on all, or None where nobody counted (collective). Raises :class:`NotFiniteError` on all alike.
+        """Sum ``mine`` over the ranks and pass each piece of the sum to ``put``. Every rank must call this.
+
+        Returns:
+            The size of the union, equal on all ranks, or None if this call did not count it.
+
+        Raises:
+            NotFiniteError: On all ranks, if the sum overflows.
         """
 
 
 def equal_parts(start: int, stop: int, count: int) -> list[Piece]:
-    """``start`` to ``stop`` in so many pieces of equal length, or one more."""
+    """Split ``range(start, stop)`` into ``count`` pieces whose lengths differ by at most one."""
     return [Piece(start + part.start, start + part.stop) for part in cut(stop - start, count)]
 
 
 def pieces_for(nbytes: int) -> int:
-    """How many messages to make of one of so many bytes: while one is used, the next ones travel."""
+    """Return the number of messages into which to split ``nbytes``, so that merging overlaps with sending."""
     return max(1, min(_PIECES, nbytes // PIECE))
 
 
 def sound(parts: Sequence[SparseVector | None]) -> list[SparseVector]:
-    """Parts that must be finite. Raises :class:`NotFiniteError` for an empty message among them."""
+    """Return ``parts``, or raise :class:`NotFiniteError` if any is None, which signals an overflow."""
     found = [part for part in parts if part is not None]
     if len(found) < len(parts):
         raise too_large()

@@ -3,11 +3,11 @@
 ::
 
     bounds    every ``refresh`` calls: the means of the ranks' quantiles of indices
-    split     a rank cuts what it brings at the bounds of the parts, and sends each owner its own
-    merge     an owner adds up what came, two neighbouring ranks' at a time
-    spread    the sums, dense where the union is, go to everybody
+    split     a rank cuts its selection at the shard bounds, and sends each part to its owner
+    merge     an owner sums the received parts pairwise
+    spread    an owner sends its sum to all ranks, in dense form if that is smaller
 
-A rank sends (P-1)/P * (8k + 8K) bytes, K being the size of the union, where the ranks' elements lie alike;
+A rank sends (P-1)/P * (8k + 8K) bytes, K being the size of the union, if the indices are distributed alike;
 dense sums make it (P-1)/P * (8k + 4n). Renggli, Ashkboos, Aghagolzadeh, Alistarh, Hoefler: SparCML, SC
 2019 (SSAR_Split_allgather and its dense end). The bounds are those of Li, Hoefler: Ok-Topk, PPoPP 2022.
 """
@@ -27,11 +27,11 @@ from hpc_fl.collectives.sparse.vector import SparseVector, added, sparse_size
 from hpc_fl.comm.transport import Request
 
 REFRESH: Final = 32
-"""Calls for which bounds are used: where elements lie changes slowly."""
+"""The number of calls between updates of the shard bounds. The distribution of indices changes slowly."""
 
 
 class SplitScheme(SparseScheme):
-    """The scheme above. Where only the largest of the sum are wanted, owners send these."""
+    """Sparse reduce-scatter and allgather. With ``Load.keep``, owners send only the global top-k."""
 
     name = "split"
 
@@ -42,12 +42,12 @@ class SplitScheme(SparseScheme):
         self._n = -1
 
     def agreed(self) -> list[float]:
-        """What later calls build upon, the same on every rank: threshold, -1 for none, n, bounds."""
+        """Return the state that all ranks share: the threshold (-1 for none), n, and the shard bounds."""
         threshold = -1 if self._largest.threshold is None else self._largest.threshold
         return [threshold, self._n, *self._bounds]
 
     def restore(self, agreed: Sequence[float]) -> None:
-        """Takes over :meth:`agreed`, or forgets it where it is not of a world of this size."""
+        """Load the result of :meth:`agreed`, or reset the state if it is from a job of another size."""
         threshold, n, *bounds = [int(number) for number in agreed] or [-1, -1]
         fits = len(bounds) == self._peers.size - 1
         self._n, self._bounds = (n, bounds) if fits else (-1, [])
@@ -65,45 +65,49 @@ class SplitScheme(SparseScheme):
     def reduce(self, mine: SparseVector, load: Load, put: Put) -> int:
         shards = self._shards(mine, load)
         if load.keep is not None:
-            return self._largest_of(mine, shards, load, put, exact=True)
+            return self._reduce_topk(mine, shards, load, put, exact=True)
         count = pieces_for(sparse_size(load.most, load.n) // load.ranks)
         # All shards' first pieces, all their second ones, ...
         turns = list(zip(*(equal_parts(one.start, one.stop, count) for one in shards), strict=True))
         scattered = [self._scatter(mine, pieces, load) for pieces in turns]
         peers, sums, sends = self._peers, [], []
-        brought = sum(load.counts)
+        total_selected = sum(load.counts)
         spread = [
-            {rank: peers.expect(rank, len(of[rank]), brought) for rank in peers.others if len(of[rank])}
+            {
+                rank: peers.expect(rank, len(of[rank]), total_selected)
+                for rank in peers.others
+                if len(of[rank])
+            }
             for of in turns
         ]
         for pieces, (merge, _) in zip(turns, scattered, strict=True):
             sums.append(merge())
             sends += peers.send(sums[-1], peers.others if len(pieces[peers.rank]) else [])
             progress(sends)
-        union, sound = 0, True
+        union, finite = 0, True
         for pieces, sum_, arrivals in zip(turns, sums, spread, strict=True):
             found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
             for rank, part in {peers.rank: sum_, **found}.items():
-                sound = sound and part is not None
+                finite = finite and part is not None
                 if part is not None:
                     union += len(part)
                     put(pieces[rank], [part])
         wait_for([*sends, *(send for _, scattering in scattered for send in scattering)])
-        if not sound:
+        if not finite:
             raise too_large()
         return union
 
-    def _anew(self, load: Load) -> bool:
+    def _refresh_due(self, load: Load) -> bool:
         return load.number % self._refresh == 0
 
     def _shards(self, mine: SparseVector, load: Load) -> list[Piece]:
-        """Every rank's part of the buffer, with about as many elements as the others'."""
-        if self._anew(load) or self._n != load.n:
+        """Return each rank's shard, chosen so that all hold about the same number of selected elements."""
+        if self._refresh_due(load) or self._n != load.n:
             self._n, self._bounds = load.n, self._quantiles(mine, load)
         return [Piece(low, high) for low, high in pairwise([0, *self._bounds, load.n])]
 
     def _quantiles(self, mine: SparseVector, load: Load) -> list[int]:
-        """Where the regions but the first begin: the mean over the ranks that bring any (collective)."""
+        """Return the shard bounds, the mean of the ranks' index quantiles. Every rank must call this."""
         means = np.zeros(load.ranks, np.float64)
         if len(mine):
             places = [rank * len(mine) // load.ranks for rank in range(1, load.ranks)]
@@ -113,10 +117,10 @@ class SplitScheme(SparseScheme):
             return [piece.start for piece in equal_parts(0, load.n, load.ranks)[1:]]
         return [int(place / means[-1]) for place in means[:-1].tolist()]
 
-    def _largest_of(
+    def _reduce_topk(
         self, mine: SparseVector, pieces: Sequence[Piece], load: Load, put: Put, *, exact: bool
     ) -> int:
-        """Puts the largest elements of the sum; the union's size."""
+        """Pass the largest elements of the sum to ``put``, and return the size of the union."""
         keep = load.most if load.keep is None else load.keep
         merge, scattering = self._scatter(mine, pieces, load)
         chosen, counts, union = self._largest.choose(merge(), keep, exact=exact)
@@ -128,8 +132,10 @@ class SplitScheme(SparseScheme):
     def _scatter(
         self, mine: SparseVector, pieces: Sequence[Piece], load: Load
     ) -> tuple[Callable[[], SparseVector | None], list[Request]]:
-        """Starts to send every owner its piece; ``pieces``: one of each rank. Returns what gives the sum of
-        the own one (None where it is not finite), and what is being sent.
+        """Start sending ``pieces[r]`` of ``mine`` to each rank r.
+
+        Return a function that waits for and sums this rank's piece (None if it is not finite), and the sends
+        in flight.
         """
         peers, own = self._peers, pieces[self._peers.rank]
         sources = [rank for rank in peers.others if load.counts[rank] and len(own)]
@@ -151,15 +157,15 @@ class SplitScheme(SparseScheme):
 
 
 class Regions(SplitScheme):
-    """About the k largest of the sum, by a threshold that is used again.
+    """Ok-Topk: approximately the k largest elements of the sum, selected with a cached threshold.
 
-    Every ``refresh`` calls it is the k-th largest magnitude of the sum, exactly (with :attr:`Load.keep` in
-    every call: exactly k pass); in between the last one, as long as k/2 to 2k elements pass it. What passed
-    is dealt out again where owners have much more than others, and sent to all.
+    Every ``refresh`` calls, or in every call with :attr:`Load.keep`, the threshold is the exact k-th largest
+    magnitude. In between it is reused while k/2 to 2k elements pass it. Those elements are rebalanced if
+    needed and sent to all ranks. The others return to the residuals of the ranks that sent them.
 
-    A rank sends at most 24k (P-1)/P bytes where the ranks' elements lie alike, and the numbers to agree on:
-    it does not grow with the ranks. What does not pass goes back to the residuals of the ranks that brought
-    it. Li, Hoefler: Near-Optimal Sparse Allreduce for Distributed Deep Learning (Ok-Topk), PPoPP 2022.
+    If the ranks' indices are distributed alike, a rank sends at most 24k (P-1)/P bytes plus a few counts,
+    which is bounded for any P. Li, Hoefler: Near-Optimal Sparse Allreduce for Distributed Deep Learning
+    (Ok-Topk), PPoPP 2022.
     """
 
     name = "regions"
@@ -171,5 +177,5 @@ class Regions(SplitScheme):
         return link.seconds(2 * others, nbytes) + TOUCH * load.most * (load.ranks.bit_length() + 1)
 
     def reduce(self, mine: SparseVector, load: Load, put: Put) -> int:
-        exact = self._anew(load) or load.keep is not None
-        return self._largest_of(mine, self._shards(mine, load), load, put, exact=exact)
+        exact = self._refresh_due(load) or load.keep is not None
+        return self._reduce_topk(mine, self._shards(mine, load), load, put, exact=exact)

@@ -19,13 +19,13 @@ from hpc_fl.compression.sparse import sparse_parts, sparse_payload
 
 
 def sparse_size(k: int, n: int) -> int:
-    """Payload bytes of ``k`` of ``n`` elements, at most: never more than 4n, those of all of them."""
+    """Return an upper bound on the payload bytes for ``k`` of ``n`` elements. It never exceeds 4n."""
     return min(4 * n, 4 * k + most_bytes(k, n))
 
 
 @dataclass(frozen=True, eq=False)
 class SparseVector:
-    """``values`` (k,) float32 at ``indices`` (k,) int32, ascending, of ``n`` elements."""
+    """A vector of length ``n`` with float32 ``values`` (k,) at ascending int32 ``indices`` (k,)."""
 
     n: int
     indices: Array
@@ -49,13 +49,13 @@ class SparseVector:
 
     @classmethod
     def none(cls, n: int, like: Array) -> Self:
-        """No element of n, where ``like`` lies."""
+        """Return a vector of length n without entries, on the device of ``like``."""
         backend = backend_of(like)
         return cls(n, backend.empty(0, "int32"), backend.empty(0, "float32"))
 
     @classmethod
     def read(cls, payload: Payload, like: Array) -> Self:
-        """The inverse of :meth:`payload`. Raises :class:`WireError` for anything else."""
+        """Parse the result of :meth:`payload`. Raise :class:`WireError` for any other payload."""
         if payload.codec == Identity.id and not payload.meta:
             (values,) = parts_of(payload, like, ("float32", payload.n))
             require_values(values, payload)
@@ -64,7 +64,7 @@ class SparseVector:
         return cls(payload.n, *sparse_parts(payload, like))
 
     def payload(self) -> Payload:
-        """As a payload of top-k, or of the whole buffer where these are all of its elements."""
+        """Return a top-k payload, or an identity payload if the vector is dense."""
         if len(self) == self.n:
             return Payload(Identity.id, self.n, (self.values,))
         return sparse_payload(TopK.id, self.n, self.indices, self.values)
@@ -73,11 +73,11 @@ class SparseVector:
         return SparseVector(self.n, self.indices, self.values * np.float32(share))
 
     def at(self, part: slice | Array) -> SparseVector:
-        """Some of the k: a slice of them, those at places, or those where a mask is true."""
+        """Return the entries that a slice, an array of positions or a boolean mask selects from the k."""
         return SparseVector(self.n, self.indices[part], self.values[part])
 
     def cut(self, pieces: Sequence[Piece]) -> list[SparseVector]:
-        """Those in each piece of the buffer, counted from its start."""
+        """Return one vector per piece, with indices relative to the start of the piece."""
         edges = self.edges([bound for piece in pieces for bound in (piece.start, piece.stop)])
         return [
             SparseVector.made(
@@ -87,10 +87,11 @@ class SparseVector:
         ]
 
     def placed(self, piece: Piece, n: int) -> SparseVector:
-        """As elements of a buffer of ``n`` of which this one is a piece."""
+        """Embed this vector at ``piece`` in a vector of length ``n``."""
         return SparseVector(n, self.indices + np.int32(piece.start), self.values)
 
     def plus(self, other: SparseVector) -> SparseVector:
+        """Return the element-wise sum with ``other``."""
         if len(self) == self.n or len(other) == self.n:
             dense, rest = (self, other) if len(self) == self.n else (other, self)
             values = dense.values.copy()
@@ -113,11 +114,11 @@ class SparseVector:
         return SparseVector(self.n, self.indices[places], values)
 
     def is_finite(self) -> bool:
-        """Whether there is no NaN and no infinity among them."""
+        """Return whether all values are finite."""
         return all_finite(self.values)
 
     def peak(self) -> float:
-        """The largest magnitude, 0 of none."""
+        """Return the largest magnitude, or 0 if there are no entries."""
         return float(abs(self.values).max()) if len(self) else 0.0
 
     def edges(self, bounds: Sequence[int]) -> list[int]:
@@ -127,7 +128,7 @@ class SparseVector:
 
 
 def added(parts: Sequence[SparseVector]) -> SparseVector:
-    """The sum of at least one, two neighbours at a time: each element moves log2(P) times, not P."""
+    """Sum one or more vectors in a pairwise tree, so that each element is copied only log2(P) times."""
     while len(parts) > 1:
         pairs = zip(parts[::2], parts[1::2], strict=False)
         parts = [a.plus(b) for a, b in pairs] + list(parts[len(parts) & ~1 :])
@@ -141,8 +142,8 @@ def joined(parts: Sequence[SparseVector]) -> SparseVector:
 
 
 def sum_is_finite(parts: Sequence[SparseVector]) -> bool:
-    """Whether the sum of these, finite themselves, is: mostly told from the largest of each."""
-    # Half of the range: rounding on the way must not reach its end.
+    """Return whether the sum of finite vectors is finite, computing it only if their peaks could overflow."""
+    # Half of the float32 range leaves a margin for rounding.
     safe = sum(part.peak() for part in parts) < float(np.finfo(np.float32).max) / 2
     with np.errstate(over="ignore", invalid="ignore"):
         return safe or not parts or added(parts).is_finite()
@@ -165,7 +166,7 @@ def write(parts: Sequence[SparseVector], out: Array) -> None:
 
 
 def growth_of(union: int, one: int, ranks: int) -> float:
-    """How a union grows: ``union`` = ``one`` * ranks ** growth. 0: all bring the same; 1: no two do."""
+    """Return the exponent g in ``union = one * ranks ** g``: 0 for equal selections, 1 for disjoint ones."""
     if ranks < 2 or one < 1 or union <= one:
         return 0.0
     return min(1.0, math.log(union / one) / math.log(ranks))

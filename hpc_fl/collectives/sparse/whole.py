@@ -1,14 +1,14 @@
-"""Schemes in which every rank adds up the whole sum: from everybody, or by recursive doubling.
+"""Schemes in which every rank computes the whole sum: allgather and recursive doubling.
 
-For few ranks, every rank sends what it brings to every other one: 8k (P-1) bytes, less what the coding of the
+For few ranks, every rank sends its selection to every other one: 8k (P-1) bytes, less what the coding of the
 indices saves. For small k, pairs of ranks exchange the sums that they have so far, ever further apart::
 
-    P = 6     0 1 2 3 4 5      4 and 5 give what they bring to 0 and 1
+    P = 6     0 1 2 3 4 5      4 and 5 send their selections to 0 and 1
               0-1 2-3          each has the sum of two of 0 to 3, then of all four
               0-2 1-3
               0 1 2 3 4 5      0 and 1 give the result to 4 and 5
 
-These are log2(P) messages, the fewest of all schemes. The sums fill up on the way, until they travel as dense
+These are log2(P) messages, the fewest of all schemes. Sums that fill up on the way are sent as dense
 buffers. Renggli, Ashkboos, Aghagolzadeh, Alistarh, Hoefler: SparCML: High-Performance Sparse Communication
 for Machine Learning, SC 2019 (SSAR_Recursive_double).
 """
@@ -22,11 +22,11 @@ from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Put, SparseScheme, equ
 from hpc_fl.collectives.sparse.vector import SparseVector, added, joined, sparse_size, sum_is_finite
 
 _COUNT_EVERY: Final = 32
-"""Calls after which the union is counted again: how large it is decides which scheme costs least."""
+"""The number of calls between counts of the union, whose size decides which scheme is cheapest."""
 
 
 class Gather(SparseScheme):
-    """Everything to everybody; added up in rank order."""
+    """Every rank sends its selection to all others and sums the selections in rank order."""
 
     name = "gather"
 
@@ -46,16 +46,16 @@ class Gather(SparseScheme):
         for part in cut if load.counts[peers.rank] else []:
             sends += peers.send(part, peers.others)
             progress(sends)
-        counts = load.keep is not None or load.number % _COUNT_EVERY == 0
+        count_union = load.keep is not None or load.number % _COUNT_EVERY == 0
         sums: list[SparseVector] = []
         finite = True
         for piece, own, coming in zip(pieces, cut, arrivals, strict=True):
             found = {source: peers.receive(arrival, own.values) for source, arrival in coming.items()}
             found[peers.rank] = own
-            # By rank, and the same list everywhere: the order in which it is added up depends on it.
+            # Every rank builds the same list, because it fixes the order of additions.
             parts = sound([found[rank] for rank, count in enumerate(load.counts) if count])
             finite = finite and sum_is_finite(parts)
-            if counts:
+            if count_union:
                 parts = [added(parts)]
                 sums.append(parts[0].placed(piece, load.n))
             if finite and load.keep is None:
@@ -65,11 +65,11 @@ class Gather(SparseScheme):
             raise too_large()
         if load.keep is not None:
             put(Piece(0, load.n), [joined(sums).largest(load.keep)])
-        return sum(map(len, sums)) if counts else None
+        return sum(map(len, sums)) if count_union else None
 
 
 class SparseDoubling(SparseScheme):
-    """Recursive doubling. Both ranks of a pair add the same two sums: a + b has the bits of b + a."""
+    """Sparse recursive doubling. Partners get bitwise identical sums, because addition is commutative."""
 
     name = "doubling"
 
@@ -96,7 +96,7 @@ class SparseDoubling(SparseScheme):
                 sum_ = _plus(sum_, peers.receive(peers.expect(rank, load.n, load.counts[rank]), mine.values))
             step = 1
             while step < core:
-                sum_ = self._paired(sum_, mine, load, step, core)
+                sum_ = self._exchange_and_add(sum_, mine, load, step, core)
                 step *= 2
             wait_for(peers.send(sum_, extra))
         if sum_ is None:
@@ -104,14 +104,14 @@ class SparseDoubling(SparseScheme):
         put(Piece(0, load.n), [sum_ if load.keep is None else sum_.largest(load.keep)])
         return len(sum_)
 
-    def _paired(
+    def _exchange_and_add(
         self, sum_: SparseVector | None, like: SparseVector, load: Load, step: int, core: int
     ) -> SparseVector | None:
-        """The sum with that of the partner at the distance ``step``, to whom this rank's is sent."""
+        """Swap partial sums with the partner at distance ``step``, and return their sum."""
         partner = self._peers.rank ^ step
         first = partner & ~(step - 1)
-        brought = sum(sum(load.counts[base::core]) for base in range(first, first + step))
-        arrival = self._peers.expect(partner, load.n, brought)
+        total_selected = sum(sum(load.counts[base::core]) for base in range(first, first + step))
+        arrival = self._peers.expect(partner, load.n, total_selected)
         sends = self._peers.send(sum_, [partner])
         sum_ = _plus(sum_, self._peers.receive(arrival, like.values))
         wait_for(sends)
@@ -119,6 +119,6 @@ class SparseDoubling(SparseScheme):
 
 
 def _plus(one: SparseVector | None, other: SparseVector | None) -> SparseVector | None:
-    """The sum; None where it is not finite, as then all that it becomes part of."""
+    """Return the sum, or None if it is not finite or an operand is None."""
     sum_ = None if one is None or other is None else one.plus(other)
     return sum_ if sum_ is not None and sum_.is_finite() else None

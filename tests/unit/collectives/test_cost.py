@@ -1,4 +1,4 @@
-"""The cost model: laws of the forecasts, and a choice that all ranks make alike."""
+"""The cost model: properties of its forecasts, and the same codec choice on all ranks."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_break_even_is_where_both_take_equally_long(ranks: int, n: int, gbit: fl
 
 
 @pytest.mark.parametrize("gbit", [0.01, 1.0, 40.0, 1000.0])
-def test_a_codec_that_changes_more_must_save_a_fifth(gbit: float) -> None:
+def test_lossier_codec_is_chosen_only_if_it_saves_20_percent(gbit: float) -> None:
     choice = choose_codec(world(gbit=gbit), N, SHAPES)
     names = [one.candidate.codec for one in choice.forecasts]
     chosen = choice.forecasts[names.index(choice.codec)]
@@ -72,7 +72,7 @@ def test_a_codec_that_costs_no_computing_pays_on_any_network() -> None:
     assert "pays on any network, and" in choose_codec(free, N, SHAPES).why
 
 
-def test_a_small_buffer_travels_as_it_is() -> None:
+def test_small_buffer_is_sent_uncompressed() -> None:
     choice = choose_codec(world(latency=1e-3), 1000)
     assert choice.codec == "identity"
     assert "no codec saves" in choice.why
@@ -85,7 +85,7 @@ def test_low_rank_needs_the_shapes_of_the_whole_buffer() -> None:
         assert "lowrank" not in [one.candidate.codec for one in forecasts(world(), N, shapes)]
 
 
-def test_work_is_what_the_formulas_say() -> None:
+def test_work_matches_the_byte_formulas() -> None:
     told = {one.candidate.codec: one.work for one in forecasts(world(4), N, SHAPES)}
     assert told["identity"].nbytes == 2 * 3 / 4 * 4 * N
     assert told["bf16"].nbytes == told["identity"].nbytes / 2
@@ -94,7 +94,7 @@ def test_work_is_what_the_formulas_say() -> None:
     assert told["lowrank"].nbytes == pytest.approx(2 * 3 / 4 * 4 * factors, abs=4)
 
 
-def test_one_rank_has_nobody_to_send_to() -> None:
+def test_single_rank_chooses_dense() -> None:
     choice = choose_codec(replace(world(), ranks=1), N, SHAPES)
     assert choice.codec == "identity"
     assert "one rank" in choice.why
@@ -112,5 +112,5 @@ def test_all_ranks_measure_the_same_world_and_choose_the_same() -> None:
     assert all(other == first for other in others)
 
 
-def test_a_rank_alone_is_measured_too() -> None:
+def test_measure_world_works_on_a_single_rank() -> None:
     assert measure_world(solo()).ranks == 1

@@ -1,4 +1,4 @@
-"""The laws of dense allreduces over threads; how choices are made; shared memory that cannot be had."""
+"""Dense allreduces on thread ranks, the automatic choice of algorithm, and the shared-memory fallback."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -24,13 +24,15 @@ SIZES_OF_WORLDS = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.p
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS)
 @pytest.mark.parametrize("case", dense_laws.CASES.values(), ids=dense_laws.CASES)
 @pytest.mark.parametrize("law", dense_laws.LAWS)
-def test_law(law: Callable[[Transport, dense_laws.Case], None], case: dense_laws.Case, size: int) -> None:
+def test_dense_allreduce_property(
+    law: Callable[[Transport, dense_laws.Case], None], case: dense_laws.Case, size: int
+) -> None:
     run_ranks(size, lambda transport: law(transport, case))
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("law", auto_laws.LAWS)
-def test_law_of_the_choice(
+def test_auto_choice_property(
     law: Callable[[Transport], None], size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
@@ -40,7 +42,7 @@ def test_law_of_the_choice(
 @pytest.mark.parametrize("ranks", [2, 3, 5])
 @pytest.mark.parametrize("n", [0, 1, 4, 5, 100])
 def test_every_rank_sends_what_its_neighbour_expects(ranks: int, n: int) -> None:
-    """And what arrives leaves a step later, until it has gone round twice but for two chunks."""
+    """A received segment is forwarded one step later, and each rank sends all but two chunks twice."""
     courses = [Course(n, ranks, rank, 3) for rank in range(ranks)]
     for rank, course in enumerate(courses):
         assert course.items == 2 * (ranks - 1) * 3
@@ -61,7 +63,7 @@ def test_the_rings_scratch_memory_does_not_grow() -> None:
 
 
 @pytest.mark.parametrize(("kind", "largest"), [("fp16", 65504.0), ("bf16", 3.3895313892515355e38)])
-def test_what_16_bits_cannot_hold_becomes_the_largest(kind: str, largest: float) -> None:
+def test_16_bit_ring_saturates_at_the_largest_finite_value(kind: str, largest: float) -> None:
     def total(transport: Transport) -> list[float]:
         buffer = torch.tensor([3e38, -3e38, 0.1])
         Halves(transport, Ledger(), kind).allreduce(buffer)  # type: ignore[arg-type]
@@ -79,7 +81,7 @@ def test_one_rank_needs_no_rounding() -> None:
     assert buffer.tolist() == torch.tensor([0.1, 1e38]).tolist()
 
 
-def test_a_rank_that_does_not_come_is_an_error_in_time() -> None:
+def test_missing_rank_causes_a_timeout() -> None:
     def lonely(transport: InProcessTransport) -> None:
         if transport.rank == 0:
             Ring(transport, Ledger()).allreduce(torch.ones(10))
@@ -119,8 +121,8 @@ def test_shared_memory_leaves_no_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5])
 @pytest.mark.parametrize("n", [0, 1, 4, 1000])
-def test_ranks_of_a_machine_sum_what_they_read_from_each_other(ranks: int, n: int) -> None:
-    """Again and again, and each result is the rank's own to change."""
+def test_shared_memory_buffers_are_summed(ranks: int, n: int) -> None:
+    """Repeated calls work, and each rank's result is private memory."""
 
     def sums(transport: Transport) -> list[list[float]]:
         common, found = make_common(transport, n), []
@@ -138,8 +140,10 @@ def test_ranks_of_a_machine_sum_what_they_read_from_each_other(ranks: int, n: in
     assert run_ranks(ranks, sums) == [wanted] * ranks
 
 
-def test_without_shared_memory_messages_do(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Where it cannot be made, is full, or cannot be opened by a rank."""
+def test_falls_back_to_messages_without_shared_memory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The shared-memory file cannot be created, has no room, or cannot be opened by one rank."""
     assert {type(node) for node in run_ranks(2, node_of)} == {SharedNode}
     assert run_ranks(2, lambda t: intranode.open_shared(t, 8, tmp_path / "none")) == [None, None]
     with monkeypatch.context() as patch:
@@ -158,7 +162,7 @@ def test_without_shared_memory_messages_do(monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 def chosen(seconds: Mapping[str, float], index: int, measured: list[int]) -> list[str]:
-    """The names for all sizes up to ``index``, with these seconds an element."""
+    """Return the chosen algorithm of each size up to ``index``, given each one's seconds per element."""
 
     def measure(i: int) -> Mapping[str, float]:
         measured.append(i)
@@ -182,7 +186,7 @@ def test_the_fastest_is_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         assert measured == [0, 1, 2, 3]  # what the file has is not measured again
 
 
-def test_what_takes_too_long_is_not_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_largest_size_is_not_measured_if_too_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     measured: list[int] = []
     # 100 MB/s: 4 MB would take 0.04 s, and 32 MB 0.3 s.
@@ -190,7 +194,9 @@ def test_what_takes_too_long_is_not_measured(tmp_path: Path, monkeypatch: pytest
     assert measured == [0, 1, 2, 3]
 
 
-def test_another_world_is_measured_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_choice_is_not_reused_for_another_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     measured: list[int] = []
     chosen({"dense": 1e-9}, 0, measured)

@@ -1,4 +1,4 @@
-"""The laws of compressed reductions over threads, and what only one of them has."""
+"""Compressed reductions on thread ranks: shared properties, and behaviour specific to one reduction."""
 
 import time
 from collections.abc import Callable
@@ -26,14 +26,14 @@ Law = Callable[[Transport, Case], None]
 @pytest.mark.parametrize("size", [1, 2, 5])  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 @pytest.mark.parametrize("law", reduction_laws.LAWS)
-def test_law(law: Law, case: Case, size: int) -> None:
+def test_reduction_property(law: Law, case: Case, size: int) -> None:
     run_ranks(size, lambda transport: law(transport, case))
 
 
 @pytest.mark.parametrize(("size", "servers"), [(2, 1), (3, 1), (5, 2)])
 @pytest.mark.parametrize("codec", [Identity(), OneBit(), TopK(ratio=0.1)], ids=lambda codec: codec.name)
-def test_servers_add_up_for_the_others(codec: Codec, size: int, servers: int) -> None:
-    """What has arrived and what is kept back is what was sent; another object goes on with the same bits."""
+def test_server_ranks_conserve_updates_and_resume_bitwise(codec: Codec, size: int, servers: int) -> None:
+    """Results plus residuals equal the inputs, and a restored object continues bitwise identically."""
 
     def law(transport: Transport) -> None:
         feedback, n, ledger = codec.name != "identity", reduction_laws.N, Ledger()
@@ -75,13 +75,13 @@ SENDERS = {name: case for name, case in CASES.items() if issubclass(case.carrier
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("case", SENDERS.values(), ids=SENDERS)
 @pytest.mark.parametrize("law", reduction_laws.PARTING)
-def test_law_that_parts_the_ranks(law: Law, case: Case, size: int) -> None:
+def test_reduction_property_in_which_ranks_diverge(law: Law, case: Case, size: int) -> None:
     with pytest.raises(WireError, match="as expected"):
         run_ranks(size, lambda transport: law(transport, case))
 
 
-def test_a_matrix_too_large_for_its_factors_is_named() -> None:
-    """Its own values, and its product with any start, are finite; and an empty tensor is no matrix."""
+def test_rank_whose_factors_would_overflow_is_excluded() -> None:
+    """The matrix and its product with a unit start are finite. An empty tensor is not treated as a matrix."""
 
     def reduce(transport: Transport) -> None:
         codec = LowRank(2, ((400, 4), (2, 3, 0), (5,)))
@@ -137,12 +137,12 @@ def test_a_majority_wins_and_a_tie_is_positive() -> None:
         assert x.tolist() == [0.25, 0.25, -0.25, -0.25]
 
 
-def test_votes_go_on_from_what_was_kept_back() -> None:
+def test_vote_resumes_from_its_residual() -> None:
     case = Case(Vote, SignSGD(0.5), True)
     run_ranks(3, lambda transport: reduction_laws.law_it_goes_on_from_what_it_kept(transport, case))
 
 
-def test_the_front_door_takes_any_buffer() -> None:
+def test_allreduce_accepts_any_buffer_type() -> None:
     def mean(transport: Transport) -> None:
         array = np.full(10, float(transport.rank), np.float32)
         reduced = collectives.allreduce(array, transport, weight=1.0 + transport.rank)
@@ -157,7 +157,7 @@ def test_the_front_door_takes_any_buffer() -> None:
 
 
 @pytest.mark.parametrize("codec", [None, BF16(), OneBit(), TopK(ratio=0.1), RandomK(ratio=0.1)])
-def test_one_call_leaves_no_transport_behind(codec: Codec | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_allreduce_closes_its_transports(codec: Codec | None, monkeypatch: pytest.MonkeyPatch) -> None:
     split, close = InProcessTransport.split, InProcessTransport.close
     opened: list[object] = []
 
@@ -177,7 +177,7 @@ def test_one_call_leaves_no_transport_behind(codec: Codec | None, monkeypatch: p
     assert opened  # what it looks for can be found
 
 
-def test_pairings_that_cannot_work_are_refused() -> None:
+def test_unsupported_codec_and_collective_pairs_are_refused() -> None:
     with pytest.raises(CodecError, match="collective vote cannot carry onebit"):
         collectives.reduction(solo(), OneBit(), collective=Vote)
     with pytest.raises(CodecError, match="collective sharded cannot carry onebit"):
@@ -186,14 +186,14 @@ def test_pairings_that_cannot_work_are_refused() -> None:
         collectives.reduction(solo(), TopK(k=3), collective=Sharded)
 
 
-def test_an_object_is_for_one_buffer() -> None:
+def test_reduction_refuses_a_buffer_of_another_size() -> None:
     reduction = collectives.reduction(solo(), OneBit())
     reduction.allreduce(torch.ones(5))
     with pytest.raises(CodecError, match="one collective object for each buffer"):
         reduction.allreduce(torch.ones(6))
 
 
-def test_a_weight_that_is_no_weight_is_refused_everywhere() -> None:
+def test_invalid_weight_raises_on_all_ranks() -> None:
     def call(transport: Transport) -> None:
         with pytest.raises(CodecError, match="weights of the ranks"):
             collectives.allreduce(torch.ones(4), transport, weight=1.0 if transport.rank else -1.0)
@@ -201,7 +201,7 @@ def test_a_weight_that_is_no_weight_is_refused_everywhere() -> None:
     run_ranks(2, call)
 
 
-def test_a_wait_names_who_is_missing() -> None:
+def test_timeout_names_the_missing_rank() -> None:
     def call(transport: Transport) -> None:
         if transport.rank == 1:
             time.sleep(1.5)
@@ -211,7 +211,7 @@ def test_a_wait_names_who_is_missing() -> None:
         run_ranks(3, call, timeout=0.5)
 
 
-def test_a_handle_that_is_waited_for_too_shortly_can_be_waited_for_again() -> None:
+def test_handle_can_be_waited_for_again_after_a_timeout() -> None:
     def call(transport: Transport) -> None:
         x, reduction = buffer(transport.rank), collectives.reduction(transport, OneBit())
         if transport.rank:

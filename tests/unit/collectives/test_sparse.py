@@ -1,4 +1,4 @@
-"""The laws of sparse reductions over threads; the sums themselves; messages that cannot be read."""
+"""Sparse reductions on thread ranks, sparse vector arithmetic, and corrupt messages."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -32,33 +32,33 @@ SIZES = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 @pytest.mark.parametrize("law", [*sparse_laws.LAWS, sparse_bytes_laws.law_what_is_counted_is_what_is_sent])
-def test_law(law: Law, make: Make, size: int) -> None:
+def test_sparse_reduction_property(law: Law, make: Make, size: int) -> None:
     run_ranks(size, lambda transport: law(transport, make))
 
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", EXACT.values(), ids=EXACT)
-def test_exact_law(make: Make, size: int) -> None:
+def test_exact_scheme_property(make: Make, size: int) -> None:
     law = sparse_laws.law_the_exact_schemes_give_the_mean_of_the_payloads
     run_ranks(size, lambda transport: law(transport, make))
 
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("make", GLOBAL.values(), ids=GLOBAL)
-def test_global_law(make: Make, size: int) -> None:
+def test_global_topk_property(make: Make, size: int) -> None:
     run_ranks(size, lambda transport: sparse_laws.law_the_k_largest_of_the_sum(transport, make))
 
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("law", [*sparse_laws.LAWS_OF_ALL, *sparse_bytes_laws.LAWS_OF_ALL])
-def test_law_of_all(law: Callable[[Transport], None], size: int) -> None:
+def test_property_across_schemes(law: Callable[[Transport], None], size: int) -> None:
     run_ranks(size, law)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
-def test_laws_in_several_pieces(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As with large buffers: what is sent is cut, and used while more of it travels."""
+def test_properties_hold_with_split_messages(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Messages are split as for large buffers, and merged while later pieces are in flight."""
     monkeypatch.setattr(sparse_scheme, "PIECE", 40)
     assert sparse_scheme.pieces_for(100) == 2
     for law in (
@@ -71,7 +71,7 @@ def test_laws_in_several_pieces(make: Make, monkeypatch: pytest.MonkeyPatch) -> 
 
 @st.composite
 def elements(draw: st.DrawFn, n: int) -> SparseVector:
-    """Some of n elements, of whole values."""
+    """Return a sparse vector of length n with integer values."""
     indices = sorted(draw(st.sets(st.integers(0, n - 1)))) if n else []
     values = draw(st.lists(st.integers(-99, 99), min_size=len(indices), max_size=len(indices)))
     return SparseVector.made(n, np.array(indices, np.int32), np.array(values, np.float32))
@@ -103,7 +103,7 @@ def test_a_sum_does_not_depend_on_the_order_of_a_pair(parts: list[SparseVector])
 
 
 @given(lists_of_elements, st.lists(st.integers(0, 80), max_size=5))
-def test_what_is_cut_and_placed_again_is_the_same(parts: list[SparseVector], bounds: list[int]) -> None:
+def test_cut_and_placed_round_trip(parts: list[SparseVector], bounds: list[int]) -> None:
     whole = parts[0]
     edges = [0, *sorted(min(bound, whole.n) for bound in bounds), whole.n]
     pieces = [Piece(low, high) for low, high in pairwise(edges)]
@@ -114,7 +114,7 @@ def test_what_is_cut_and_placed_again_is_the_same(parts: list[SparseVector], bou
 
 
 @given(lists_of_elements)
-def test_payloads_are_read_back_and_fit_their_room(parts: list[SparseVector]) -> None:
+def test_payloads_round_trip_within_the_size_bound(parts: list[SparseVector]) -> None:
     for part in parts:
         payload = part.payload()
         assert payload.nbytes <= sparse_size(len(part), part.n) <= min(8 * len(part), 4 * part.n)
@@ -124,7 +124,7 @@ def test_payloads_are_read_back_and_fit_their_room(parts: list[SparseVector]) ->
 
 
 @given(lists_of_elements, st.integers(0, 90))
-def test_the_largest_are_those_of_top_k(parts: list[SparseVector], k: int) -> None:
+def test_largest_matches_topk(parts: list[SparseVector], k: int) -> None:
     some = parts[0]
     kept = np.empty(some.n, np.float32)
     codec = TopK(k=min(k, some.n))
@@ -143,13 +143,13 @@ def test_a_union_is_dense_from_where_it_takes_no_more_bytes() -> None:
 
 
 @pytest.mark.parametrize("growth", [0.0, 0.5, 1.0])
-def test_how_a_union_grows(growth: float) -> None:
+def test_growth_exponent_of_the_union(growth: float) -> None:
     union = round(100 * 8**growth)
     assert growth_of(union, 100, 8) == pytest.approx(growth, abs=1e-2)
     assert Load(10_000, (100,) * 8, growth=growth).union(8) == pytest.approx(union, abs=1)
 
 
-def test_auto_takes_what_costs_least() -> None:
+def test_auto_chooses_the_cheapest_scheme() -> None:
     """Latency counts for small ones, bytes for large ones, the overlap with many ranks."""
     fast, slow = Link(latency=1e-3, bandwidth=1e10), Link(latency=1e-6, bandwidth=1e6)
 

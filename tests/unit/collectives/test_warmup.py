@@ -32,9 +32,7 @@ def update(rank: int, round_: int) -> Tensor:
 
 @pytest.mark.parametrize("started", [True, False])
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
-def test_the_first_rounds_are_dense_and_the_others_the_compressed_reductions(
-    size: int, started: bool
-) -> None:
+def test_warmup_rounds_are_dense_and_later_rounds_compressed(size: int, started: bool) -> None:
     def work(transport: InProcessTransport) -> None:
         ledger = Ledger()
         both, alone = warm_up(transport, ledger), reduction(transport, CODEC)
@@ -57,7 +55,7 @@ def test_the_first_rounds_are_dense_and_the_others_the_compressed_reductions(
     run_ranks(size, work)
 
 
-def test_the_number_of_the_call_decides_and_state_goes_on() -> None:
+def test_call_number_selects_the_reduction_after_a_restore() -> None:
     def work(transport: InProcessTransport) -> None:
         one, two = warm_up(transport), warm_up(transport)
         for number in (0, 5, 6):
