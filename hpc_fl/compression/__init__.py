@@ -1,32 +1,32 @@
-"""Codecs, the wire format and error feedback.
+"""Gradient and update compression: codecs, their wire format, and error feedback.
 
-Names are loaded when they are first used: the codecs' specifications need neither NumPy nor torch.
+A codec encodes a flat float32 buffer of n elements as a :class:`Payload`. The names are imported lazily, so
+that configuration checks can read the codecs' specifications without NumPy or torch.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from hpc_fl.compression.chain import Chain as Chain
-    from hpc_fl.compression.chain import Ternary as Ternary
-    from hpc_fl.compression.chunks import Chunks as Chunks
-    from hpc_fl.compression.codec import Codec as Codec
-    from hpc_fl.compression.codec import Kept as Kept
-    from hpc_fl.compression.error_feedback import ErrorFeedback as ErrorFeedback
-    from hpc_fl.compression.floats import BF16 as BF16
-    from hpc_fl.compression.floats import FP16 as FP16
-    from hpc_fl.compression.floats import Identity as Identity
-    from hpc_fl.compression.limits import WarmUp as WarmUp
-    from hpc_fl.compression.lowrank import LowRank as LowRank
-    from hpc_fl.compression.payload import Payload as Payload
-    from hpc_fl.compression.qsgd import QSGD as QSGD
-    from hpc_fl.compression.randomk import RandomK as RandomK
-    from hpc_fl.compression.registry import accumulate as accumulate
-    from hpc_fl.compression.registry import decode as decode
-    from hpc_fl.compression.signs import OneBit as OneBit
-    from hpc_fl.compression.signs import SignSGD as SignSGD
-    from hpc_fl.compression.sparse import Threshold as Threshold
-    from hpc_fl.compression.sparse import TopK as TopK
+    from hpc_fl.compression.chain import Chain, Ternary
+    from hpc_fl.compression.chunks import Chunks
+    from hpc_fl.compression.codec import Codec, Kept
+    from hpc_fl.compression.error_feedback import ErrorFeedback
+    from hpc_fl.compression.floats import BF16, FP16, Identity
+    from hpc_fl.compression.limits import WarmUp
+    from hpc_fl.compression.lowrank import LowRank
+    from hpc_fl.compression.payload import Payload
+    from hpc_fl.compression.qsgd import QSGD
+    from hpc_fl.compression.randomk import RandomK
+    from hpc_fl.compression.registry import accumulate, decode
+    from hpc_fl.compression.signs import OneBit, SignSGD
+    from hpc_fl.compression.sparse import Threshold, TopK
+
+__all__ = [
+    "BF16", "FP16", "QSGD", "Chain", "Chunks", "Codec", "ErrorFeedback", "Identity", "Kept", "LowRank",
+    "OneBit", "Payload", "RandomK", "SignSGD", "Ternary", "Threshold", "TopK", "WarmUp", "accumulate",
+    "decode",
+]  # fmt: skip
 
 _HOME: Final = {
     "BF16": "floats", "Chain": "chain", "Chunks": "chunks", "Codec": "codec", "FP16": "floats",

@@ -23,7 +23,7 @@ from hpc_fl.errors import CodecError, ConfigError
 from hpc_fl.multidevice import MultiDeviceTensor, layout_of, parts_of
 
 CHUNK: Final = 1 << 18
-"""Elements worked on at once by what has no kernel: temporaries stay in the cache."""
+"""The number of elements that code without a kernel processes at once, so temporaries stay in the cache."""
 HOST: Final = np.empty(0, np.float32)
 """A ``like`` argument that stands for host memory."""
 
@@ -39,7 +39,7 @@ def as_array(x: Any, what: str = "buffer") -> Array:
         CodecError: If ``x`` has another type, dtype, shape, layout or device.
     """
     if isinstance(x, Tensor):
-        return _of_tensor(x.detach(), what)
+        return _tensor_as_array(x.detach(), what)
     if isinstance(x, (np.ndarray, TensorArray)):
         array = x
     elif hasattr(x, "__cuda_array_interface__"):
@@ -48,12 +48,12 @@ def as_array(x: Any, what: str = "buffer") -> Array:
     else:
         raise CodecError(f"{what}: {type(x).__name__} given; a torch tensor, NumPy or CuPy array expected")
     if array.dtype != np.float32 or array.ndim != 1 or not array.flags.c_contiguous:
-        raise _unfit(what, str(array.dtype), array.shape, array.flags.c_contiguous)
+        raise _invalid_buffer(what, str(array.dtype), array.shape, array.flags.c_contiguous)
     return array
 
 
 def as_output(x: Any, n: int, what: str = "output") -> Array:
-    """:func:`as_array` for something of ``n`` elements that is written to."""
+    """Apply :func:`as_array`, and check that the buffer is writable and has ``n`` elements."""
     array = as_array(x, what)
     if array.size != n:
         raise CodecError(f"{what}: {array.size} elements, {n} expected")
@@ -76,7 +76,7 @@ def as_tensor(array: Array) -> Tensor:
 
 
 def together(array: Array, other: Array, what: str) -> None:
-    """Raises :class:`CodecError` unless both lie on the same device."""
+    """Raise :class:`CodecError` unless both arrays are on the same device. ``what`` names ``other``."""
     if place(array) != place(other):
         raise CodecError(f"{what}: on {place(other)}, the buffer is on {place(array)}; move one of them")
 
@@ -150,11 +150,11 @@ def chunks(n: int, size: int = CHUNK) -> Iterator[slice]:
     return (slice(start, min(start + size, n)) for start in range(0, n, size))
 
 
-def _of_tensor(x: Tensor, what: str) -> Array:
+def _tensor_as_array(x: Tensor, what: str) -> Array:
     if type(x) is MultiDeviceTensor:
         contiguous = all(part.is_contiguous() for part in x.parts)
         if x.dtype != torch.float32 or x.dim() != 1 or not contiguous:
-            raise _unfit(what, str(x.dtype), tuple(x.shape), contiguous)
+            raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), contiguous)
         return TensorArray(x)
     strided = x.layout is torch.strided
     if strided and x.is_cpu and x.dtype is torch.float32 and x.dim() == 1 and x.is_contiguous():
@@ -164,7 +164,7 @@ def _of_tensor(x: Tensor, what: str) -> Array:
             f"{what}: a {x.layout} tensor on {x.device} given; a dense one on cpu or cuda expected"
         )
     if x.dtype != torch.float32 or x.dim() != 1 or not x.is_contiguous():
-        raise _unfit(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
+        raise _invalid_buffer(what, str(x.dtype), tuple(x.shape), x.is_contiguous())
     try:
         cupy = import_cupy()
     except ConfigError:
@@ -173,6 +173,6 @@ def _of_tensor(x: Tensor, what: str) -> Array:
         return cupy.from_dlpack(x)
 
 
-def _unfit(what: str, dtype: str, shape: tuple[int, ...], contiguous: bool) -> CodecError:
-    gaps = "" if contiguous else ", not contiguous"
-    return CodecError(f"{what}: {dtype} {shape}{gaps} given; contiguous float32 (n,) expected")
+def _invalid_buffer(what: str, dtype: str, shape: tuple[int, ...], contiguous: bool) -> CodecError:
+    layout = "" if contiguous else ", not contiguous"
+    return CodecError(f"{what}: {dtype} {shape}{layout} given; contiguous float32 (n,) expected")

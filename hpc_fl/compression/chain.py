@@ -1,4 +1,4 @@
-"""First choose elements, then make their values small: top-k with 4 bits a value, and the like.
+"""Codecs that sparsify and then quantise, such as top-k with 4 bits per value.
 
 Basu, Data, Karakus, Diggavi: Qsparse-local-SGD: Distributed SGD with Quantization, Sparsification, and Local
 Computations, NeurIPS 2019. Ternary: Sattler, Wiedemann, Müller, Samek: Robust and Communication-Efficient
@@ -27,20 +27,21 @@ Values = FP16 | BF16 | OneBit | SignSGD | QSGD
 
 
 class Chained(Codec):
-    """Two codecs as one: :meth:`pair` is what chooses elements, and what encodes their values (k,).
+    """The base class of codecs that select elements with one codec and encode their values with another.
 
-    Payload: the parts of the values' payload, then the index part; meta (k, coding of the indices, codec of
-    the values, its meta).
+    The payload holds the parts of the values' payload, then the indices. Its meta is (k, index coding, id of
+    the value codec, that codec's meta).
     """
 
     inside: ClassVar[Mapping[int, type[Codec]]]
-    """By id, what may encode the values. Not a chain: a payload is never nested twice."""
+    """The permitted value codecs by id. Chains are excluded, so a payload nests at most once."""
 
     @abstractmethod
-    def pair(self) -> tuple[Sparse, Codec]: ...
+    def pair(self) -> tuple[Sparse, Codec]:
+        """Return the sparsifier and the codec of the selected values."""
 
     def contraction(self, n: int) -> float | None:
-        # The error of the values adds to that of the choice, orthogonal to it: 1 - d1 + d1 (1 - d2).
+        # The selection and quantisation errors are orthogonal, so they add: 1 - d1 + d1 (1 - d2).
         first, second = self.pair()
         d1, d2 = first.contraction(n), second.contraction(first.most(n))
         return None if d1 is None or d2 is None else d1 * d2
@@ -59,7 +60,7 @@ class Chained(Codec):
         n, (indices, chosen, extra) = inputs.g.size, first.select(inputs)
         values = second.encode(chosen)
         if inputs.c is not None:
-            # c is 0 where elements were chosen: there it receives what their encoding lost.
+            # The residual c is 0 at the selected elements. Add their quantisation error there.
             second.read(values, chosen).add(-1.0, chosen)
             backend_of(inputs.c).scatter_add(indices, chosen, 1.0, inputs.c)
         coding, part = write_indices(indices, n)
@@ -85,9 +86,17 @@ class Chained(Codec):
 
 @dataclass(frozen=True)
 class Chain(ChainSpec, Chained):
-    """``sparsifier`` (topk, threshold), then ``values`` (fp16, bf16, onebit, signsgd, qsgd) of what it chose.
+    """Sparsification followed by quantisation of the selected values (Qsparse-local-SGD).
 
-    Raises :class:`CodecError` for any other two.
+    Attributes:
+        sparsifier: A :class:`TopK` or :class:`Threshold` codec.
+        values: An :class:`FP16`, :class:`BF16`, :class:`OneBit`, :class:`SignSGD` or :class:`QSGD` codec.
+
+    Raises:
+        CodecError: For any other codec, or if ``values`` has ``segments``.
+
+    Example:
+        >>> codec = Chain(TopK(ratio=0.01), QSGD(width=4))
     """
 
     sparsifier: TopK | Threshold = field()
@@ -114,7 +123,16 @@ class Chain(ChainSpec, Chained):
 
 @dataclass(frozen=True)
 class Ternary(TernarySpec, Chained):
-    """Top-k, then one bit a value: the parameters, what is kept and the errors are those of :class:`TopK`."""
+    """Sparse ternary compression: the top-k elements, sent as their signs and one mean magnitude.
+
+    Attributes:
+        ratio: The fraction of elements to send, in (0, 1].
+        k: The number of elements to send, instead of ``ratio``.
+        schedule: An optional warm-up that lowers the fraction to ``ratio`` over the first rounds.
+
+    Raises:
+        CodecError: Unless exactly one of ``ratio`` and ``k`` is given, or if ``schedule`` is used with ``k``.
+    """
 
     inside: ClassVar[Mapping[int, type[Codec]]] = {OneBit.id: OneBit}
 

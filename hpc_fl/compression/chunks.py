@@ -1,7 +1,7 @@
-"""The largest elements of each chunk, in few bits each: for rare exchanges of large models.
+"""Chunk-wise top-k with low-bit values, for infrequent exchanges of large models.
 
-Sarfi, Thérien, Lidin, Belilovsky: Communication Efficient LLM Pre-training with SparseLoCo, 2025. Indices
-travel as Rice codes of the gaps between them, which take 7.5 bits for 64 of 4,096 at random places.
+Sarfi, Thérien, Lidin, Belilovsky: Communication Efficient LLM Pre-training with SparseLoCo, 2025. Indices are
+sent as Rice codes of their gaps, which take 7.5 bits each for 64 random indices out of 4,096.
 """
 
 from dataclasses import dataclass
@@ -19,26 +19,33 @@ from hpc_fl.errors import CodecError, WireError
 
 @dataclass(frozen=True)
 class Chunks(ChunksSpec, Codec):
-    """Of each ``size`` elements, and of those left over, the ``keep`` of largest magnitude, of equal ones the
-    lower index, and none that is 0.
+    """Sends the largest elements of each fixed-size chunk, quantised to a few bits (SparseLoCo).
 
-    A value is a sign and one of 2^(bits-1) levels, with 2 bits a scale and 1.5 times that. Each chunk has the
-    scale that loses least.
+    Ties go to the lower index, and zeros are not sent. A value is a sign and one of 2^(bits-1) magnitudes:
+    with 2 bits, the chunk's scale or 1.5 times that. The scale is fitted by least squares.
 
-    Payload: scales; for each element its value and the lowest bits of its gap; the rest of the gaps, unary.
-    Meta: the options.
+    The payload holds the scales, each element's value with the low bits of its index gap, and the rest of the
+    gaps in unary. Its meta is (size, keep, bits).
+
+    Attributes:
+        size: The elements per chunk, a multiple of 8 from 32 to 4096. The last chunk may be shorter.
+        keep: The elements sent per chunk, a multiple of 8 and at most a quarter of ``size``.
+        bits: The bits per value, from 1 to 8.
+
+    Raises:
+        CodecError: If an option is out of range.
     """
 
     def contraction(self, n: int) -> float | None:
-        # Levels rise with magnitudes, so that with the best scale at least a k-th of what is taken arrives,
-        # which is at least k / size of all.
+        # The selection holds at least k / size of the squared norm. Levels are monotonic in the magnitude, so
+        # the best scale preserves at least 1 / k of that.
         return 1 / max(1, min(n, self.size))
 
     def nbytes(self, n: int) -> int:
         return 4 * -(-n // self.size) + code_bytes(n, self.size, self.keep, self.bits) + self._most_unary(n)
 
     def _most_unary(self, n: int) -> int:
-        """Bytes of the unary codes where each chunk has one gap, which takes most."""
+        """Return an upper bound on the bytes of the unary codes, reached with one large gap per chunk."""
         low = low_bits(self.size, self.keep)
         zeros = n // self.size * (self.size >> low) + (n % self.size >> low)
         return -(-(sent(n, self.size, self.keep) + zeros) // 8)
@@ -77,5 +84,5 @@ class Chunks(ChunksSpec, Codec):
         backend.check()
         backend.decode_chunks(codes, scales, ones, n, *form, indices, values)
         backend.check()
-        there = values != 0
-        return reading_of(*all_brought([indices[there], values[there]], like))
+        nonzero = values != 0
+        return reading_of(*all_brought([indices[nonzero], values[nonzero]], like))

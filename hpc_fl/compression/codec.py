@@ -1,4 +1,4 @@
-"""What every codec is: flat buffer -> payload -> flat buffer."""
+"""The codec interface, which encodes a flat buffer as a payload and decodes it again."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -21,16 +21,23 @@ Buffer = Any
 """A contiguous float32 buffer (n,): a torch tensor on one or several devices, a NumPy or a CuPy array."""
 
 Kept = dict[str, Tensor]
-"""What error feedback keeps back for one party between its rounds, one-dimensional float32: ``residual`` (n,)
-and what else the codec needs to read it (scales) or to be quick (a threshold). Goes into checkpoints as it
-is; only the codec that made it can read it. All of it may be scaled by one number.
+"""One party's error-feedback state, as one-dimensional float32 tensors by name.
+
+It holds ``residual`` (n,) and any codec-specific entries, such as scales or a threshold hint. It is
+checkpointed unchanged, and only the codec that made it can interpret it. Multiplying all entries by one
+number scales the residual.
 """
 
 
 @dataclass(frozen=True)
 class Inputs:
-    """What is to be encoded: ``g``, plus ``e`` where there is one. What the payload leaves out is written to
-    ``c`` where there is one. ``kept``: by name, all that was kept back; its ``residual`` is ``e``.
+    """The arrays of one encoding call.
+
+    Attributes:
+        g: The update.
+        e: The previous residual, which is added to ``g``, if any.
+        c: The output buffer for the new residual, if any.
+        kept: The whole error-feedback state by name. Its ``residual`` is ``e``.
     """
 
     g: Array
@@ -40,29 +47,40 @@ class Inputs:
 
 
 class Codec(Spec, ABC):
-    """An encoder of flat float32 buffers (n,), by its specification. Stateless: what one party keeps back is
-    given and returned.
+    """The base class of compression schemes for flat float32 buffers (n,).
 
-    Everywhere: :class:`CodecError` for a buffer of another dtype, shape or device, :class:`NotFiniteError`
-    for one with a NaN or an infinity, :class:`WireError` for a payload that this codec did not make, each
-    with the outputs untouched.
+    Codecs are immutable and stateless: error-feedback state is passed in and returned. :class:`ErrorFeedback`
+    manages that state for you. A method that raises leaves its outputs unchanged.
+
+    Raises:
+        CodecError: From any method, for a buffer with the wrong dtype, shape or device.
+        NotFiniteError: From encoding, for a buffer with a NaN or an infinity.
+        WireError: From decoding, for a payload that this codec cannot have produced.
+
+    Example:
+        >>> codec, x = TopK(ratio=0.01), torch.randn(1000)
+        >>> payload = codec.encode(x)
+        >>> codec.decode(payload, torch.empty_like(x))
     """
 
     @property
     def keeps(self) -> tuple[str, ...]:
-        """The names of what is kept back."""
+        """The names of the entries in this codec's error-feedback state."""
         return ("residual",)
 
     @abstractmethod
     def contraction(self, n: int) -> float | None:
-        """The bound d in E ||x - decode(encode(x))||^2 <= (1 - d) ||x||^2; None where there is none."""
+        """Return the contraction factor for buffers of ``n`` elements, or None if the codec has none.
+
+        It is the number d for which ``E ||x - decode(encode(x))||^2 <= (1 - d) ||x||^2`` holds for every x.
+        """
 
     @abstractmethod
     def nbytes(self, n: int) -> int:
-        """Exact payload bytes for ``n`` elements where the scheme fixes them, else a bound (header apart)."""
+        """Return the payload's body size for ``n`` elements, or an upper bound if it depends on the data."""
 
     def at(self, round_: int, party_id: int) -> Self:
-        """This codec for one party's payload of one round: schedules and random streams depend on them."""
+        """Return this codec with the schedule and random stream of the given round and party."""
         return self
 
     def encode(self, x: Buffer) -> Payload:
@@ -90,40 +108,54 @@ class Codec(Spec, ABC):
             return self._encode(inputs)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        """The payload, and what is to be kept back beside the residual. A codec has this method, or
-        :meth:`encode` and :meth:`encode_keeping` of its own.
+        """Return the payload and the error-feedback state other than the residual.
+
+        A subclass implements either this method, or both :meth:`encode` and :meth:`encode_keeping`.
         """
         raise NotImplementedError
 
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
-        """The payload of ``x + e`` (n,), of which nothing is kept. ``spare`` (n,): memory to work in, which
-        the payload may share. ``hints``: what the last call like this found, at first nothing; makes this one
-        quicker and never changes the payload.
+        """Return the payload of ``x + e``, without computing a residual.
+
+        Args:
+            x: The first term (n,).
+            e: The second term (n,).
+            spare: Scratch memory (n,), which the payload may share.
+            hints: A dict, initially empty, that the codec may update to speed up the next call. It never
+                changes the payload.
         """
         g = as_array(x, "update")
         return self.encode(_sum(g, as_array(e, "second term"), as_output(spare, g.size, "spare")))
 
     def form_residual(self, kept: Kept) -> None:
-        """Forms what ``kept`` holds back, so that its ``residual`` is it: decoded + residual = input + old
-        residual. In place; the next call gives the same bits as without.
+        """Materialise the residual in ``kept`` in place, for codecs that store it in a lazy form.
+
+        Afterwards decoded + ``kept["residual"]`` = input + previous residual. Later payloads are bitwise
+        identical with or without this call.
         """
 
     def settle(self, kept: Kept) -> None:
-        """What :meth:`form_residual` was called in the first release."""
+        """Call :meth:`form_residual`. This older name is kept for compatibility."""
         self.form_residual(kept)
 
     @staticmethod
     @abstractmethod
     def read(payload: Payload, like: Array) -> Reading:
-        """Checks every field of a payload with this codec's id, for a buffer of the size and on the device of
-        ``like``. Raises :class:`WireError` for one that no codec of this kind can have made.
+        """Validate every field of a payload, and return a :class:`Reading` that decodes it.
 
         On a GPU, call this method and use its result inside ``hpc_fl.backends.on_device(like)``.
+
+        Args:
+            payload: A payload with this codec's id.
+            like: An array with the size and device of the output buffer.
+
+        Raises:
+            WireError: If no codec of this class can have produced the payload.
         """
 
     @classmethod
     def decode(cls, payload: Payload, out: Buffer) -> None:
-        """Writes the decoded buffer to ``out`` (n,)."""
+        """Overwrite ``out`` (n,) with the decoded payload."""
         require_id(payload, cls.id, cls.name)
         array = output_of(payload, out)
         with on_device(array):
@@ -131,7 +163,7 @@ class Codec(Spec, ABC):
 
     @classmethod
     def accumulate(cls, payload: Payload, weight: float, out: Buffer) -> None:
-        """out += weight * the decoded buffer, in one pass over what the payload holds."""
+        """Add ``weight`` times the decoded payload to ``out`` (n,), in one pass over the payload."""
         require_id(payload, cls.id, cls.name)
         array = output_of(payload, out)
         with on_device(array):
@@ -151,7 +183,8 @@ def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...
     together(g, c, "spare")
     if kept and not {"residual"} <= set(kept) <= set(names):
         raise CodecError(
-            f"what was kept back by another codec: it holds {sorted(kept)}, this one keeps {sorted(names)}"
+            f"the error-feedback state is from another codec: it holds {sorted(kept)}, "
+            f"but this codec uses {sorted(names)}"
         )
     arrays = {name: as_array(tensor, name) for name, tensor in (kept or {}).items()}
     arrays = {name: array if name == "residual" else brought(array, g) for name, array in arrays.items()}
@@ -162,26 +195,26 @@ def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...
         together(g, e, "residual")
         if g.size and parts_of(spare)[0].data_ptr() == parts_of(kept["residual"])[0].data_ptr():
             raise CodecError(
-                "spare: the memory of the residual, which must stay as it is; give another buffer"
+                "spare: shares the memory of the residual, which must not be overwritten; pass another buffer"
             )
     return Inputs(g, e, c, arrays)
 
 
 def require_decay(decay: float) -> None:
-    """Raises :class:`CodecError` for a decay of what is kept back that is not above 0 and at most 1."""
+    """Raise :class:`CodecError` unless the residual's ``decay`` is in (0, 1]."""
     if not 0 < decay <= 1:
         raise CodecError(f"error feedback: decay = {decay} given; above 0 and at most 1 expected")
 
 
 def faded(kept: Kept, decay: float) -> Kept:
-    """What ``kept`` holds back, times ``decay``. The residual is changed in place: no payload shares it."""
+    """Return ``kept`` times ``decay``. The residual, which no payload shares, is scaled in place."""
     if decay == 1:
         return kept
     return {name: one.mul_(decay) if name == "residual" else one * decay for name, one in kept.items()}
 
 
 def keep_rest(inputs: Inputs, codec: Codec, encode: Callable[[Array], Payload]) -> Payload:
-    """The payload of g + e by ``encode``, for codecs without a kernel that writes what it leaves out to c."""
+    """Encode g + e with ``encode`` and write the residual to c, for codecs without a fused kernel."""
     if inputs.c is None:
         require_finite(inputs.g)
         return encode(inputs.g)
@@ -208,6 +241,6 @@ def _sum(g: Array, e: Array | None, out: Array) -> Array:
 
 
 def require_finite(array: Array) -> None:
-    """Raises :class:`NotFiniteError` for a NaN or an infinity."""
+    """Raise :class:`NotFiniteError` if the array holds a NaN or an infinity."""
     if not all_finite(array):
-        raise NotFiniteError("the update, or what was kept back of earlier ones, is not finite")
+        raise NotFiniteError("the update or its error-feedback residual is not finite")

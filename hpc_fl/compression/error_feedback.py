@@ -1,4 +1,4 @@
-"""What a codec leaves out of one round is added to the next: the only thing that remembers here.
+"""Error feedback, which adds the compression error of one round to the next round's update.
 
 Seide et al.: 1-Bit Stochastic Gradient Descent, Interspeech 2014; Karimireddy, Rebjock, Stich, Jaggi: Error
 Feedback Fixes SignSGD, ICML 2019. Momentum correction and factor masking: Lin, Han, Mao, Wang, Dally: Deep
@@ -23,19 +23,26 @@ _MOMENTUM = "momentum"
 
 
 class ErrorFeedback:
-    """Encodes the updates of the parties hosted here, and keeps for each what its payloads left out.
+    """Encodes parties' updates with a codec, and stores an error-feedback residual for each party.
 
-    ``momentum``: the update is first gathered in a velocity u = momentum * u + x of the party, and u is what
-    is encoded (momentum correction: local momentum that knows what was delayed; the strategy then has none
-    of its own). ``masking``: u is set to 0 where elements were sent, so that old directions do not outlive
-    them; for codecs that choose elements.
+    It needs n floats per party plus one spare buffer, and twice that with momentum.
 
-    ``decay``: how much of what was kept back is added to the next update; less than 1 takes the place of a
-    momentum on the mean.
+    Args:
+        codec: The codec.
+        momentum: The factor, in [0, 1), of momentum correction: the velocity ``u = momentum * u + x`` is
+            encoded instead of the update x. The strategy should then use no momentum.
+        masking: Whether to zero the velocity at the elements that were sent (momentum factor masking). It
+            requires momentum and a sparsifying codec.
+        decay: The factor, in (0, 1], by which the residual is multiplied before it is added to the next
+            update. With a value below 1 the residual can replace server momentum.
 
-    Memory: n floats for each party, and one buffer more; twice that with momentum. Raises
-    :class:`CodecError` for a momentum or a decay outside 0..1, and for masking without momentum or such a
-    codec.
+    Raises:
+        CodecError: If ``momentum`` or ``decay`` is out of range, or the requirements of ``masking`` are not
+            met.
+
+    Example:
+        >>> feedback = ErrorFeedback(TopK(ratio=0.01))
+        >>> payload = feedback.encode(party_id=0, round_=0, x=torch.randn(1000))
     """
 
     def __init__(
@@ -66,7 +73,7 @@ class ErrorFeedback:
             NotFiniteError: If the corrected update holds a NaN or an infinity. The state is unchanged.
             CodecError: If the codec cannot encode ``x``. The state is unchanged.
         """
-        self._forget()
+        self._release_undo_state()
         array = as_array(x, "update")
         with on_device(array):
             return self._encode(party_id, self.codec.at(round_, party_id), as_tensor(array))
@@ -77,40 +84,47 @@ class ErrorFeedback:
         stored.update(kept)  # Release restored copies that are on other devices.
         velocity = kept.pop(_MOMENTUM, None)
         spare = self._spare(x)
-        gathered = self._gathered(x, velocity)
+        new_velocity = self._next_velocity(x, velocity)
         try:
-            payload, new = codec.encode_keeping(x if gathered is None else gathered, kept or None, spare)
-            if self._masking and gathered is not None:
-                sent = codec.read(payload, as_array(gathered)).indices
-                set_elements(gathered, sent, 0)
+            payload, new = codec.encode_keeping(
+                x if new_velocity is None else new_velocity, kept or None, spare
+            )
+            if self._masking and new_velocity is not None:
+                sent = codec.read(payload, as_array(new_velocity)).indices
+                set_elements(new_velocity, sent, 0)
         except Exception:
-            self._give_back(spare, gathered)
+            self._recycle(spare, new_velocity)
             raise
-        self._give_back(None if "residual" in new else spare)
+        self._recycle(None if "residual" in new else spare)
         self._replaced = party_id, stored
         new = faded(new, self._decay)
-        self._kept[party_id] = new if gathered is None else {**new, _MOMENTUM: gathered}
+        self._kept[party_id] = new if new_velocity is None else {**new, _MOMENTUM: new_velocity}
         return payload
 
     def take_back(self) -> None:
-        """Undoes the last :meth:`encode`, whose payload is not sent after all; once, and before the next."""
+        """Undo the most recent :meth:`encode`, because its payload will not be sent.
+
+        Raises:
+            CodecError: If there is no call to undo. Only one call can be undone.
+        """
         if self._replaced is None:
             raise CodecError("error feedback: nothing to take back; call encode before")
         party_id, before = self._replaced
         self._replaced = party_id, self._kept.pop(party_id)
-        self._forget()
+        self._release_undo_state()
         if before:
             self._kept[party_id] = before
 
-    def _forget(self) -> None:
-        """The memory of what the last call replaced is free."""
+    def _release_undo_state(self) -> None:
+        """Recycle the buffers of the state that the last call replaced."""
         if self._replaced is not None:
-            self._give_back(*(self._replaced[1].get(name) for name in ("residual", _MOMENTUM)))
+            self._recycle(*(self._replaced[1].get(name) for name in ("residual", _MOMENTUM)))
             self._replaced = None
 
     def state(self) -> dict[int, Kept]:
-        """What is kept, by party id, for a checkpoint: the tensors themselves, good until the next call. Each
-        ``residual`` is what was kept back, whatever else is there.
+        """Return each party's state by id, with materialised residuals, for a checkpoint.
+
+        The tensors are not copies, and are valid only until the next call.
         """
         if isinstance(self.codec, Codec | HostCodec):  # A duck-typed codec may lack form_residual.
             for kept in self._kept.values():
@@ -118,14 +132,14 @@ class ErrorFeedback:
         return {party: dict(kept) for party, kept in self._kept.items()}
 
     def restore(self, states: Mapping[int, Mapping[str, Tensor]]) -> None:
-        """Takes over what :meth:`state` gave, of any parties, on any rank; what was kept here is forgotten.
+        """Replace all state by ``states``, the :meth:`state` of any parties from any ranks.
 
-        The tensors are this object's from now on. They are moved to the device of a party's next update.
+        This object takes ownership of the tensors, and moves them to the device of a party's next update.
         """
         self._kept, self._replaced = {party: dict(kept) for party, kept in states.items()}, None
 
-    def _gathered(self, x: Tensor, velocity: Tensor | None) -> Tensor | None:
-        """The new velocity, in memory of its own; None without momentum."""
+    def _next_velocity(self, x: Tensor, velocity: Tensor | None) -> Tensor | None:
+        """Return ``momentum * velocity + x`` in a separate buffer, or None if momentum is off."""
         if not self._momentum:
             return None
         if velocity is None:
@@ -138,7 +152,7 @@ class ErrorFeedback:
         spares = self._spares.get(_placement(x))
         return spares.pop() if spares else torch.empty_like(x)
 
-    def _give_back(self, *buffers: Tensor | None) -> None:
+    def _recycle(self, *buffers: Tensor | None) -> None:
         for buffer in buffers:
             if buffer is not None:
                 self._spares.setdefault(_placement(buffer), []).append(buffer)

@@ -1,5 +1,4 @@
-"""Every element as a float of its own: float32 as it is, half precision, or the upper half of a float32
-(bfloat16).
+"""Floating-point codecs: uncompressed float32, fp16 and bfloat16.
 
 IEEE 754-2008 (binary16); Kalamkar et al.: A Study of BFLOAT16 for Deep Learning Training, 2019.
 """
@@ -88,7 +87,7 @@ class Identity(IdentitySpec, Codec):
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
-        require(not payload.meta, payload, "float32 as it is has no meta")
+        require(not payload.meta, payload, "an identity payload has no meta")
         (values,) = parts_of(payload, validation_site(payload, like), ("float32", payload.n))
         require_values(values, payload)
         if not isinstance(like, np.ndarray):
@@ -108,9 +107,9 @@ class Identity(IdentitySpec, Codec):
 
 
 class Half(Codec):
-    """Rounded to nearest, ties to even; what is too large becomes the largest finite value.
+    """The base class of 16-bit codecs, which round to nearest even and saturate at the largest finite value.
 
-    Payload: one part of dtype ``part``. ``exponent``: the bits that are all set in what is not finite.
+    The payload has one part of dtype ``part``. ``exponent`` masks the bits that mark a NaN or an infinity.
     """
 
     part: ClassVar[str]
@@ -146,19 +145,23 @@ class Half(Codec):
     @staticmethod
     @abstractmethod
     def floats(narrow: Array) -> Tensor:
-        """A part as a tensor of 16-bit floats, of the same memory where it may be written."""
+        """View a payload part as a tensor of 16-bit floats. A read-only part is copied."""
 
 
 @dataclass(frozen=True)
 class FP16(Fp16Spec, Half):
-    """Half precision: 11 significant bits from 6e-5 to 65504, fewer down to 6e-8, below which it sends 0."""
+    """Rounds to IEEE half precision, 2 bytes per element.
+
+    Magnitudes from 6e-5 to 65504 keep 11 significant bits. Larger ones saturate, and smaller ones lose
+    precision until they vanish below 6e-8.
+    """
 
     part: ClassVar[str] = "float16"
     exponent: ClassVar[int] = 0x7C00
     largest: ClassVar[float] = torch.finfo(torch.float16).max
 
     def contraction(self, n: int) -> float | None:
-        return None  # tiny values vanish, large ones are cut: no share of the input is sure to arrive
+        return None  # Tiny values underflow and large ones saturate, so no relative bound holds.
 
     @staticmethod
     def floats(narrow: Array) -> Tensor:
@@ -167,7 +170,7 @@ class FP16(Fp16Spec, Half):
 
 @dataclass(frozen=True)
 class BF16(Bf16Spec, Half):
-    """bfloat16: 8 significant bits over the range of float32, as uint16 on the wire."""
+    """Rounds to bfloat16, 2 bytes per element: 8 significant bits over the range of float32."""
 
     part: ClassVar[str] = "uint16"
     exponent: ClassVar[int] = 0x7F80

@@ -1,4 +1,4 @@
-"""Where the elements of a sparse payload lie: whichever of three codings is the smallest.
+"""Encoding of a sparse payload's indices in the smallest of three formats.
 
 ::
 
@@ -6,7 +6,7 @@
     mask    one bit for each of the n elements             ceil(n / 8)
     gaps    differences less 1, 7 bits a byte (LEB128)     k, and 1 more for each gap of 128 or more, ...
 
-A payload says which in its meta. Gaps win below about k = n/8, the mask above (Elias codes, as in QSGD or
+The meta names the format. Gaps win below about k = n/8, the mask above (Elias codes, as in QSGD or
 STC, would save at most a few bits an index more and decode bit by bit).
 """
 
@@ -25,15 +25,15 @@ PLAIN: Final = 0
 MASK: Final = 1
 GAPS: Final = 2
 _STEPS: Final = (2**7, 2**14 - 2**7, 2**21 - 2**14, 2**28 - 2**21)
-"""What a gap must grow by to take one byte more."""
+"""The increments of a gap at which its LEB128 code takes one more byte."""
 
 
 def write_indices(indices: Array, n: int) -> tuple[int, Array]:
-    """The coding chosen for ``indices`` (k,) int32, ascending below n, and its array (int32 or uint8)."""
+    """Encode ascending int32 ``indices`` below n, and return the smallest format's id and array."""
     backend, k, mask_size = backend_of(indices), indices.size, -(-n // 8)
     best = min(4 * k, mask_size)
     if k < best:
-        # Up to 5 bytes a gap, of which few are used: the memory of the others is never touched.
+        # Reserve the worst case of 5 bytes per gap. Unused pages are never touched.
         code = backend.empty(5 * k, "uint8")
         used = backend.encode_gaps(indices, code)
         if used < best:
@@ -46,7 +46,7 @@ def write_indices(indices: Array, n: int) -> tuple[int, Array]:
 
 
 def most_bytes(k: int, n: int) -> int:
-    """The most that :func:`write_indices` needs for k of n."""
+    """Return an upper bound on the bytes that :func:`write_indices` needs for k of n indices."""
     rest, gaps = n - k, k
     for step in _STEPS:
         longer = min(k, rest // step)
@@ -55,21 +55,19 @@ def most_bytes(k: int, n: int) -> int:
 
 
 def usual_bytes(k: float, n: int) -> float:
-    """What :func:`write_indices` needs for k of n at random places, on average: a gap takes one byte, and
-    another with the chance that it is too long for those before.
-    """
+    """Return the expected bytes that :func:`write_indices` needs for k uniformly random indices below n."""
     if not 0 < k < n:
         return 0.0
-    missed = math.log1p(-k / n)  # ln of the chance that an element is not chosen
+    missed = math.log1p(-k / n)  # The log-probability that an element is not selected.
     reached = accumulate(_STEPS)
     return min(4 * k, n / 8, k * (1 + sum(math.exp(missed * gap) for gap in reached)))
 
 
 def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
-    """The indices (k,) int32, ascending and below n.
+    """Decode ``part`` into k ascending int32 indices below ``payload.n``, on the device of ``part``.
 
-    ``part`` is on the device where they are wanted. Raises :class:`WireError` for anything else than
-    :func:`write_indices` gave for k of the payload's n elements.
+    Raises:
+        WireError: If :func:`write_indices` cannot have produced ``coding`` and ``part``.
     """
     n, backend = payload.n, backend_of(part)
     require(k <= n, payload, f"{k} elements chosen of {n}")

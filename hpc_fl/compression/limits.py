@@ -1,4 +1,4 @@
-"""What the options of codecs share: their limits, amounts of elements, and how a buffer is cut."""
+"""Validation of codec options, the sparsity warm-up, and segment lengths."""
 
 import math
 import operator
@@ -11,7 +11,7 @@ from hpc_fl.errors import CodecError
 from hpc_fl.limits import Count, Share
 
 MAX_META: Final = 65535 - 8
-"""Segment lengths that fit a payload, with room for what else a codec says there."""
+"""The maximum number of segment lengths in a payload's meta, leaving room for a codec's other fields."""
 
 Holds = Callable[[Any, Any], bool]
 
@@ -38,7 +38,7 @@ class Limited:
     @classmethod
     @cache
     def _limits(cls) -> tuple[tuple[str, Holds, Any, str], ...]:
-        """(option, test, bound, sign of the bound) for each limit; annotations that are strings have none."""
+        """Return (option, test, bound, operator text) for each limit. String annotations have no limits."""
         options: Any = cls
         return tuple(
             (option.name, holds, getattr(limit, key), sign)
@@ -53,8 +53,9 @@ class Limited:
 
 @dataclass(frozen=True)
 class WarmUp(Limited):
-    """The ratio falls exponentially from ``start`` in round 0 to its final value in round ``rounds``: Lin,
-    Han, Mao, Wang, Dally: Deep Gradient Compression, ICLR 2018.
+    """A sparsity warm-up that lowers the ratio exponentially from ``start`` over ``rounds`` rounds.
+
+    Lin, Han, Mao, Wang, Dally: Deep Gradient Compression, ICLR 2018.
     """
 
     rounds: Count = 4
@@ -63,16 +64,13 @@ class WarmUp(Limited):
     name: ClassVar[str] = "warm-up"
 
     def ratio(self, round_: int, final: float) -> float:
-        """The ratio of a round, on the way to ``final``."""
+        """Return the fraction of elements to send in ``round_``, given the ``final`` fraction."""
         done = min(max(round_, 0) / self.rounds, 1.0)
         return max(final, self.start * math.pow(final / self.start, done))
 
 
 def lengths_of(segments: tuple[int, ...] | None, n: int) -> tuple[int, ...]:
-    """The lengths of the segments of n elements; one segment where None.
-
-    Raises :class:`CodecError` where they do not sum to n.
-    """
+    """Return ``segments``, or ``(n,)`` for None. Raise :class:`CodecError` if they do not sum to n."""
     lengths = (n,) if segments is None else segments
     if sum(lengths) != n:
         raise CodecError(f"segments sum to {sum(lengths)}, the buffer has {n} elements")

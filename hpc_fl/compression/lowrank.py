@@ -1,4 +1,4 @@
-"""Matrices as a product of two thin ones, found by one power iteration from the factors of the last round.
+"""The PowerSGD codec: low-rank factors from one power iteration, warm-started from the previous round.
 
 Vogels, Karimireddy, Jaggi: PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization,
 NeurIPS 2019.
@@ -29,17 +29,17 @@ from hpc_fl.multidevice import MultiDeviceTensor, place_like
 _STREAM: Final = 0x4C4F5752
 _TINY: Final = torch.finfo(torch.float32).tiny
 _LIMIT: Final = float(np.finfo(np.float32).max)
-_REACH: Final = 4096.0
-"""The size of what an iteration starts from. A matrix whose later factors could leave the range of float32
-leaves it in its first product already, which is looked at before anything of it is added up.
+_START_SCALE: Final = 4096.0
+"""The magnitude of the starting factors.
+
+With it, a matrix whose later factors could overflow float32 already overflows in the first product, which is
+checked before anything is summed.
 """
 
 
 @dataclass(frozen=True)
 class Block:
-    """Elements ``start``.. of the buffer: a (rows, columns) matrix, or ``rows`` elements sent as they are
-    (columns = 0).
-    """
+    """A range of the buffer: a matrix, or ``rows`` uncompressed elements if ``columns`` is 0."""
 
     start: int
     rows: int
@@ -50,7 +50,7 @@ class Block:
         return self.rows * max(self.columns, 1)
 
     def of(self, flat: Tensor) -> Tensor:
-        """This block of ``flat`` (n,): a view of shape (rows, columns) or (rows,)."""
+        """Return this block of ``flat`` (n,) as a view of shape (rows, columns) or (rows,)."""
         piece = flat[self.start : self.start + self.size]
         return piece.view(self.rows, self.columns) if self.columns else piece
 
@@ -59,23 +59,36 @@ class Block:
         return as_matrix(flat[self.start : self.start + self.size], self.columns, device)
 
     def rank(self, rank: int) -> int:
-        """The rank of its factors; 0 where it is sent as it is."""
+        """Return ``rank`` limited to the block's dimensions, which is 0 for an uncompressed block."""
         return min(rank, self.rows, self.columns)
 
     def sent(self, rank: int) -> int:
-        """How many floats are sent for this block."""
+        """Return the number of floats that are sent for this block."""
         return self.rank(rank) * (self.rows + self.columns) if self.columns else self.rows
 
 
 @dataclass(frozen=True)
 class LowRank(LowRankSpec, Codec):
-    """Factors of rank ``rank`` for each tensor of ``shapes``, in the buffer's order; (m, q, ...) is a matrix
-    of m rows. Tensors of one dimension, and those whose factors would be no smaller, are sent as they are.
+    """PowerSGD compression, which sends each matrix as two low-rank factors P and Q.
 
-    Payload: one float32 part, for each block its values, or P (m, r), orthonormal, then Q (q, r); decoded P
-    Q^T. Meta: (rank, rows, columns, rows, columns, ...). Kept: the residual and as ``factors`` all Q, where
-    the next iteration starts; the first one starts from numbers that ``seed`` and ``round_`` name. Raises
-    :class:`CodecError` for a rank below 1 and for shapes that are empty, negative or too many.
+    A tensor of shape (m, ...) is treated as a matrix with m rows. Vectors, and matrices whose factors would
+    be no smaller, are sent uncompressed. The error-feedback state holds the residual and, as ``factors``, the
+    Q factors that warm-start the next iteration.
+
+    The payload has one float32 part with, for each block, either its values or the orthonormal P (m, r)
+    followed by Q (q, r). A matrix decodes to P Q^T. The meta is (rank, rows, columns, rows, columns, ...).
+
+    Attributes:
+        rank: The rank of the factors, at least 1.
+        shapes: The shapes of the tensors that make up the buffer, in order.
+        seed: The seed of the initial Q factors.
+        round_: The round, which also selects the initial factors. :meth:`at` sets it.
+
+    Raises:
+        CodecError: If ``rank`` is below 1, or ``shapes`` is empty, has a negative size or is too long.
+
+    Example:
+        >>> codec = LowRank(rank=4, shapes=((256, 128), (256,)))
     """
 
     shapes: tuple[tuple[int, ...], ...] = ()
@@ -90,11 +103,11 @@ class LowRank(LowRankSpec, Codec):
             raise CodecError(f"lowrank: {len(self.blocks)} blocks, at most {MAX_META // 2} fit a payload")
 
     def at(self, round_: int, party_id: int) -> Self:
-        # Without memory of factors, another subspace each round: what one misses, another finds.
+        # Without a warm start, a new random subspace each round finds what earlier ones missed.
         return replace(self, round_=round_)
 
     def contraction(self, n: int) -> float | None:
-        """In expectation over the seed: what a random subspace of r of the q dimensions of a row holds."""
+        """Return the smallest r/q of any matrix: the expected fraction that a random subspace captures."""
         self._check(n)
         return min((b.rank(self.rank) / b.columns for b in self.blocks if b.columns), default=1.0)
 
@@ -110,10 +123,10 @@ class LowRank(LowRankSpec, Codec):
             if old.size != start.numel():
                 raise CodecError(f"factors: {old.size} floats kept, this codec has {start.numel()}")
             start.copy_(as_tensor(old))
-        return keep_rest(inputs, self, lambda g: self._encoded(g, start)), {"factors": start}
+        return keep_rest(inputs, self, lambda g: self._factorise(g, start)), {"factors": start}
 
-    def _encoded(self, g: Array, factors: Tensor) -> Payload:
-        """The payload of g; ``factors`` are the start, and then where the next round starts."""
+    def _factorise(self, g: Array, factors: Tensor) -> Payload:
+        """Return the payload of ``g``, starting from ``factors`` and overwriting them for the next round."""
         self._check(g.size)
         flat, place = as_tensor(g), 0
         sent = torch.empty(self.nbytes(g.size) // 4, device=factors.device)
@@ -146,11 +159,11 @@ class LowRank(LowRankSpec, Codec):
             if b.columns
         ]
         start = np.concatenate(drawn) if drawn else np.empty(0, np.float32)
-        return torch.from_numpy(start).mul_(_REACH).to(factor_device(like))
+        return torch.from_numpy(start).mul_(_START_SCALE).to(factor_device(like))
 
     @cached_property
     def blocks(self) -> tuple[Block, ...]:
-        """What the buffer is made of, in its order."""
+        """The buffer's blocks in order. Adjacent uncompressed tensors are merged into one block."""
         blocks: list[Block] = []
         start = 0
         for shape in self.shapes:
@@ -174,8 +187,8 @@ class LowRank(LowRankSpec, Codec):
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
         rank, *sizes = payload.meta or (0,)
-        sound = rank > 0 and len(sizes) % 2 == 0 and all(rows > 0 for rows in sizes[::2])
-        require(sound, payload, "rank, then rows and columns of each block expected as meta")
+        valid = rank > 0 and len(sizes) % 2 == 0 and all(rows > 0 for rows in sizes[::2])
+        require(valid, payload, "rank, then rows and columns of each block expected as meta")
         blocks = tuple(_blocks_of(sizes))
         require(sum(block.size for block in blocks) == payload.n, payload, "blocks do not make up the buffer")
         (part,) = parts_of(
@@ -208,10 +221,10 @@ def factor_device(buffer: Array) -> torch.device:
 
 
 def _iterate(matrix: Matrix, start: Tensor, left: Tensor, right: Tensor) -> None:
-    """left = orthonormal basis of matrix @ start; right = matrix^T @ left; start = right, to scale.
+    """Run one power iteration: left = orthonormal(matrix @ start), right = matrix^T @ left.
 
-    Scaled, so that neither large nor tiny updates leave the range of float32 over the rounds. A matrix of
-    zeros leaves ``start`` as it was: factors of 0 would be a poor start for what comes next.
+    ``start`` becomes ``right``, rescaled so that it neither overflows nor underflows over the rounds. A zero
+    matrix leaves ``start`` unchanged, because zeros would be a useless warm start.
     """
     image = torch.empty_like(left)
     mm(matrix, start, image)
@@ -223,24 +236,24 @@ def _iterate(matrix: Matrix, start: Tensor, left: Tensor, right: Tensor) -> None
 
 
 def orthonormal(image: Tensor) -> Tensor:
-    """An orthonormal basis (m, r) of the columns of ``image`` (m, r), whatever their scale."""
+    """Return an orthonormal basis (m, r) of the columns of ``image`` (m, r), at any scale of ``image``."""
     basis: Tensor = torch.linalg.qr(image / image.abs().max().clamp_min(_TINY)).Q
     return basis
 
 
 def start_from(right: Tensor, start: Tensor) -> None:
-    """start = right, to scale; as it was where ``right`` is 0."""
+    """Overwrite the warm start ``start`` with the rescaled ``right``, unless ``right`` is all zeros."""
     top = right.abs().max()
-    start.copy_(torch.where(top > 0, right / top.clamp_min(_TINY) * _REACH, start))
+    start.copy_(torch.where(top > 0, right / top.clamp_min(_TINY) * _START_SCALE, start))
 
 
 def _cut(sent: Tensor, blocks: Sequence[Block], rank: int) -> Sequence[Tensor]:
-    """Each block's part of what is sent."""
+    """Split the payload's floats into one view per block."""
     return torch.split(sent, [block.sent(rank) for block in blocks])
 
 
 def _factors(piece: Tensor, block: Block, r: int) -> tuple[Tensor, Tensor]:
-    """P (rows, r) and Q (columns, r) of a block's part."""
+    """Return the views P (rows, r) and Q (columns, r) of a block's floats."""
     cut = block.rows * r
     return piece[:cut].view(block.rows, r), piece[cut:].view(block.columns, r)
 
@@ -254,7 +267,7 @@ def _blocks_of(sizes: Sequence[int]) -> Iterator[Block]:
 
 
 def _representable(sent: Tensor, blocks: Sequence[Block], rank: int) -> bool:
-    """Whether no product of factors can leave the range of float32."""
+    """Return whether every product of factors is certain to be finite in float32."""
     for block, piece in zip(blocks, _cut(sent, blocks, rank), strict=True):
         r = block.rank(rank)
         if block.columns:

@@ -1,11 +1,11 @@
-"""What travels: typed arrays behind a binary header that says all that decoding needs. Never a pickle.
+"""The wire format of payloads: typed arrays behind a self-describing binary header, without pickle.
 
 ::
 
     header  magic 4s | version u8 | codec u8 | parts u16 | meta u16 | n u64 | body bytes u64 | crc32 u32
-    meta    u64 each: counts, lengths and widths; what they mean is the codec's
+    meta    u64 each: counts, lengths and widths; the codec defines their meaning
     table   for each part: dtype code u8 | elements u64
-    zeros   up to the next multiple of 8 bytes, so that parts of 4 bytes an element lie aligned
+    zeros   up to the next multiple of 8 bytes, so that parts with 4-byte elements are aligned
     body    the parts one after another, no padding
 
 All integers are little-endian; the checksum covers all but its own field, which counts as zero.
@@ -33,9 +33,18 @@ _DTYPES: Final = {code: np.dtype(name) for name, code in _CODES.items()}
 
 @dataclass(frozen=True, eq=False)
 class Payload:
-    """An encoded buffer: ``codec`` id (0 to 255), ``n`` elements of the flat buffer it stands for, one-
-    dimensional ``parts`` (NumPy arrays, or CuPy's where the buffer was on one GPU), and ``meta``, at most
-    65535 integers of 64 bits. Parts of wide elements come first.
+    """An encoded buffer, with everything that is needed to decode it.
+
+    Attributes:
+        codec: The codec's id, from 0 to 255.
+        n: The number of elements in the decoded buffer.
+        parts: One-dimensional NumPy arrays, or CuPy arrays if the buffer was on one GPU. Parts with wider
+            elements come first.
+        meta: At most 65535 unsigned 64-bit integers, whose meaning the codec defines.
+
+    Example:
+        >>> wire = OneBit().encode(torch.randn(1000)).tobytes()
+        >>> decode(Payload.frombytes(wire), torch.empty(1000))
     """
 
     codec: int
@@ -45,7 +54,7 @@ class Payload:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the body: what the byte formulas count (header and meta apart)."""
+        """The size of the body in bytes, without header and meta. The byte formulas count this."""
         return sum(part.nbytes for part in self.parts)
 
     def tobytes(self) -> bytes:
@@ -60,8 +69,8 @@ class Payload:
             raise WireError(
                 f"no payload has codec {self.codec}, n {self.n}, {len(parts)} parts, {len(self.meta)} meta"
             )
-        table = _packed(self.meta) + b"".join(_PART.pack(_code_of(part), part.size) for part in parts)
-        table += bytes(_gap(_HEADER.size + len(table)))
+        table = _pack_meta(self.meta) + b"".join(_PART.pack(_code_of(part), part.size) for part in parts)
+        table += bytes(_padding(_HEADER.size + len(table)))
         bodies = [part.view(np.uint8).data for part in parts]
         size = sum(body.nbytes for body in bodies)
         fields = (_MAGIC, _VERSION, self.codec, len(parts), len(self.meta), self.n, size)
@@ -72,15 +81,15 @@ class Payload:
 
     @classmethod
     def at_head(cls, data: memoryview) -> Self:
-        """:meth:`frombytes` of the payload at the beginning of a buffer that has room for a longer one."""
+        """Parse the payload at the start of ``data`` as :meth:`frombytes` does, ignoring trailing bytes."""
         return cls.frombytes(data[: size_at_head(data)])
 
     @classmethod
     def frombytes(cls, data: bytes | bytearray | memoryview) -> Self:
-        """The inverse of :meth:`tobytes`; the parts are read-only NumPy views of ``data``.
+        """Parse the result of :meth:`tobytes`. The parts are read-only NumPy views of ``data``.
 
-        Raises :class:`WireError` for anything that :meth:`tobytes` did not make: truncated, too long,
-        altered, foreign.
+        Raises:
+            WireError: If ``data`` is truncated, too long, corrupt or not a payload.
         """
         view = memoryview(data).toreadonly().cast("B")
         if len(view) < _HEADER.size:
@@ -90,25 +99,25 @@ class Payload:
             raise WireError(f"not a payload of format {_VERSION}: starts with {magic!r}, version {version}")
         table = _HEADER.size + 8 * metas
         stop = table + count * _PART.size
-        start = stop + _gap(stop)
+        start = stop + _padding(stop)
         if len(view) != start + size:
             raise WireError(
                 f"payload has {len(view)} bytes, its header promises {start + size}: truncated or too long"
             )
         unsigned = _HEADER.pack(magic, version, codec, count, metas, n, size, 0)
         if zlib.crc32(view[_HEADER.size :], zlib.crc32(unsigned)) != checksum or any(view[stop:start]):
-            raise WireError("payload checksum does not match: altered on the way")
+            raise WireError("payload checksum does not match: the data is corrupt")
         meta = struct.unpack_from(f"<{metas}Q", view, _HEADER.size)
         return cls(codec, n, _parts(view, table, count, start), meta)
 
 
 def size_at_head(data: memoryview) -> int:
-    """The bytes of the payload at the beginning of a buffer; all where it is too short for a header."""
+    """Return the size of the payload at the start of ``data``, or ``len(data)`` if no header fits."""
     if len(data) < _HEADER.size:
         return len(data)
     _, _, _, count, metas, _, size, _ = _HEADER.unpack_from(data)
     stop = _HEADER.size + 8 * metas + count * _PART.size
-    return int(stop + _gap(stop) + size)
+    return int(stop + _padding(stop) + size)
 
 
 def _contiguous(host: NDArray[Any]) -> NDArray[Any]:
@@ -117,14 +126,14 @@ def _contiguous(host: NDArray[Any]) -> NDArray[Any]:
     return np.ascontiguousarray(host)
 
 
-def _packed(meta: tuple[int, ...]) -> bytes:
+def _pack_meta(meta: tuple[int, ...]) -> bytes:
     try:
         return struct.pack(f"<{len(meta)}Q", *meta)
     except struct.error:
         raise WireError(f"a payload's meta are integers of 64 bits; given: {meta}") from None
 
 
-def _gap(size: int) -> int:
+def _padding(size: int) -> int:
     return -size % 8
 
 

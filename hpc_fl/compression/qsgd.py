@@ -1,4 +1,4 @@
-"""2 to 8 bits an element, rounded so that the expectation is right.
+"""Unbiased stochastic quantisation to 2 to 8 bits per element.
 
 Alistarh, Grubic, Li, Tomioka, Vojnovic: QSGD: Communication-Efficient SGD via Gradient Quantization and
 Encoding, NeurIPS 2017, with the largest magnitude of a block as its scale and codes of a fixed width.
@@ -24,9 +24,19 @@ _WIDTHS: Final = range(2, 9)
 
 @dataclass(frozen=True)
 class QSGD(QsgdSpec, Codec):
-    """``width`` bits an element and a scale for each ``block`` elements (a multiple of 8).
+    """Unbiased stochastic quantisation, with one scale per block.
 
-    The rounding is random: a function of ``seed``, the party and the round (:meth:`at`) and the position.
+    The rounding is a deterministic function of the seed, the party, the round and the position.
+
+    Attributes:
+        width: The bits per element, from 2 to 8.
+        block: The elements per scale, a multiple of 8.
+        seed: The seed of the stochastic rounding.
+        round_: The round. :meth:`at` sets it.
+        party_id: The party. :meth:`at` sets it.
+
+    Raises:
+        CodecError: If ``width`` or ``block`` is out of range.
     """
 
     seed: int = 0
@@ -69,7 +79,7 @@ class QSGD(QsgdSpec, Codec):
 
 
 def _representable(scales: Array, width: int) -> bool:
-    """Whether the largest code of each block decodes to something finite: scale / L * L may be rounded up."""
+    """Return whether each block's largest code decodes to a finite value, as scale / L * L may round up."""
     levels = np.float32(2 ** (width - 1) - 1)
     with np.errstate(over="ignore"):
         return all_finite(scales / levels * levels)

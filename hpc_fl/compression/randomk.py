@@ -1,4 +1,4 @@
-"""k random elements that all parties choose alike: no indices travel, and payloads may be summed.
+"""Random-k sparsification with a shared seed, so that no indices are sent and payloads can be summed.
 
 Wangni, Wang, Liu, Zhang: Gradient Sparsification for Communication-Efficient Distributed Optimization,
 NeurIPS 2018; with a shared seed: Konečný et al.: Federated Learning: Strategies for Improving Communication
@@ -27,17 +27,25 @@ _ROUNDS: Final = 4
 
 @dataclass(frozen=True)
 class RandomK(RandomKSpec, Codec):
-    """``ratio`` of the elements, or ``k`` of them, chosen by ``seed`` and the round (:meth:`at`) alone.
+    """Sends a random subset of the elements, which depends only on the seed and the round.
 
-    ``unbiased``: :meth:`encode` scales them by n/k, which makes the expectation right and is no contraction;
-    :meth:`encode_keeping` never does, as what it keeps back does that job.
+    Attributes:
+        ratio: The fraction of elements to send, in (0, 1].
+        k: The number of elements to send, instead of ``ratio``.
+        unbiased: Whether :meth:`encode` scales the values by n/k, which makes the codec unbiased but not
+            contractive. :meth:`encode_keeping` never scales, because the residual compensates instead.
+        seed: The seed of the selection, which must be equal for all parties.
+        round_: The round. :meth:`at` sets it.
+
+    Raises:
+        CodecError: Unless exactly one of ``ratio`` and ``k`` is given, or if ``unbiased`` is set with k = 0.
     """
 
     seed: int = 0
     round_: int = 0
 
     def __post_init__(self) -> None:
-        if not isinstance(self.unbiased, bool | np.bool_):  # 6520c21 had seed before unbiased
+        if not isinstance(self.unbiased, bool | np.bool_):  # Older callers pass seed before unbiased.
             seed, unbiased = self.unbiased, bool(self.seed)
             object.__setattr__(self, "seed", seed)
             object.__setattr__(self, "unbiased", unbiased)
@@ -81,11 +89,12 @@ class RandomK(RandomKSpec, Codec):
 
 @lru_cache(maxsize=4)
 def chosen(key: int, n: int, k: int) -> NDArray[np.int32]:
-    """k of 0..n-1 without replacement, ascending, in O(k) memory; kept for the payloads of one round.
+    """Return k distinct pseudo-random indices below n in ascending order, using O(k) memory.
 
-    The images of 0..k-1 under a pseudo-random permutation named by ``key``: a Feistel network (Luby,
-    Rackoff, SIAM J. Comput. 1988) on the smallest even number of bits that holds n, applied again to what
-    lands at n or above (cycle walking; Black, Rogaway, CT-RSA 2002), fewer than 4 times on average.
+    The result is cached for the payloads of one round. The indices are the images of 0..k-1 under a
+    permutation selected by ``key``: a Feistel network (Luby, Rackoff, SIAM J. Comput. 1988) on the smallest
+    even number of bits that holds n. Images of n or more are permuted again (cycle walking; Black, Rogaway,
+    CT-RSA 2002), fewer than 4 times on average.
     """
     half = max(1, ((n - 1).bit_length() + 1) // 2)
     keys = [np.uint64(rng.key(key, step)) for step in range(_ROUNDS)]
@@ -100,7 +109,7 @@ def chosen(key: int, n: int, k: int) -> NDArray[np.int32]:
 
 
 def _permuted(x: rng.Words, half: int, keys: list[np.uint64]) -> rng.Words:
-    """A permutation of the integers of 2 * half bits."""
+    """Apply a Feistel permutation to integers of ``2 * half`` bits."""
     mask, shift = np.uint64((1 << half) - 1), np.uint64(half)
     left, right = x >> shift, x & mask
     for key in keys:

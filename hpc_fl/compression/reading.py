@@ -1,4 +1,4 @@
-"""A payload from a peer that may be hostile: first every field is checked, then it is written."""
+"""Validation of untrusted payloads. Every field is checked before any output is written."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,12 +13,14 @@ from hpc_fl.errors import WireError
 
 @dataclass(frozen=True)
 class Reading:
-    """A payload found sound, brought to the device of the buffer it is for.
+    """A validated payload on the output's device, as functions that decode it.
 
-    ``add(weight, out)``: out += weight * the decoded buffer. ``write(out)``: out = the decoded buffer; None
-    where that is ``add`` to zeros. ``indices``: int32, the elements that the payload stands for, ascending;
-    None where it stands for all. ``add_part(weight, start, out)``: out += weight * the elements from
-    ``start`` on, a multiple of 8; None where parts are not to be had.
+    Attributes:
+        add: ``add(weight, out)`` adds ``weight`` times the decoded buffer to ``out``.
+        write: ``write(out)`` overwrites ``out`` with the decoded buffer. If None, :meth:`into` adds to zeros.
+        indices: The ascending int32 indices of a sparse payload, or None for a dense one.
+        add_part: ``add_part(weight, start, out)`` is like ``add`` for the elements from ``start``, a multiple
+            of 8. It is None if the codec cannot decode a range.
     """
 
     add: Callable[[float, Array], None]
@@ -27,7 +29,7 @@ class Reading:
     add_part: Callable[[float, int, Array], None] | None = None
 
     def into(self, out: Array) -> None:
-        """Overwrites ``out`` with the decoded buffer."""
+        """Overwrite ``out`` with the decoded buffer."""
         if self.write is not None:
             self.write(out)
         else:
@@ -36,7 +38,7 @@ class Reading:
 
 
 def output_of(payload: Payload, out: object) -> Array:
-    """``out`` (n,), any kind of buffer, as the array that the payload is decoded to."""
+    """Return the buffer ``out`` as a writable array, checking that it has ``payload.n`` elements."""
     array = as_array(out, "output")
     if payload.n != array.size:
         raise WireError(f"payload stands for {payload.n} elements, the output has {array.size}")
@@ -68,22 +70,22 @@ def parts_of(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> 
 
 
 def require(sound: bool, payload: Payload, what: str) -> None:
-    """Raises :class:`WireError` unless ``sound``; ``what`` says what must hold."""
+    """Raise a :class:`WireError` about ``payload`` with the message ``what``, unless the condition holds."""
     if not sound:
         raise WireError(f"payload of codec {payload.codec} with n = {payload.n}: {what}")
 
 
 def require_scales(scales: Array, payload: Payload) -> None:
-    """Raises :class:`WireError` for a scale that is negative, NaN or infinite."""
+    """Raise :class:`WireError` if a scale is negative, NaN or infinite."""
     require(all_finite(scales) and not (scales < 0).any(), payload, "a scale is negative or not finite")
 
 
 def require_values(values: Array, payload: Payload) -> None:
-    """Raises :class:`WireError` for a value that is NaN or infinite."""
+    """Raise :class:`WireError` if a value is NaN or infinite."""
     require(all_finite(values), payload, "a value is not finite")
 
 
 def require_id(payload: Payload, codec_id: int, name: str) -> None:
-    """Raises :class:`WireError` for a payload of another codec."""
+    """Raise :class:`WireError` if the payload's codec id is not ``codec_id``."""
     if payload.codec != codec_id:
         raise WireError(f"payload of codec {payload.codec}, {name} is {codec_id}")

@@ -1,4 +1,4 @@
-"""All codecs by name, and payloads decoded by the codec that their header names."""
+"""The registry of built-in codecs, and decoding by the codec id in a payload's header."""
 
 from pkgutil import resolve_name
 from typing import Final
@@ -11,21 +11,36 @@ from hpc_fl.errors import WireError
 CODECS: Final[dict[str, type[Codec]]] = {
     name: resolve_name(f"{__package__}.{spec.made_by}") for name, spec in SPECS.items()
 }
-"""By name."""
+"""The built-in codec classes by configuration name."""
 _BY_ID: Final = {codec.id: codec for codec in CODECS.values()}
 
 
 def decode(payload: Payload, out: Buffer) -> None:
-    """Writes what ``payload`` stands for to ``out`` (n,) float32, on whatever device it is.
+    """Overwrite ``out`` with the decoded payload of any built-in codec.
 
-    Raises :class:`WireError` for a payload that no codec here made, with ``out`` untouched;
-    :class:`CodecError` for an ``out`` that is no flat float32 buffer.
+    Args:
+        payload: The payload.
+        out: A contiguous float32 buffer of ``payload.n`` elements, on any device.
+
+    Raises:
+        WireError: If the payload is invalid, of an unknown codec or for another size. ``out`` is unchanged.
+        CodecError: If ``out`` is not a flat, writable float32 buffer.
     """
     _codec_of(payload).decode(payload, out)
 
 
 def accumulate(payload: Payload, weight: float, out: Buffer) -> None:
-    """out += weight * what ``payload`` stands for; errors as in :func:`decode`."""
+    """Add ``weight`` times the decoded payload of any built-in codec to ``out``.
+
+    Args:
+        payload: The payload.
+        weight: The factor of the decoded values.
+        out: A contiguous float32 buffer of ``payload.n`` elements, on any device.
+
+    Raises:
+        WireError: If the payload is invalid, of an unknown codec or for another size. ``out`` is unchanged.
+        CodecError: If ``out`` is not a flat, writable float32 buffer.
+    """
     _codec_of(payload).accumulate(payload, weight, out)
 
 

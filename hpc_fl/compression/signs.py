@@ -1,4 +1,4 @@
-"""One bit an element, its sign, and a scale for each segment: 1-bit and sign codecs.
+"""The 1-bit and signSGD codecs, which send each element's sign and one scale per segment.
 
 Payload: scales (S,) float32, bits (ceil(n / 8),) uint8; meta is the layout: (block,) for segments of that
 many elements, the last one shorter, or (0, length, length, ...).
@@ -29,18 +29,18 @@ from hpc_fl.compression.specs import OneBitSpec, SignSgdSpec
 from hpc_fl.errors import CodecError
 
 Layout = tuple[int, ...]
-"""(block,) or (0, length, length, ...): what a payload's meta holds."""
+"""A sign payload's meta, which defines its segments: (block,) or (0, length, length, ...)."""
 
 
 class Signed(Codec):
-    """What 1-bit and sign codecs share.
+    """The base class of the 1-bit and signSGD codecs.
 
-    Kept: ``residual``, which is the corrected buffer c = x + what was kept back before, and its ``scales``:
-    what is kept back is c - copysign(scale, c), formed in the pass of the next call.
+    The residual is stored lazily, as the corrected buffer c = x + previous residual (under ``residual``) and
+    its ``scales``. The next call computes the true residual, c - copysign(scale, c), in its own pass.
     """
 
     def layout(self, n: int) -> Layout:
-        """The segments of n elements."""
+        """Return the segment layout for a buffer of n elements."""
         return (0, n)
 
     def bounds(self, n: int) -> Array:
@@ -62,7 +62,7 @@ class Signed(Codec):
 
     def form_residual(self, kept: Kept) -> None:
         if "scales" not in kept:
-            return  # it is one already
+            return  # The residual is already materialised.
         c, scales = as_array(kept["residual"]), as_array(kept["scales"])
         backend_of(c).sign_residual(c, brought(self.bounds(c.size), c), brought(scales, c), c)
         kept["scales"].zero_()
@@ -116,7 +116,17 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
 
 @dataclass(frozen=True)
 class OneBit(OneBitSpec, Signed):
-    """A scale for the whole buffer, for each of ``segments`` (lengths that sum to n), or each ``block``."""
+    """1-bit compression, which sends each element's sign and the mean magnitude of each segment.
+
+    By default the whole buffer is one segment. Use it with error feedback.
+
+    Attributes:
+        segments: Segment lengths that sum to n, such as the sizes of a model's tensors.
+        block: A fixed segment length, instead of ``segments``. The last segment may be shorter.
+
+    Raises:
+        CodecError: If both options are given, or one is out of range.
+    """
 
     def contraction(self, n: int) -> float | None:
         # ||x - s sign(x)||^2 = ||x||^2 - ||x||_1^2 / n, and ||x||_1 >= ||x||_2.
@@ -135,10 +145,14 @@ class OneBit(OneBitSpec, Signed):
 
 @dataclass(frozen=True)
 class SignSGD(SignSgdSpec, Signed):
-    """An element decodes to ``scale`` with its sign (the sign bit: -0.0 to -scale).
+    """Sends only each element's sign bit, and decodes it to plus or minus a constant (-0.0 gives minus).
 
-    ``scale`` is a constant that all parties share, the step of the method: every vote weighs the same, and
-    the payloads' bits can be counted by a majority.
+    Attributes:
+        scale: The decoded magnitude, which acts as the step size. All parties share it, so their signs can be
+            combined by majority vote.
+
+    Raises:
+        CodecError: If ``scale`` is not positive and finite in float32.
     """
 
     def __post_init__(self) -> None:
@@ -149,7 +163,7 @@ class SignSGD(SignSgdSpec, Signed):
             raise CodecError(f"signsgd: scale = {self.scale} given; above 0 and finite in float32 expected")
 
     def contraction(self, n: int) -> float | None:
-        return None  # the scale knows nothing of the input
+        return None  # The scale does not depend on the input.
 
     def nbytes(self, n: int) -> int:
         return -(-n // 8) + 4
@@ -161,12 +175,12 @@ class SignSGD(SignSgdSpec, Signed):
 
 
 def segments_in(layout: Layout, n: int) -> int:
-    """How many segments n elements have."""
+    """Return the number of segments into which ``layout`` divides n elements."""
     return -(-n // layout[0]) if layout[0] else len(layout) - 1
 
 
 def bounds_of(layout: Layout, n: int) -> Array:
-    """Where the segments begin, and n: int64 (S + 1,), for a layout that fits n."""
+    """Return the start of each segment followed by n, as int64. The layout must be valid for n."""
     if layout[0]:
         return np.minimum(np.arange(segments_in(layout, n) + 1, dtype=np.int64) * layout[0], n)
     return np.cumsum((0, *layout[1:]), dtype=np.int64)

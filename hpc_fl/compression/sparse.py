@@ -1,4 +1,4 @@
-"""Some elements as they are, and where they lie: the largest, or those that changed by more than a bound.
+"""Top-k and threshold sparsification, which send selected float32 values with their indices.
 
 Top-k: Aji, Heafield: Sparse Communication for Distributed Gradient Descent, EMNLP 2017; Stich, Cordonnier,
 Jaggi: Sparsified SGD with Memory, NeurIPS 2018. Threshold: Strom: Scalable Distributed DNN Training Using
@@ -23,19 +23,22 @@ from hpc_fl.errors import CodecError
 
 
 class Sparse(Codec):
-    """A codec that sends some elements as they are: decoded + residual = input + old residual, exactly.
+    """The base class of codecs that send selected elements unrounded.
 
-    Payload: values, index part; meta (k, coding of the indices).
+    Decoded + new residual = input + old residual holds exactly. The payload holds the values and then the
+    indices, and its meta is (k, index coding).
     """
 
     @abstractmethod
     def most(self, n: int) -> int:
-        """How many of n elements it takes at most."""
+        """Return the largest number of elements that can be selected out of n."""
 
     @abstractmethod
     def select(self, inputs: Inputs) -> tuple[Array, Array, Kept]:
-        """Chooses elements: indices (k,) int32, ascending, values (k,) float32, and what to keep besides the
-        residual. The rest is written to ``inputs.c``, where there is one.
+        """Select the elements to send, and write the others to ``inputs.c`` if it is given.
+
+        Returns:
+            The ascending int32 indices, their float32 values, and the state other than the residual.
         """
 
     def nbytes(self, n: int) -> int:
@@ -53,11 +56,23 @@ class Sparse(Codec):
 
 @dataclass(frozen=True)
 class TopK(TopKSpec, Sparse):
-    """``ratio`` of the elements, or ``k`` of them; ties go to the lower index.
+    """Top-k sparsification, which sends the elements of largest magnitude. Ties go to the lower index.
 
-    ``segments``: lengths that sum to n, so that the ratio holds for each of them alone; the whole buffer
-    where None. ``schedule``: the ratio by round, with ``ratio`` as its last. Kept: the residual, and as
-    ``hint`` the smallest magnitude taken in each segment, which saves the next call a pass.
+    Use it with error feedback. That state holds the residual and, as ``hint``, the smallest selected
+    magnitude of each segment, which saves the next call a pass over the buffer.
+
+    Attributes:
+        ratio: The fraction of elements to send, in (0, 1].
+        k: The number of elements to send, instead of ``ratio``.
+        segments: Lengths that sum to n. If given, ``ratio`` applies to each segment separately.
+        schedule: An optional warm-up that lowers the fraction to ``ratio`` over the first rounds.
+
+    Raises:
+        CodecError: Unless exactly one of ``ratio`` and ``k`` is given, or if ``segments`` or ``schedule`` is
+            used with ``k``.
+
+    Example:
+        >>> payload = TopK(ratio=0.01).encode(torch.randn(100_000))
     """
 
     keeps = ("residual", "hint")
@@ -104,16 +119,20 @@ class TopK(TopKSpec, Sparse):
 
 @dataclass(frozen=True)
 class Threshold(ThresholdSpec, Sparse):
-    """Sends the elements of magnitude above ``eps``: any number of them, none or all."""
+    """Threshold sparsification, which sends every element whose magnitude exceeds ``eps``.
+
+    Attributes:
+        eps: The non-negative threshold. The number of elements sent varies from 0 to n.
+    """
 
     def contraction(self, n: int) -> float | None:
-        return None  # what stays back is bounded by eps an element, not by a share of the input
+        return None  # The error is bounded by eps per element, not relative to the input.
 
     def most(self, n: int) -> int:
         return n
 
     def select(self, inputs: Inputs) -> tuple[Array, Array, Kept]:
-        # Room for all, of which the memory is taken as it is written.
+        # Reserve room for all n elements. Unused pages are never touched.
         backend, n = backend_of(inputs.g), inputs.g.size
         indices, values = backend.empty(n, "int32"), backend.empty(n, "float32")
         k = backend.add_threshold(inputs.g, inputs.e, inputs.c, self.eps, indices, values)
@@ -121,7 +140,7 @@ class Threshold(ThresholdSpec, Sparse):
 
 
 def sparse_payload(codec: int, n: int, indices: Array, values: Array) -> Payload:
-    """The payload, with the id of a sparse codec, of ``values`` (k,) at ``indices`` (k,) of n elements."""
+    """Build the payload of ``values`` at ``indices`` in a buffer of n elements, with the id ``codec``."""
     coding, part = write_indices(indices, n)
     return Payload(codec, n, (values, part), (values.size, coding))
 

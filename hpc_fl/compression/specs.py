@@ -1,7 +1,8 @@
-"""What each codec is: its options with their limits, what it does to an update, and what can carry it.
+"""Codec specifications: each codec's options and their limits, its properties, and its collectives.
 
-The codecs inherit these classes; the configuration, the front doors of the collectives and the tables of the
-documentation read them. Imports neither NumPy nor torch: the check of a configuration must not wait for them.
+The codecs inherit from these classes. The configuration, the choice of a collective and the tables in the
+documentation read them. This module imports neither NumPy nor torch, so that checking a configuration is
+fast.
 """
 
 import math
@@ -15,23 +16,30 @@ from hpc_fl.errors import CodecError
 from hpc_fl.limits import Count, NotNegative, Positive, Share, Whole
 
 GRAIN: Final = 8
-"""Elements whose bits fill whole bytes, whatever their width."""
+"""The number of elements whose codes fill whole bytes at any bit width."""
 Segments = tuple[int, ...]
-"""Lengths that sum to n: in a configuration, those of the model's tensors."""
+"""Segment lengths that sum to n. In a configured run they are the sizes of the model's tensors."""
 
 
 @dataclass(frozen=True)
 class Spec(Limited):
-    """The options of a codec, and what is true of it with them. Raises :class:`CodecError` for options
-    outside of their limits, and for those that do not go together.
+    """The base class of a codec's options and properties.
 
-    ``made_by``: its class, ``module:Class`` of this package. ``id``: its number in a payload's header.
-    ``size``: its :attr:`formula`, where no option is called so. ``linear``: sums of payloads decode to sums.
-    ``selects``: a payload stands for some elements and leaves the others at 0. ``lossy``: a training needs
-    what payloads leave out. ``collectives`` and ``mixers``: what carries its payloads between ranks that
-    agree, and between neighbours, the usual one first; not with all options: see ``carried_by`` and
-    ``mixed_by``. ``uses_kernels`` says whether the codec calls the compression kernels, which need CuPy on a
-    GPU.
+    Attributes:
+        made_by: The codec's class in this package, as ``module:Class``.
+        id: The codec's number in a payload's header.
+        size: The text of :attr:`formula`, unless the codec has an option named ``size``.
+        linear: Whether the sum of payloads decodes to the sum of the decoded buffers.
+        selects: Whether the codec is a sparsifier, whose unsent elements decode to 0.
+        lossy: Whether the compression error is large enough to harm training.
+        uses_kernels: Whether the codec calls the compression kernels, which need CuPy on a GPU.
+        collectives: The collectives that support the codec, the default first. :attr:`carried_by` also takes
+            the options into account.
+        mixers: The gossip methods that support the codec, the default first. :attr:`mixed_by` also takes the
+            options into account.
+
+    Raises:
+        CodecError: If an option is out of range, or two options conflict.
     """
 
     made_by: ClassVar[str]
@@ -54,49 +62,49 @@ class Spec(Limited):
 
     @property
     def formula(self) -> str:
-        """The bytes of a payload; docs/algorithms/codecs.md has the letters."""
+        """The payload size as a formula, in the notation of docs/algorithms/codecs.md."""
         return str(self.size)
 
     @property
     def unbiased(self) -> bool:
-        """Whether the decoded value is right in expectation."""
+        """Whether the decoded buffer equals the input in expectation."""
         return False
 
     @property
     def contracts(self) -> bool:
-        """Whether some share of any long buffer is sure to arrive, which ``choco`` needs."""
+        """Whether the codec is contractive for buffers of any length, as ``choco`` requires."""
         return "choco" in self.mixers
 
     @property
     def divisible(self) -> bool:
-        """Whether it encodes buffers of any length, and so the parts of one by themselves."""
+        """Whether the codec accepts any buffer length, so that it can encode shards separately."""
         return all(getattr(self, option, None) is None for option in ("k", "segments", "shapes"))
 
     @property
     def grain(self) -> int:
-        """A part of a buffer is best encoded by itself where it begins at a multiple of this."""
+        """The preferred alignment, in elements, of shards that are encoded separately."""
         return GRAIN
 
     @property
     def needs_feedback(self) -> bool:
-        """Whether its loss, left alone, would stop a training short."""
+        """Whether training needs error feedback with this codec, because it is lossy and biased."""
         return self.lossy and not self.unbiased
 
     @property
     def carried_by(self) -> tuple[str, ...]:
-        """The collectives that can carry its payloads, the usual one first."""
+        """The collectives that support this codec with its options, the default first."""
         return tuple(one for one in self.collectives if one != "sharded" or self.divisible)
 
     @property
     def mixed_by(self) -> tuple[str, ...]:
-        """The methods of gossip that can carry its payloads, the usual one first."""
+        """The gossip methods that support this codec with its options, the default first."""
         unfit = {"direct": self.needs_feedback, "choco": not self.contracts}
         return tuple(one for one in self.mixers if not unfit.get(one))
 
 
 @dataclass(frozen=True)
 class IdentitySpec(Spec):
-    """Float32 as it is."""
+    """Uncompressed float32."""
 
     name, made_by, id, size = "identity", "floats:Identity", 0, "4n"
     uses_kernels = False
@@ -108,7 +116,7 @@ class IdentitySpec(Spec):
 
 @dataclass(frozen=True)
 class Fp16Spec(Spec):
-    """Half precision."""
+    """IEEE half precision, 2 bytes per element."""
 
     name, made_by, id, size = "fp16", "floats:FP16", 1, "2n"
     uses_kernels = False
@@ -118,7 +126,7 @@ class Fp16Spec(Spec):
 
 @dataclass(frozen=True)
 class Bf16Spec(Spec):
-    """bfloat16."""
+    """bfloat16, 2 bytes per element."""
 
     name, made_by, id, size = "bf16", "floats:BF16", 2, "2n"
     uses_kernels = False
@@ -127,7 +135,7 @@ class Bf16Spec(Spec):
 
 @dataclass(frozen=True)
 class SparsitySpec(Spec):
-    """``ratio`` of the elements, or ``k`` of them."""
+    """The options of a sparsifier that sends either a ``ratio`` of the elements or ``k`` of them."""
 
     ratio: Share | None = None
     k: Whole | None = None
@@ -144,9 +152,12 @@ class SparsitySpec(Spec):
             raise CodecError(f"{self.name}: segments and schedule need ratio, not k")
 
     def amount(self, n: int) -> int:
-        """``k``, or ``ratio`` of n rounded to the nearest, at least 1 of a buffer that is not empty.
+        """Return the number of elements to send out of n: ``k``, or ``ratio * n`` rounded and at least 1.
 
-        Raises :class:`CodecError` where k > n.
+        An empty buffer gives 0 with ``ratio``.
+
+        Raises:
+            CodecError: If ``k`` exceeds n.
         """
         if self.k is None:
             return min(n, max(1, round((self.ratio or 0.0) * n)))
@@ -157,8 +168,9 @@ class SparsitySpec(Spec):
 
 @dataclass(frozen=True)
 class TopKSpec(SparsitySpec):
-    """The elements of largest magnitude: a share of them (``ratio``), or ``k``; of the whole update, or of
-    each of the model's tensors (``segments``).
+    """Top-k sparsification: sends the largest elements by magnitude, a fraction ``ratio`` or ``k`` of them.
+
+    With ``segments`` the ratio applies to each of the model's tensors separately.
     """
 
     segments: Segments | None = None
@@ -170,8 +182,9 @@ class TopKSpec(SparsitySpec):
 
 @dataclass(frozen=True)
 class RandomKSpec(SparsitySpec):
-    """Elements chosen at random, the same by all parties of a round, without indices. ``unbiased``: scaled so
-    that the mean is right on average; then without error feedback.
+    """Random-k sparsification: all parties of a round send the same random elements, without indices.
+
+    With ``unbiased`` the values are scaled by n/k, and error feedback is not used.
     """
 
     unbiased: bool = False
@@ -192,7 +205,7 @@ class RandomKSpec(SparsitySpec):
 
 @dataclass(frozen=True)
 class ThresholdSpec(Spec):
-    """The elements of magnitude above ``eps``."""
+    """Threshold sparsification: sends the elements whose magnitude exceeds ``eps``."""
 
     eps: NotNegative
 
@@ -204,8 +217,9 @@ class ThresholdSpec(Spec):
 
 @dataclass(frozen=True)
 class OneBitSpec(Spec):
-    """Signs times the mean magnitude: of the whole update, of each of the model's tensors (``segments``), or
-    of each ``block`` of elements.
+    """1-bit compression: sends each element's sign, and the mean magnitude as a scale.
+
+    There is one scale for the whole update, for each tensor (``segments``), or for each ``block`` elements.
     """
 
     segments: Segments | None = None
@@ -222,7 +236,7 @@ class OneBitSpec(Spec):
 
 @dataclass(frozen=True)
 class SignSgdSpec(Spec):
-    """Signs times a constant."""
+    """signSGD: sends each element's sign, which decodes to plus or minus ``scale``."""
 
     scale: Positive = 1.0
 
@@ -233,7 +247,7 @@ class SignSgdSpec(Spec):
 
 @dataclass(frozen=True)
 class QsgdSpec(Spec):
-    """``width`` bits an element and a scale for each ``block``, rounded at random."""
+    """Unbiased stochastic quantisation to ``width`` bits per element, with one scale per ``block``."""
 
     width: Annotated[int, Field(ge=2, le=8)] = 4
     block: Annotated[int, Field(ge=8, lt=2**31, multiple_of=8)] = 512
@@ -255,7 +269,7 @@ class QsgdSpec(Spec):
 
 @dataclass(frozen=True)
 class TernarySpec(SparsitySpec):
-    """Top-k, then the mean magnitude and a sign in place of each value."""
+    """Sparse ternary compression: sends the signs and the mean magnitude of the top-k elements."""
 
     schedule: WarmUp | None = None
 
@@ -264,7 +278,7 @@ class TernarySpec(SparsitySpec):
 
 @dataclass(frozen=True)
 class LowRankSpec(Spec):
-    """Two thin factors of ``rank`` columns for each matrix of the model."""
+    """PowerSGD: sends each matrix of the model as two factors of rank ``rank``."""
 
     rank: Count = 4
 
@@ -276,7 +290,7 @@ class LowRankSpec(Spec):
 
 @dataclass(frozen=True)
 class ChainSpec(Spec):
-    """``sparsifier`` chooses elements, ``values`` makes their values small."""
+    """Selects elements with ``sparsifier``, then quantises them with the codec ``values``."""
 
     sparsifier: TopKSpec | ThresholdSpec = TopKSpec(ratio=0.01)
     values: Fp16Spec | Bf16Spec | OneBitSpec | SignSgdSpec | QsgdSpec = QsgdSpec()
@@ -287,7 +301,9 @@ class ChainSpec(Spec):
     def __post_init__(self) -> None:
         super().__post_init__()
         if getattr(self.values, "segments", None) is not None:
-            raise CodecError("chain: values.segments: the chosen values are of no tensor; use values.block")
+            raise CodecError(
+                "chain: values.segments: the selected values are not grouped by tensor; use values.block"
+            )
 
     @property
     def contracts(self) -> bool:
@@ -300,8 +316,9 @@ class ChainSpec(Spec):
 
 @dataclass(frozen=True)
 class ChunksSpec(Spec):
-    """Of each ``size`` elements the ``keep`` largest, at most a quarter, with values of ``bits`` bits: for
-    rare exchanges of large models.
+    """Chunk-wise top-k: sends the ``keep`` largest of every ``size`` elements, with ``bits`` bits each.
+
+    ``keep`` is at most a quarter of ``size``. The codec suits infrequent exchanges of large models.
     """
 
     size: Annotated[int, Field(ge=32, le=4096, multiple_of=8)] = 4096  # type: ignore[misc]
@@ -326,4 +343,4 @@ SPECS: Final[dict[str, type[Spec]]] = {
     for one in list(vars().values())
     if isinstance(one, type) and issubclass(one, Spec) and "id" in vars(one)
 }
-"""By name: all above that have an id."""
+"""The specifications of all built-in codecs, by configuration name."""

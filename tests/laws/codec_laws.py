@@ -1,4 +1,4 @@
-"""Every codec by one table, and the buffers that it must take."""
+"""A table of all codecs, and the test buffers that they must accept."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SIZES: Final = (0, 1, 7, 8, 9, 31, 32, 33, 1000)
 
 
 def thirds(n: int) -> tuple[int, ...]:
-    """Segments of n elements, one of them empty."""
+    """Return segment lengths that sum to n, one of them 0."""
     return (n // 3, 0, n - n // 3)
 
 
@@ -86,7 +86,7 @@ EXACT_BYTES: Final = tuple(
 
 
 def buffers(n: int) -> dict[str, Floats]:
-    """Ordinary inputs, and those that break careless arithmetic."""
+    """Generate ordinary inputs and numerical edge cases."""
     rng = np.random.default_rng(n)
     tiny = np.full(n, 1e-45, np.float32) * rng.integers(-3, 4, n).astype(np.float32)
     signed_zeros = np.where(rng.random(n) < 0.5, np.float32(-0.0), np.float32(0.0)).astype(np.float32)

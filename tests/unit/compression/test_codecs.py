@@ -1,4 +1,4 @@
-"""The laws of all codecs: bytes, decoding, contraction, expectation, selection, refusal."""
+"""Properties of all codecs: payload size, decoding, contraction, unbiasedness and selection."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def squared(x: Floats) -> float:
 
 
 @ALL
-def test_what_was_encoded_comes_back_from_bytes_alone(case: str) -> None:
+def test_serialised_payload_decodes_without_its_codec(case: str) -> None:
     for n in SIZES:
         codec = CASES[case](n)
         for name, x in buffers(n).items():
@@ -87,14 +87,14 @@ def test_the_error_is_within_the_contraction_bound(case: str) -> None:
 
 
 @ALL
-def test_the_specification_is_true_of_the_codec(case: str) -> None:
+def test_codec_behaves_as_its_spec_declares(case: str) -> None:
     codec = CASES[case](1000)
     assert codec.contracts == (codec.contraction(1000) is not None)
     assert not codec.divisible or all(codec.nbytes(n) >= 0 for n in SIZES)
 
 
 def bytes_by_formula(codec: Codec, n: int) -> int:
-    """What the formula of the documentation gives."""
+    """Return the payload size that the documented formula gives."""
     k, s, block = n, 1, n
     if isinstance(codec, TopK | RandomK | Ternary):
         k = codec.amount(n)
@@ -110,13 +110,13 @@ def bytes_by_formula(codec: Codec, n: int) -> int:
 @pytest.mark.parametrize(
     "case", [name for name in CASES if not name.startswith(("lowrank", "chunks", "chain"))]
 )
-def test_the_documented_size_is_the_size(case: str) -> None:
+def test_payload_size_matches_the_documented_formula(case: str) -> None:
     if "segments" not in case:
         codec = CASES[case](1000)
         assert bytes_by_formula(codec, 1000) == codec.nbytes(1000)
 
 
-def test_a_low_rank_start_holds_its_share_of_any_matrix_on_average() -> None:
+def test_lowrank_random_start_meets_its_contraction_on_average() -> None:
     x = np.random.default_rng(0).standard_normal(20 * 30).astype(np.float32)
     errors = [squared(x - decoded(LowRank(3, ((20, 30),), seed).encode(x))) for seed in range(50)]
     bound = LowRank(3, ((20, 30),)).contraction(600)
@@ -165,7 +165,7 @@ def test_a_chunk_takes_about_80_bytes_and_never_more_than_84() -> None:
         assert Chunks().encode(x).nbytes <= 84
 
 
-def test_of_each_chunk_the_largest_arrive_with_little_loss() -> None:
+def test_chunks_sends_the_largest_elements_with_small_error() -> None:
     n, codec = 1000, Chunks(256, 16)
     x = buffers(n)["gaussian"]
     wanted = decoded(TopK(k=16).encode(x[:256])), decoded(TopK(k=16).encode(x[-232:]))

@@ -1,4 +1,4 @@
-"""What depends on seeds, rounds and parties: random choices, stochastic rounding, warm starts, schedules."""
+"""Codec behaviour that depends on seed, round and party: selection, rounding, warm starts and schedules."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_all_parties_choose_alike_so_that_payloads_may_be_summed() -> None:
     torch.testing.assert_close(one, each)
 
 
-def test_error_feedback_is_never_scaled() -> None:
+def test_randomk_does_not_rescale_with_error_feedback() -> None:
     x = torch.ones(10)
     scaled, plain = RandomK(0.5, unbiased=True), RandomK(0.5)
     assert scaled.encode(x).parts[0].tolist() == [2.0] * 5
@@ -80,7 +80,7 @@ def test_schedules_reach_the_codec_through_its_round() -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_codec_of_a_round_is_the_same_kind(case: str) -> None:
+def test_at_returns_a_codec_of_the_same_class(case: str) -> None:
     codec = CASES[case](33)
     later = codec.at(9, 4)
     assert (type(later), later.name, later.linear, later.unbiased, later.selects) == (
@@ -106,7 +106,7 @@ def test_a_warm_start_finds_the_dominant_directions() -> None:
     assert errors[0] > 1.1 * best
 
 
-def test_a_matrix_of_low_rank_is_sent_whole_and_small_tensors_as_they_are() -> None:
+def test_lowrank_is_exact_for_low_rank_matrices_and_small_tensors() -> None:
     matrix = torch.outer(torch.arange(1.0, 21), torch.arange(1.0, 31))
     x = torch.cat([torch.randn(7), matrix.reshape(-1), torch.randn(4)])
     codec, out = LowRank(1, ((7,), (20, 5, 6), (2, 2))), torch.empty(611)

@@ -1,4 +1,4 @@
-"""What codecs refuse: updates that are not finite, wrong buffers, foreign states, impossible parameters."""
+"""Codec errors: non-finite updates, invalid buffers, another codec's state, and invalid options."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ALL = pytest.mark.parametrize("case", CASES)
 
 @ALL
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_refused_and_nothing_changes(case: str, bad: float) -> None:
+def test_non_finite_update_raises_and_leaves_state_unchanged(case: str, bad: float) -> None:
     n = 33
     codec, x = CASES[case](n), torch.from_numpy(buffers(n)["gaussian"])
     _, kept = codec.encode_keeping(x, None, torch.empty(n))
@@ -48,7 +48,7 @@ def test_what_is_not_finite_is_refused_and_nothing_changes(case: str, bad: float
 
 
 @ALL
-def test_a_sum_that_overflows_is_not_kept(case: str) -> None:
+def test_overflowing_residual_sum_is_refused(case: str) -> None:
     n = 8
     codec = CASES[case](n)
     x = torch.full((n,), 3e38)
@@ -92,7 +92,7 @@ WRONG: dict[str, Any] = {
 
 @ALL
 @pytest.mark.parametrize("wrong", WRONG)
-def test_wrong_buffers_are_one_typed_error(case: str, wrong: str) -> None:
+def test_invalid_buffers_raise_codec_error(case: str, wrong: str) -> None:
     codec, x = CASES[case](9), WRONG[wrong]
     for call in (
         lambda: codec.encode(x),
@@ -119,7 +119,7 @@ def test_outputs_of_another_size_and_read_only_ones_are_refused(case: str) -> No
 
 
 @ALL
-def test_gradients_are_let_go_and_unaligned_buffers_taken(case: str) -> None:
+def test_autograd_tensors_and_unaligned_buffers_are_accepted(case: str) -> None:
     codec, x = CASES[case](9), torch.randn(10)
     expected = codec.encode(x[1:].clone()).tobytes()
     assert codec.encode(x[1:]).tobytes() == expected
@@ -138,7 +138,7 @@ def test_a_payload_of_another_codec_is_refused(case: str) -> None:
 
 
 @ALL
-def test_what_another_codec_kept_is_refused(case: str) -> None:
+def test_state_of_another_codec_is_refused(case: str) -> None:
     codec = CASES[case](9)
     _, kept = codec.encode_keeping(torch.ones(9), None, torch.empty(9))
     foreign = {**kept, "residual": torch.zeros(9), "other": torch.zeros(1)}

@@ -1,4 +1,4 @@
-"""Payloads of a hostile peer, with a good checksum: refused with the output untouched, or a finite buffer."""
+"""Hostile payloads with valid checksums are refused without writing, or decode to finite values."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_the_bound_on_index_bytes_is_attained() -> None:
     assert most_bytes(3, 2**31 - 1) == 12
 
 
-def test_few_far_elements_and_many_near_ones() -> None:
+def test_index_coding_depends_on_density() -> None:
     n = 2**24
     far = np.array([n // 3, n - 1], np.int32)
     near = np.arange(0, 2**10, 2, dtype=np.int32)

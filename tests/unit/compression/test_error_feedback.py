@@ -1,4 +1,4 @@
-"""Error feedback: what is sent, and what is kept at the end, is what came in."""
+"""Error feedback: the decoded payloads plus the final residual equal the sum of the updates."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ALL = pytest.mark.parametrize("case", CASES)
 
 
 def updates(rounds: int, seed: int = 0, *, whole: bool = False) -> Tensor:
-    """(rounds, N) float32; ``whole``: small integers, whose sums are exact."""
+    """Return float32 updates (rounds, N). With ``whole`` they are small integers, whose sums are exact."""
     generator = torch.Generator().manual_seed(seed)
     if whole:
         return torch.randint(-9, 10, (rounds, N), generator=generator).float()
@@ -43,7 +43,7 @@ def decoded(payload: Payload) -> Tensor:
 
 
 def kept_back(feedback: ErrorFeedback, party: int, last: Payload) -> Tensor:
-    """What is kept back for a party; sign codecs keep it before the last payload is taken off."""
+    """Return a party's residual, materialising the lazy form that sign codecs store."""
     kept = feedback.state()[party]
     if not kept:
         return torch.zeros(N)
@@ -52,7 +52,7 @@ def kept_back(feedback: ErrorFeedback, party: int, last: Payload) -> Tensor:
 
 @ALL
 @pytest.mark.parametrize("whole", [False, True])
-def test_sent_and_kept_are_what_came_in(case: str, whole: bool) -> None:
+def test_payloads_plus_residual_equal_the_updates(case: str, whole: bool) -> None:
     feedback, x = ErrorFeedback(CASES[case](N)), updates(20, whole=whole)
     sent = torch.zeros(N)
     for round_, row in enumerate(x):
@@ -68,7 +68,7 @@ def test_sent_and_kept_are_what_came_in(case: str, whole: bool) -> None:
 
 
 @ALL
-def test_what_is_kept_counts_less_by_the_decay(case: str) -> None:
+def test_decay_scales_the_residual(case: str) -> None:
     codec, x = CASES[case](N), updates(4)
     plain, fading = ErrorFeedback(codec), ErrorFeedback(codec, decay=0.5)
     for round_, row in enumerate(x):
@@ -77,7 +77,7 @@ def test_what_is_kept_counts_less_by_the_decay(case: str) -> None:
 
 
 def moved(state: dict[int, Kept], codec: Codec) -> ErrorFeedback:
-    """Error feedback that goes on from a copy of ``state``, as from a checkpoint."""
+    """Return a new ErrorFeedback restored from a copy of ``state``, as from a checkpoint."""
     feedback = ErrorFeedback(codec)
     feedback.restore(
         {party: {name: tensor.clone() for name, tensor in kept.items()} for party, kept in state.items()}
@@ -86,7 +86,7 @@ def moved(state: dict[int, Kept], codec: Codec) -> ErrorFeedback:
 
 
 @ALL
-def test_parties_are_apart_and_may_move(case: str) -> None:
+def test_parties_are_independent_and_can_change_rank(case: str) -> None:
     """Two parties on one rank send what each sends alone, also when it moves to another rank half-way."""
     codec, xs = CASES[case](N), {party: updates(6, party) for party in (2, 9)}
     together, alone = ErrorFeedback(codec), {party: ErrorFeedback(codec) for party in xs}
@@ -121,7 +121,7 @@ def test_after_an_error_the_state_is_as_before(case: str, momentum: float) -> No
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_what_is_taken_back_has_not_been(momentum: float) -> None:
+def test_take_back_undoes_the_last_encode(momentum: float) -> None:
     x = updates(3)
     feedback, reference = (ErrorFeedback(TopK(0.1), momentum=momentum) for _ in range(2))
     for party, round_ in ((0, 0), (1, 0), (0, 1)):
@@ -208,7 +208,7 @@ def test_error_feedback_makes_a_poor_codec_converge() -> None:
     assert (x - target).norm() < 0.05 * target.norm()
 
 
-def test_a_codec_without_error_keeps_nothing() -> None:
+def test_lossless_codec_stores_no_residual() -> None:
     feedback = ErrorFeedback(Identity())
     feedback.encode(0, 0, torch.ones(N))
     assert feedback.state() == {0: {}}

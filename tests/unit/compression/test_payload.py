@@ -1,4 +1,4 @@
-"""The wire format: what it carries comes back; what it did not make is refused."""
+"""The wire format: valid payloads round-trip, and all other bytes are refused."""
 
 import struct
 
@@ -33,7 +33,7 @@ def test_round_trip(codec: int, n: int, parts: tuple[np.ndarray, ...], meta: tup
 
 
 @given(PARTS, st.data())
-def test_every_flipped_bit_and_every_cut_is_noticed(
+def test_every_bit_flip_and_truncation_is_detected(
     parts: tuple[np.ndarray, ...], data: st.DataObject
 ) -> None:
     wire = bytearray(Payload(3, 100, parts, (1, 2**40)).tobytes())
@@ -49,7 +49,7 @@ def test_every_flipped_bit_and_every_cut_is_noticed(
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused(noise: bytes) -> None:
+def test_random_bytes_are_refused(noise: bytes) -> None:
     with pytest.raises(WireError):
         Payload.frombytes(noise)
 
@@ -96,7 +96,7 @@ def test_a_dtype_without_a_code_is_refused() -> None:
         Payload(0, 1, (np.zeros((1, 1), np.float32),)),
     ],
 )
-def test_what_the_header_has_no_room_for_is_refused(payload: Payload) -> None:
+def test_values_too_large_for_the_header_are_refused(payload: Payload) -> None:
     with pytest.raises(WireError):
         payload.tobytes()
 

@@ -1,4 +1,4 @@
-"""Payloads read in parts, and payloads of sums."""
+"""Decoding ranges of a payload, and encoding the sum of two buffers."""
 
 import numpy as np
 import pytest
@@ -32,7 +32,7 @@ def buffer(seed: int, n: int = N) -> torch.Tensor:
 
 @pytest.mark.parametrize("codec", IN_PARTS, ids=str)
 @pytest.mark.parametrize("width", [8, 64, 104, 1000, 1003])
-def test_parts_make_up_the_whole(codec: Codec, width: int) -> None:
+def test_decoding_by_ranges_equals_decoding_at_once(codec: Codec, width: int) -> None:
     like = buffer(1).numpy()
     reading = codec.read(codec.encode(buffer(0)), like)
     whole, parts = like.copy(), like.copy()
@@ -55,7 +55,7 @@ def test_parts_make_up_the_whole(codec: Codec, width: int) -> None:
     ],
     ids=str,
 )
-def test_the_payload_of_a_sum_is_that_of_the_sum(codec: Codec) -> None:
+def test_encode_sum_equals_encoding_the_sum(codec: Codec) -> None:
     hints: dict[str, torch.Tensor] = {}
     for round_ in range(3):
         x, e = buffer(2 * round_), buffer(2 * round_ + 1)
@@ -72,7 +72,7 @@ def test_the_payload_of_a_sum_is_that_of_the_sum(codec: Codec) -> None:
 @pytest.mark.parametrize(
     "codec", [OneBit(), OneBit(block=1000), BF16(), QSGD(width=8), TopK(ratio=0.1)], ids=str
 )
-def test_long_rows_are_moved_as_the_formula_says(codec: Codec) -> None:
+def test_mixing_long_rows_matches_the_formula(codec: Codec) -> None:
     """Rows of several pieces; more neighbours than payloads are held."""
     n, nodes, gamma = 200_001, 7, 0.3
     weights = np.full((nodes, nodes), 1 / nodes)
