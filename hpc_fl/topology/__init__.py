@@ -1,4 +1,9 @@
-"""Who gossips with whom: graphs, fixed or changing from round to round, and the weights of their mixing."""
+"""Communication graphs for gossip, static or time-varying, and their mixing matrices.
+
+A builder such as :func:`ring` returns a :class:`Topology`. A :class:`Schedule` adds weights, validates them
+and returns each round's :class:`MixingMatrix`. The weight w_ij multiplies the value that node i receives from
+node j.
+"""
 
 from hpc_fl.topology.files import from_edges, from_file, from_matrix, from_networkx
 from hpc_fl.topology.finite import base

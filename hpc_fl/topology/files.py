@@ -1,4 +1,4 @@
-"""Topologies of your own: a matrix, a list of edges, a file of either, or a graph of networkx."""
+"""User-defined topologies from a matrix, an edge list, a file or a networkx graph."""
 
 import json
 from collections import Counter
@@ -17,14 +17,23 @@ from hpc_fl.topology.topology import Topology, fixed
 
 
 def from_matrix(matrix: Sequence[Sequence[float]] | NDArray[Any], name: str = "matrix") -> Topology:
-    """Weights w_ij in row i (who takes) and column j (of whom), square; :class:`~hpc_fl.topology.Schedule`
-    checks them. Raises :class:`TopologyError` for what is not square, or not of numbers.
+    """Build a static topology from a mixing matrix. :class:`Schedule` validates the weights later.
+
+    Args:
+        matrix: A square matrix whose row i holds the weights w_ij that node i gives to each node j.
+        name: The name used in messages and reports.
+
+    Returns:
+        A topology with these weights, and an edge from j to i for each non-zero off-diagonal w_ij.
+
+    Raises:
+        TopologyError: If the matrix is empty, not square or not numeric.
     """
     try:
         dense = np.asarray(matrix, np.float64)
     except (TypeError, ValueError) as error:
         raise TopologyError(
-            f"{name}: no matrix of numbers ({error}); rows of equal length expected"
+            f"{name}: not a numeric matrix ({error}); rows of equal length expected"
         ) from None
     if dense.ndim != 2 or dense.shape[0] != dense.shape[1] or not dense.size:
         raise TopologyError(f"{name}: a matrix of shape {dense.shape}; a square one expected")
@@ -39,45 +48,66 @@ def from_edges(
     undirected: bool = False,
     name: str = "edges",
 ) -> Topology:
-    """Edges (j, i), node j sends to node i, or with the weight w_ij as a third number: all of them or none.
+    """Build a static topology from an edge list.
 
-    Without weights a rule makes them. With weights and without any edge (i, i, w_ii), a node keeps what its
-    row lacks to one. ``size``: None for one more than the largest node. ``undirected``: each edge counts both
-    ways. Raises :class:`TopologyError`, naming the edges that cannot be used.
+    Args:
+        edges: Pairs (j, i), meaning that node j sends to node i, or triples (j, i, w_ij). The two forms
+            cannot be mixed. If there are weights but no triple (i, i, w_ii), each self-weight is chosen so
+            that its row sums to one.
+        size: The number of nodes, by default the largest node number plus one.
+        undirected: Whether to add the reverse of each edge.
+        name: The name used in messages and reports.
+
+    Returns:
+        The topology. If the edges have no weights, :class:`Schedule` computes them by a rule.
+
+    Raises:
+        TopologyError: If the list is empty, or has invalid or duplicate edges, which the error names.
+
+    Example:
+        >>> line = from_edges([(0, 1), (1, 2)], undirected=True)
     """
     rows = _rows(edges, name)
     graph_rows = rows + [(i, j, *w) for j, i, *w in rows if undirected and i != j]
     end = inf if size is None else size
-    wrong = [row for row in rows if not all(0 <= node < end and node.is_integer() for node in row[:2])]
-    wrong += [row for row in rows if len(row) == 2 and row[0] == row[1]]
-    if wrong:
+    invalid = [row for row in rows if not all(0 <= node < end and node.is_integer() for node in row[:2])]
+    invalid += [row for row in rows if len(row) == 2 and row[0] == row[1]]
+    if invalid:
         raise TopologyError(
-            f"{name}: edges {listed(wrong)}; nodes of 0, 1, ... below {end} expected, and two different ones "
-            "where there are no weights"
+            f"{name}: edges {listed(invalid)}; nodes of 0, 1, ... below {end} expected, and self-loops "
+            "only with weights"
         )
     weights = {(int(row[0]), int(row[1])): row[2:] for row in graph_rows}
     if len(weights) < len(graph_rows):
         counts = Counter((int(row[0]), int(row[1])) for row in graph_rows)
-        twice = [edge for edge, count in counts.items() if count > 1]
-        raise TopologyError(f"{name}: edges {listed(twice)} are listed more than once")
+        duplicates = [edge for edge, count in counts.items() if count > 1]
+        raise TopologyError(f"{name}: edges {listed(duplicates)} are listed more than once")
     nodes = max(map(max, weights)) + 1 if size is None else size
     if not any(weights.values()):
         return fixed(name, Graph(nodes, frozenset(weights)))
-    taken: list[dict[int, float]] = [{} for _ in range(nodes)]
+    weight_rows: list[dict[int, float]] = [{} for _ in range(nodes)]
     for (j, i), (weight,) in weights.items():
-        taken[i][j] = weight
-    keeps = any(i in row for i, row in enumerate(taken))
-    given = MixingMatrix(tuple(taken)) if keeps else MixingMatrix.from_others(taken)
+        weight_rows[i][j] = weight
+    has_self_weights = any(i in row for i, row in enumerate(weight_rows))
+    given = MixingMatrix(tuple(weight_rows)) if has_self_weights else MixingMatrix.from_others(weight_rows)
     return fixed(name, Graph(nodes, frozenset((j, i) for j, i in weights if j != i)), given)
 
 
 def from_networkx(graph: Any, *, weight: str | None = "weight", name: str = "networkx") -> Topology:
-    """A ``Graph`` or ``DiGraph`` of networkx, its nodes numbered 0, 1, ... in sorted order; edge (a, b): a
-    sends to b.
+    """Build a static topology from a networkx graph, numbering its nodes 0, 1, ... in sorted order.
 
-    Where all edges have the attribute ``weight``, it is the mixing weight, as in :func:`from_edges`; None:
-    never. Raises :class:`TopologyError` where some edges alone have it, for a multigraph, and for nodes that
-    cannot be sorted.
+    Args:
+        graph: A ``Graph``, or a ``DiGraph`` in which the edge (a, b) means that a sends to b.
+        weight: The edge attribute that holds the mixing weight, used as in :func:`from_edges` if all edges
+            have it. None ignores all attributes.
+        name: The name used in messages and reports.
+
+    Returns:
+        The topology.
+
+    Raises:
+        TopologyError: If only some edges have a weight, the graph is a multigraph, or its nodes cannot be
+            sorted.
     """
     if graph.is_multigraph():
         raise TopologyError(f"{name}: a multigraph; Graph or DiGraph expected")
@@ -86,21 +116,37 @@ def from_networkx(graph: Any, *, weight: str | None = "weight", name: str = "net
     except TypeError as error:
         raise TopologyError(f"{name}: nodes that cannot be sorted ({error}); relabel them") from None
     edges = list(graph.edges(data=True))
-    bare = [(a, b) for a, b, facts in edges if weight is None or facts.get(weight) is None]
-    if bare and len(bare) < len(edges):
-        raise TopologyError(f"{name}: edges {listed(bare)} have no {weight!r} but others have; all or none")
+    unweighted = [(a, b) for a, b, attributes in edges if weight is None or attributes.get(weight) is None]
+    if unweighted and len(unweighted) < len(edges):
+        raise TopologyError(
+            f"{name}: edges {listed(unweighted)} have no {weight!r} but others have; all or none"
+        )
     if not edges:
         return fixed(name, Graph(len(number), frozenset()))
-    rows = [(number[a], number[b], *([] if bare else [facts[weight]])) for a, b, facts in edges]
+    rows = [
+        (number[a], number[b], *([] if unweighted else [attributes[weight]])) for a, b, attributes in edges
+    ]
     return from_edges(rows, len(number), undirected=not graph.is_directed(), name=name)
 
 
 def from_file(path: str | Path) -> Topology:
-    """By the ending: ``.csv`` and ``.txt``, a square matrix, a row a line, commas or spaces between;
-    ``.edges``, lines ``j i`` or ``j i weight``; ``.json``, ``{"matrix": [[...], ...]}`` or ``{"edges":
-    [[j, i], ...]}`` with ``"size"`` and ``"undirected"`` where wanted. ``#`` begins a comment, but in JSON.
+    """Read a static topology from a file, in the format that its extension selects.
 
-    Raises :class:`TopologyError`, naming the file and the line, for what cannot be read.
+    - ``.csv``, ``.txt``: a square mixing matrix, one row per line, separated by commas or spaces.
+    - ``.edges``: one edge per line, as ``j i`` or ``j i weight``.
+    - ``.json``: ``{"matrix": [[...], ...]}``, or ``{"edges": [[j, i], ...]}`` with optional ``"size"`` and
+      ``"undirected"``.
+
+    Except in JSON, ``#`` starts a comment.
+
+    Args:
+        path: The file.
+
+    Returns:
+        The topology, named after the file.
+
+    Raises:
+        TopologyError: If the file cannot be read or parsed. The error names the file.
     """
     path = Path(path)
     if path.suffix not in _READERS:
@@ -113,19 +159,21 @@ def from_file(path: str | Path) -> Topology:
 
 
 def _rows(edges: Iterable[Sequence[float]], name: str) -> list[tuple[float, ...]]:
-    """The edges as numbers, all of them two or all of them three."""
+    """Convert the edges to tuples of floats, checking that they are all pairs or all triples."""
     try:
         rows = [tuple(map(float, edge)) for edge in edges]
     except (TypeError, ValueError) as error:
-        raise TopologyError(f"{name}: no edges: {error}; j i or j i weight expected") from None
-    odd = [row for row in rows if len(row) not in (2, 3) or len(row) != len(rows[0])]
-    if odd or not rows:
-        raise TopologyError(f"{name}: edges {listed(odd) or 'none'}; expected is j i for all, or j i weight")
+        raise TopologyError(f"{name}: invalid edge list: {error}; j i or j i weight expected") from None
+    malformed = [row for row in rows if len(row) not in (2, 3) or len(row) != len(rows[0])]
+    if malformed or not rows:
+        raise TopologyError(
+            f"{name}: edges {listed(malformed) or 'none'}; expected all j i, or all j i weight"
+        )
     return rows
 
 
 def _numbers(text: str, name: str) -> list[list[float]]:
-    """The numbers of each line that has any."""
+    """Parse each line into a list of floats, skipping comments and blank lines."""
     rows = []
     for number, line in enumerate(text.splitlines(), 1):
         fields = line.split("#")[0].replace(",", " ").split()
@@ -140,15 +188,15 @@ def _json_text(text: str, name: str) -> Topology:
     try:
         content = json.loads(text)
     except json.JSONDecodeError as error:
-        raise TopologyError(f"{name}: no JSON: {error}") from None
+        raise TopologyError(f"{name}: invalid JSON: {error}") from None
     keys = set(content) if isinstance(content, dict) else set()
     if keys == {"matrix"}:
         return from_matrix(content["matrix"], name)
     if keys - {"size", "undirected"} == {"edges"} and isinstance(content.get("size", 1), int):
         return from_edges(**content, name=name)
     raise TopologyError(
-        f"{name}: keys {listed(sorted(keys)) or 'none'}; expected is matrix alone, or edges with size "
-        "(a whole number) and undirected where wanted"
+        f"{name}: keys {listed(sorted(keys)) or 'none'}; expected either matrix alone, or edges with the "
+        "optional keys size (an integer) and undirected"
     )
 
 

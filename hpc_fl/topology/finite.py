@@ -1,4 +1,4 @@
-"""Topologies whose nodes agree exactly after a few rounds, however many they are.
+"""Finite-time topologies, which reach exact consensus after a few rounds for any number of nodes.
 
 Takezawa, Sato, Bao, Niwa, Yamada: Beyond Exponential Graph: Communication-Efficient Topologies for
 Decentralized Learning via Finite-time Convergence, NeurIPS 2023.
@@ -17,34 +17,41 @@ from hpc_fl.topology.topology import Topology, periodic
 from hpc_fl.topology.weights import rounded
 
 Round = dict[Edge, float]
-"""Pairs of nodes that send to each other, and what each takes of the other."""
+"""The undirected edges of one round, with their symmetric weights."""
 
 
 def base(size: int, degree: int = 1) -> Topology:
-    """The Base-(k+1) graph of k = ``degree``: in each round a node has at most so many neighbours, and after
-    a period, of at most 2 log_(k+1) size + 2 rounds, all have the exact mean. Symmetric weights.
+    """Build the Base-(k+1) graph, a time-varying topology that reaches the exact mean for any size.
 
-    Raises :class:`TopologyError` without nodes and for a ``degree`` below 1.
+    Its weights are symmetric, and its period is at most 2 log_(k+1)(size) + 2 rounds.
+
+    Args:
+        size: The number of nodes.
+        degree: The maximum number of neighbours per round, k.
+
+    Returns:
+        A periodic topology with its own weights.
+
+    Raises:
+        TopologyError: If ``size`` or ``degree`` is below 1.
     """
     if size < 1 or degree < 1:
         raise TopologyError(f"base: {size} nodes of degree {degree}; 1 or more of both expected")
-    most, nodes = min(degree + 1, max(size, 2)), range(size)
-    # Of two coprime factors of the size, ``smooth`` has all the prime factors up to ``most``.
-    smooth = gcd(size, pow(factorial(most), size.bit_length(), size))
+    radix, nodes = min(degree + 1, max(size, 2)), range(size)
+    # size = smooth * rest, where ``smooth`` holds all prime factors up to ``radix``.
+    smooth = gcd(size, pow(factorial(radix), size.bit_length(), size))
     rest = size // smooth
-    blocks = _together(_by_digits(nodes[first : first + rest], most) for first in range(0, size, rest))
-    across = _together(_by_factors(nodes[first::rest], most) for first in range(rest))
-    rounds = min(_by_digits(nodes, most), blocks + across, key=len) or [{}]
+    blocks = _merge_rounds(_simple_base(nodes[first : first + rest], radix) for first in range(0, size, rest))
+    across = _merge_rounds(_hyper_hypercube(nodes[first::rest], radix) for first in range(rest))
+    rounds = min(_simple_base(nodes, radix), blocks + across, key=len) or [{}]
     weights = tuple(_matrix(size, round_) for round_ in rounds)
     return replace(periodic("base", size, [matrix.graph() for matrix in weights]), given=weights)
 
 
-def _by_factors(nodes: Sequence[int], most: int) -> list[Round]:
-    """The hyper-hypercube: nodes are the points of a box with sides of at most ``most``, and each round takes
-    the mean along one side.
-    """
+def _hyper_hypercube(nodes: Sequence[int], radix: int) -> list[Round]:
+    """Arrange the nodes in a box with sides of at most ``radix``, and average along one axis per round."""
     rounds, step = [], 1
-    for side in _sides(len(nodes), most):
+    for side in _sides(len(nodes), radix):
         corners = (i for i in range(len(nodes)) if i // step % side == 0)
         lines = (nodes[i : i + step * side : step] for i in corners)
         rounds.append({pair: 1 / side for line in lines for pair in combinations(line, 2)})
@@ -52,47 +59,47 @@ def _by_factors(nodes: Sequence[int], most: int) -> list[Round]:
     return rounds
 
 
-def _by_digits(nodes: Sequence[int], most: int) -> list[Round]:
-    """The simple base graph: the digits of the number of nodes, to the base ``most``, divide them into parts
-    of ``digit * width`` nodes, ``width`` a power of the base.
+def _simple_base(nodes: Sequence[int], radix: int) -> list[Round]:
+    """Return the rounds of the simple Base graph.
 
-    First each part finds its own mean. Then part after part, the largest first, meets all smaller ones: each
-    of their nodes exchanges with one node in every block of ``width``, by such a share that from now on the
-    mean of each block is that of all, and so is the mean of the smaller parts together. The blocks
-    find theirs while the next part meets the rest.
+    The digits of the node count in base ``radix`` divide the nodes into parts of ``digit * width`` nodes,
+    where ``width`` is a power of the base. Each part first averages internally. Then each part, largest
+    first, exchanges with all smaller ones: every node of those pairs with one node in each block of
+    ``width``. The weight makes the mean of each block, and of the smaller parts together, equal the global
+    mean. The blocks average internally while the next part exchanges.
     """
-    parts = list(_parts(nodes, most))
-    tracks = [_by_factors(part, most) for part, _, _ in parts]
+    parts = list(_parts(nodes, radix))
+    tracks = [_hyper_hypercube(part, radix) for part, _, _ in parts]
     start = max(map(len, tracks), default=0)
     for order, (part, width, smaller) in enumerate(parts[:-1]):
         share = width / (len(part) + len(smaller))
         blocks = [part[first : first + width] for first in range(0, len(part), width)]
         meeting = {pair: share for block in blocks for pair in zip(block, smaller, strict=False)}
         waiting = [Round() for _ in range(start + order)]
-        tracks.append([*waiting, meeting, *_together(_by_factors(block, most) for block in blocks)])
-    return _together(tracks)
+        tracks.append([*waiting, meeting, *_merge_rounds(_hyper_hypercube(block, radix) for block in blocks)])
+    return _merge_rounds(tracks)
 
 
-def _parts(nodes: Sequence[int], most: int) -> Iterator[tuple[Sequence[int], int, Sequence[int]]]:
-    """By digit above 0, the highest first: its nodes, its power of the base, and the nodes after them."""
+def _parts(nodes: Sequence[int], radix: int) -> Iterator[tuple[Sequence[int], int, Sequence[int]]]:
+    """Yield (nodes, power of the base, remaining nodes) for each non-zero digit, highest first."""
     while nodes:
         width = 1
-        while width * most <= len(nodes):
-            width *= most
+        while width * radix <= len(nodes):
+            width *= radix
         count = len(nodes) // width * width
         yield nodes[:count], width, nodes[count:]
         nodes = nodes[count:]
 
 
 @cache
-def _sides(count: int, most: int) -> tuple[int, ...]:
-    """The fewest factors of 2 to ``most`` whose product is ``count``, which has no larger prime factors."""
-    found = ((side, *_sides(count // side, most)) for side in range(2, most + 1) if count % side == 0)
+def _sides(count: int, radix: int) -> tuple[int, ...]:
+    """Return the fewest factors from 2 to ``radix`` whose product is ``count``. Such factors must exist."""
+    found = ((side, *_sides(count // side, radix)) for side in range(2, radix + 1) if count % side == 0)
     return min(found, key=len) if count > 1 else ()
 
 
-def _together(tracks: Iterable[list[Round]]) -> list[Round]:
-    """Rounds of different nodes at the same time."""
+def _merge_rounds(tracks: Iterable[list[Round]]) -> list[Round]:
+    """Merge the schedules of disjoint sets of nodes so that they run concurrently."""
     return [
         dict(chain.from_iterable(round_.items() for round_ in at))
         for at in zip_longest(*tracks, fillvalue={})

@@ -1,4 +1,4 @@
-"""Which nodes send to which in one round."""
+"""The directed communication graph of one round."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -13,10 +13,14 @@ Edge = tuple[int, int]
 
 @dataclass(frozen=True)
 class Graph:
-    """Nodes 0..size-1 and the edges between them; a node has no edge to itself.
+    """A directed graph without self-loops.
 
-    Raises :class:`TopologyError`, which names the edges, for one that leaves the graph or leads from a node
-    to itself.
+    Attributes:
+        size: The number of nodes, which are numbered from 0.
+        edges: Pairs (j, i), meaning that node j sends to node i.
+
+    Raises:
+        TopologyError: If ``size`` is below 1, or an edge is a self-loop or has a node out of range.
     """
 
     size: int
@@ -28,17 +32,17 @@ class Graph:
         wrong = [(j, i) for j, i in self.edges if j == i or not (0 <= j < self.size and 0 <= i < self.size)]
         if wrong:
             raise TopologyError(
-                f"edges {listed(sorted(wrong))}: expected are pairs of different nodes of 0..{self.size - 1}"
+                f"edges {listed(sorted(wrong))}: expected pairs of different nodes of 0..{self.size - 1}"
             )
 
     @classmethod
     def undirected(cls, size: int, pairs: Iterable[Edge]) -> Self:
-        """Both nodes of a pair send to each other; pairs of a node with itself are left out."""
+        """Build a graph of ``size`` nodes with both directions of each pair. Self-loops are dropped."""
         return cls(size, frozenset(edge for a, b in pairs if a != b for edge in ((a, b), (b, a))))
 
     @classmethod
     def of(cls, matrix: Any) -> "Graph":
-        """Who sends to whom under the weights of a ``MixingMatrix``."""
+        """Return the graph of a :class:`MixingMatrix`, with an edge for each non-zero off-diagonal weight."""
         graph: Graph = matrix.graph()
         return graph
 
@@ -51,11 +55,11 @@ class Graph:
         return _grouped(self.edges)
 
     def sources(self, node: int) -> tuple[int, ...]:
-        """The nodes that send to ``node``, ascending: its in-neighbours."""
+        """Return the in-neighbours of ``node``, which send to it, in ascending order."""
         return self._sources.get(node, ())
 
     def targets(self, node: int) -> tuple[int, ...]:
-        """The nodes that ``node`` sends to, ascending: its out-neighbours."""
+        """Return the out-neighbours of ``node``, which receive from it, in ascending order."""
         return self._targets.get(node, ())
 
     @cached_property
@@ -70,15 +74,15 @@ class Graph:
         return len({len(side(node)) for side in (self.sources, self.targets) for node in nodes}) == 1
 
     def restricted(self, present: frozenset[int]) -> "Graph":
-        """The same nodes, with only the edges between those ``present``."""
+        """Return a graph of the same size with only the edges between the nodes in ``present``."""
         return Graph(self.size, frozenset((j, i) for j, i in self.edges if j in present and i in present))
 
     def union(self, others: Iterable["Graph"]) -> "Graph":
-        """All edges of these graphs of the same size."""
+        """Return a graph with the edges of this graph and of ``others``, which have the same size."""
         return Graph(self.size, self.edges.union(*(other.edges for other in others)))
 
     def components(self) -> tuple[tuple[int, ...], ...]:
-        """The strongly connected components, each ascending, in the order of their first nodes."""
+        """Return the strongly connected components, each sorted, ordered by their smallest nodes."""
         left, found = set(range(self.size)), []
         for node in range(self.size):
             if node in left:
@@ -88,7 +92,7 @@ class Graph:
         return tuple(found)
 
     def strongly_connected(self) -> bool:
-        """Whether a path leads from every node to every other."""
+        """Return whether every node has a path to every other node."""
         return all(len(_reached(0, side)) == self.size for side in (self._targets, self._sources))
 
 
@@ -100,9 +104,10 @@ def _grouped(pairs: Iterable[Edge]) -> Mapping[int, tuple[int, ...]]:
 
 
 def _reached(node: int, neighbours: Mapping[int, tuple[int, ...]]) -> set[int]:
-    seen, border = {node}, [node]
-    while border:
-        new = [other for other in neighbours.get(border.pop(), ()) if other not in seen]
+    """Return all nodes that are reachable from ``node``, including itself."""
+    seen, frontier = {node}, [node]
+    while frontier:
+        new = [other for other in neighbours.get(frontier.pop(), ()) if other not in seen]
         seen.update(new)
-        border.extend(new)
+        frontier.extend(new)
     return seen

@@ -1,4 +1,4 @@
-"""Two levels: nodes average inside their group, groups mix by a topology of their own.
+"""Hierarchical topologies: nodes average within their group, and the groups gossip with each other.
 
 As matrices: with G the weights between groups, ``w_ij = G[g(i), g(j)] / size(g(j))``. That is doubly
 stochastic where G preserves the mean weighted by the sizes of the groups.
@@ -15,10 +15,20 @@ from hpc_fl.topology.topology import Groups, Topology
 
 
 def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topology]) -> Topology:
-    """Nodes in ``groups`` (those of one machine, say), with the topology that ``between`` makes over groups.
+    """Build a two-level topology in which nodes average within groups and the groups gossip.
 
-    Raises :class:`TopologyError`, naming nodes, unless every node 0, 1, ... is in one group and no group is
-    empty.
+    Args:
+        groups: The nodes of each group, such as the ranks of each machine.
+        between: Builds the topology between groups from their number, for example :func:`ring`.
+
+    Returns:
+        A topology over all nodes.
+
+    Raises:
+        TopologyError: If a group is empty, or the nodes 0, 1, ... are not each in exactly one group.
+
+    Example:
+        >>> topology = hierarchical([[0, 1], [2, 3], [4, 5]], ring)
     """
     parts = tuple(tuple(sorted(group)) for group in groups)
     nodes = sorted(node for group in parts for node in group)
@@ -42,19 +52,19 @@ def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topol
 
 
 def remaining(groups: Groups, present: frozenset[int]) -> Groups:
-    """The groups without absent nodes; some may be empty."""
+    """Return the groups with only the nodes in ``present``. Some may be empty."""
     return tuple(tuple(node for node in group if node in present) for group in groups)
 
 
 def group_graph(graph: Graph, groups: Groups) -> Graph:
-    """Which groups send to which, in a graph of nodes."""
-    where = {node: g for g, group in enumerate(groups) for node in group}
-    pairs = ((where[j], where[i]) for j, i in graph.edges if j in where and i in where)
+    """Return the graph between groups, with an edge wherever ``graph`` has one between their nodes."""
+    group_of = {node: g for g, group in enumerate(groups) for node in group}
+    pairs = ((group_of[j], group_of[i]) for j, i in graph.edges if j in group_of and i in group_of)
     return Graph(len(groups), frozenset((g, h) for g, h in pairs if g != h))
 
 
 def expanded(between: MixingMatrix, groups: Groups, size: int) -> MixingMatrix:
-    """Weights between groups as weights between nodes; nodes of no group keep their own."""
+    """Expand a mixing matrix between groups to one between nodes. Ungrouped nodes get identity rows."""
     rows: list[dict[int, float]] = [{i: 1.0} for i in range(size)]
     for group, weights in zip(groups, between.rows, strict=True):
         row = {j: w / len(groups[h]) for h, w in weights.items() for j in groups[h]}
@@ -64,7 +74,7 @@ def expanded(between: MixingMatrix, groups: Groups, size: int) -> MixingMatrix:
 
 
 def contracted(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
-    """The inverse of :func:`expanded`: an empty group keeps its own."""
+    """Invert :func:`expanded`, returning the matrix between groups. Empty groups get identity rows."""
     rows = []
     for g, group in enumerate(groups):
         row = matrix.rows[group[0]] if group else {}

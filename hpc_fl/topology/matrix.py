@@ -1,5 +1,4 @@
-"""One step of gossip as a matrix: what each node takes of each, whether that keeps the mean, and how fast it
-brings nodes together.
+"""Mixing matrices: their validation, their restriction to the nodes present, and their mixing rate.
 
 Xiao, Boyd: Fast Linear Iterations for Distributed Averaging, 2004; Boyd, Diaconis, Xiao: Fastest Mixing
 Markov Chain on a Graph, SIAM Review 2004. Absent nodes: Meyer: Stochastic Complementation, Uncoupling Markov
@@ -21,20 +20,23 @@ from hpc_fl.topology.graph import Graph
 
 Array = NDArray[np.float64]
 Weights = tuple[tuple[int, float], ...]
-"""Other nodes and their weights, ascending by node."""
+"""(node, weight) pairs of a node's neighbours, in ascending order of node."""
 
 TOLERANCE: Final = 1e-6
-"""How far a sum may be from one: weights may come from a file, or have been float32."""
+"""The allowed deviation of a row or column sum from one, as weights may come from text or float32."""
 _ROUNDING: Final = 1e-12
-"""A smaller factor is rounding: the mixing is exact."""
+"""A contraction factor below this is rounding error, and the mixing counts as exact."""
 
 
 @dataclass(frozen=True)
 class MixingMatrix:
-    """One step: ``x_i <- sum_j w_ij x_j``, with ``rows[i][j]`` the weight w_ij; what is absent is 0.
+    """The sparse weight matrix of one gossip step, ``x_i <- sum_j w_ij x_j``.
 
-    Node j sends to node i where w_ij is not 0 and i is not j. Any weights are accepted here; see
-    :func:`keeps_mean`.
+    Node j sends to another node i if w_ij is not 0. The weights are not validated here; :class:`Schedule`
+    does that.
+
+    Attributes:
+        rows: ``rows[i][j]`` is the weight w_ij. Missing entries are 0.
     """
 
     rows: tuple[Mapping[int, float], ...]
@@ -54,12 +56,12 @@ class MixingMatrix:
 
     @classmethod
     def from_dense(cls, matrix: Sequence[Sequence[float]] | Array) -> Self:
-        """From a square matrix, w_ij in row i and column j."""
+        """Build a mixing matrix from a square array with w_ij in row i and column j."""
         return cls(tuple({j: float(w) for j, w in enumerate(row) if w != 0} for row in np.asarray(matrix)))
 
     @classmethod
     def from_others(cls, rows: Iterable[Mapping[int, float]]) -> Self:
-        """By node, the weights of other nodes alone: each node keeps of its own what its row lacks to one."""
+        """Build a matrix from off-diagonal weights, adding self-weights that make each row sum to one."""
         return cls(tuple({**row, i: 1.0 - sum(row.values())} for i, row in enumerate(rows)))
 
     @property
@@ -68,23 +70,23 @@ class MixingMatrix:
         return len(self.rows)
 
     def self_weight(self, node: int) -> float:
-        """w_ii: what a node keeps of its own."""
+        """Return w_ii, the weight that ``node`` gives to its own value."""
         return self.rows[node].get(node, 0.0)
 
     def sources(self, node: int) -> Weights:
-        """The nodes that send to ``node``, and what it takes of each."""
+        """Return (j, w_ij) for each node j that sends to i = ``node``."""
         return tuple(sorted((j, w) for j, w in self.rows[node].items() if j != node))
 
     def targets(self, node: int) -> Weights:
-        """The nodes that ``node`` sends to, and what each takes of it."""
+        """Return (i, w_ij) for each node i that receives from j = ``node``."""
         return tuple(self._targets[node])
 
     def graph(self) -> Graph:
-        """Who sends to whom under these weights."""
+        """Return the graph with an edge from j to i for each non-zero off-diagonal w_ij."""
         return Graph(self.size, frozenset((j, i) for i, row in enumerate(self.rows) for j in row if i != j))
 
     def dense(self) -> Array:
-        """As a square matrix, w_ij in row i and column j."""
+        """Return a square float64 array with w_ij in row i and column j."""
         matrix = np.zeros((self.size, self.size))
         for i, row in enumerate(self.rows):
             for j, weight in row.items():
@@ -93,16 +95,25 @@ class MixingMatrix:
 
 
 def keeps_mean(matrix: MixingMatrix, target: Array, where: str) -> bool:
-    """True where rows sum to one and ``sum_i target_i w_ij = target_j``: doubly stochastic, for a uniform
-    target. False where columns alone sum to one, which is enough for push-sum.
+    """Validate a mixing matrix, and return whether it preserves the ``target``-weighted mean.
 
-    Raises :class:`TopologyError` for anything else: names the entries that are negative or not finite, or
-    the rows and columns with their sums. ``target`` (S,) sums to one.
+    Args:
+        matrix: The weights.
+        target: Each node's share of the mean, summing to one.
+        where: The prefix of error messages.
+
+    Returns:
+        True if rows sum to one and ``sum_i target_i w_ij = target_j``, which for a uniform target means
+        doubly stochastic. False if the target is uniform and only columns sum to one, which suffices for
+        push-sum.
+
+    Raises:
+        TopologyError: Otherwise, naming the negative or non-finite entries, or the wrong row and column sums.
     """
     entries = [(i, j, w) for i, row in enumerate(matrix.rows) for j, w in row.items()]
-    refused = [f"{w:.4g} from {j} to {i}" for i, j, w in entries if not (isfinite(w) and w >= 0)]
-    if refused:
-        raise TopologyError(f"{where}: weights {listed(refused)}; numbers of 0 and above expected")
+    invalid = [f"{w:.4g} from {j} to {i}" for i, j, w in entries if not (isfinite(w) and w >= 0)]
+    if invalid:
+        raise TopologyError(f"{where}: weights {listed(invalid)}; numbers of 0 and above expected")
     rows, columns, balance = np.zeros((3, matrix.size))
     for i, j, w in entries:
         rows[i] += w
@@ -125,11 +136,11 @@ def keeps_mean(matrix: MixingMatrix, target: Array, where: str) -> bool:
 
 
 def without_absent(matrix: MixingMatrix, present: frozenset[int]) -> MixingMatrix:
-    """The stochastic complement ``W_pp + W_pa (I - W_aa)^-1 W_ap``: what would have gone through absent nodes
-    goes at once to the nodes behind them. An absent node keeps its own.
+    """Return the stochastic complement ``W_pp + W_pa (I - W_aa)^-1 W_ap``, which bypasses absent nodes.
 
-    Rows and columns that summed to one still do, a symmetric matrix stays symmetric, and nodes that were
-    connected stay connected. The result may have edges that ``matrix`` does not have.
+    Weight that would flow through absent nodes goes directly to the nodes behind them, and absent nodes get
+    identity rows. Row sums, column sums, symmetry and connectivity are preserved. The result may have edges
+    that ``matrix`` lacks.
     """
     # Absent nodes that reach no present node would make the system singular, and are left out of it.
     components = matrix.graph().components()
@@ -143,11 +154,11 @@ def without_absent(matrix: MixingMatrix, present: frozenset[int]) -> MixingMatri
 
 
 def contraction(matrix: Array, target: Array) -> float:
-    """The factor by which mixing with ``matrix`` (S, S) multiplies the consensus error, at most.
+    """Return an upper bound on the factor by which one mixing step multiplies the consensus error.
 
-    The largest singular value of ``D^(1/2) W D^(-1/2) - r r^T`` where ``D = diag(target)``, ``target`` (S,)
-    sums to one and r is its root. For doubly stochastic W that is ``W - 1 1^T / S``; for symmetric W its
-    second largest eigenvalue in modulus.
+    It is the largest singular value of ``D^(1/2) W D^(-1/2) - r r^T``, where W is ``matrix`` (S, S), ``D =
+    diag(target)``, ``target`` sums to one and r is its square root. For doubly stochastic W that matrix is
+    ``W - 1 1^T / S``. For symmetric W the result is the second largest eigenvalue in modulus.
     """
     root = np.sqrt(target)
     scaled = matrix * root[:, None] / root[None, :] - np.outer(root, root)
@@ -157,6 +168,6 @@ def contraction(matrix: Array, target: Array) -> float:
 
 
 def second_eigenvalue(matrix: Array) -> float:
-    """The second largest modulus of the eigenvalues: the rate at which push-sum converges in the long run."""
+    """Return the second largest modulus of the eigenvalues, the asymptotic convergence rate of push-sum."""
     moduli = np.sort(np.abs(np.linalg.eigvals(matrix)))
     return float(moduli[-2]) if len(moduli) > 1 and moduli[-2] >= _ROUNDING else 0.0

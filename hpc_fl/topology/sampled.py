@@ -1,4 +1,4 @@
-"""Topologies drawn at random: functions of a seed, so that every rank draws alike.
+"""Random topologies, which are functions of a seed so that every rank draws the same graph.
 
 Erdos, Renyi: On Random Graphs, 1959 (the form of Gilbert, 1959). Watts, Strogatz: Collective Dynamics of
 Small-World Networks, Nature 1998. Random regular graphs by switching edges: McKay, Wormald, 1990; that nearly
@@ -24,25 +24,50 @@ TRIES: Final = 100
 """Graphs drawn before giving up on a connected one."""
 _CANDIDATES: Final = 8
 _SWITCHES: Final = 10
-"""Switches tried for each edge: well beyond what graphs of this size need to forget where they came from."""
+"""Edge switches tried per edge, well beyond the mixing time for graphs of this size."""
 _REGULAR, _RANDOM, _SMALL, _EXPANDER, _MATCHING = 1, 2, 3, 4, 0x6D617463
 """Keys of their random streams."""
 
 
 def random_regular(size: int, degree: int = 4, seed: int = 0) -> Topology:
-    """Every node has ``degree`` neighbours, drawn at random; connected.
+    """Draw a connected, undirected random regular graph.
 
-    Raises :class:`TopologyError` unless ``degree`` is below ``size`` and one of the two is even, or where
-    none of 100 draws is connected (``degree`` 0 and 1; 2 for many nodes).
+    Args:
+        size: The number of nodes.
+        degree: The number of neighbours of every node. It must be below ``size``, and one of the two must be
+            even.
+        seed: The random seed, equal on all ranks.
+
+    Returns:
+        A static topology.
+
+    Raises:
+        TopologyError: If ``degree`` is invalid, or none of 100 draws is connected, as happens with very low
+            degrees.
     """
     name = "random_regular"
     _check(name, size, degree)
-    return _connected(name, f"degree {degree}", lambda t: _switched(size, degree, seed, _REGULAR, t))
+    return _first_connected(
+        name, f"degree {degree}", lambda t: _draw_regular(size, degree, seed, _REGULAR, t)
+    )
 
 
 def expander(size: int, degree: int = 4, seed: int = 0) -> Topology:
-    """The random regular graph of the largest spectral gap among 8 drawn: within a few per cent of the best
-    possible, 2 sqrt(degree - 1) / degree. Errors: as for :func:`random_regular`.
+    """Draw 8 random regular graphs and return the one with the largest spectral gap.
+
+    The second eigenvalue of such a graph's normalised adjacency matrix is close to the optimum, 2 sqrt(degree
+    - 1) / degree.
+
+    Args:
+        size: The number of nodes.
+        degree: The number of neighbours of every node, as in :func:`random_regular`.
+        seed: The random seed, equal on all ranks.
+
+    Returns:
+        A static topology.
+
+    Raises:
+        TopologyError: If ``degree`` is invalid, or none of 100 attempts is connected.
     """
     name = "expander"
     _check(name, size, degree)
@@ -50,37 +75,57 @@ def expander(size: int, degree: int = 4, seed: int = 0) -> Topology:
 
     def draw(attempt: int) -> Graph:
         drawn = [
-            _switched(size, degree, seed, _EXPANDER, _CANDIDATES * attempt + t) for t in range(_CANDIDATES)
+            _draw_regular(size, degree, seed, _EXPANDER, _CANDIDATES * attempt + t)
+            for t in range(_CANDIDATES)
         ]
         return min(drawn, key=lambda graph: contraction(uniform(graph).dense(), even))
 
-    return _connected(name, f"degree {degree}", draw)
+    return _first_connected(name, f"degree {degree}", draw)
 
 
 def erdos_renyi(size: int, p: float | None = None, seed: int = 0) -> Topology:
-    """Each pair of nodes is joined with probability ``p``, on condition that the graph is connected.
+    """Draw an Erdős-Rényi graph, repeating until it is connected.
 
-    ``p=None``: 2 ln(size) / size, twice what connects nearly all. Raises :class:`TopologyError` for a ``p``
-    outside 0..1, or where none of 100 draws is connected.
+    Args:
+        size: The number of nodes.
+        p: The probability of each undirected edge. The default, 2 ln(size) / size, is twice the connectivity
+            threshold.
+        seed: The random seed, equal on all ranks.
+
+    Returns:
+        A static topology.
+
+    Raises:
+        TopologyError: If ``p`` is not in [0, 1], or none of 100 draws is connected.
     """
     name = "erdos_renyi"
-    chance = min(1.0, 2 * log(size) / size) if p is None else p
-    _check(name, size, p=chance)
+    probability = min(1.0, 2 * log(size) / size) if p is None else p
+    _check(name, size, p=probability)
     lower = np.tril_indices(size, -1)
 
     def draw(attempt: int) -> Graph:
-        joined = _uniform(_drawn(len(lower[0]), seed, _RANDOM, attempt)) < chance
+        joined = _uniform(_random_words(len(lower[0]), seed, _RANDOM, attempt)) < probability
         return Graph.undirected(size, zip(*(side[joined].tolist() for side in lower), strict=True))
 
-    return _connected(name, f"p = {chance:.4g}; above {log(size) / size:.4g} most are", draw)
+    return _first_connected(
+        name, f"p = {probability:.4g}; above {log(size) / size:.4g} most are connected", draw
+    )
 
 
 def small_world(size: int, degree: int = 4, p: float = 0.1, seed: int = 0) -> Topology:
-    """A ring on which each node has its ``degree`` nearest as neighbours, then one end of each edge moved to
-    a random node with probability ``p``, on condition that the graph is connected.
+    """Draw a connected Watts-Strogatz graph, a ring lattice with randomly rewired edges.
 
-    Raises :class:`TopologyError` unless ``degree`` is even and below ``size`` and ``p`` in 0..1, or where
-    none of 100 draws is connected.
+    Args:
+        size: The number of nodes.
+        degree: The number of nearest neighbours before rewiring. It must be even and below ``size``.
+        p: The probability that one end of an edge is moved to a random node.
+        seed: The random seed, equal on all ranks.
+
+    Returns:
+        A static topology.
+
+    Raises:
+        TopologyError: If ``degree`` or ``p`` is invalid, or none of 100 draws is connected.
     """
     name = "small_world"
     _check(name, size, degree, p)
@@ -93,7 +138,7 @@ def small_world(size: int, degree: int = 4, p: float = 0.1, seed: int = 0) -> To
         for a, b in steps:
             near[a].add(b)
             near[b].add(a)
-        coins, picks = _drawn(2 * len(steps), seed, _SMALL, attempt).reshape(2, -1)
+        coins, picks = _random_words(2 * len(steps), seed, _SMALL, attempt).reshape(2, -1)
         for (a, b), moved, pick in zip(steps, _uniform(coins) < p, picks.tolist(), strict=True):
             free = [c for c in range(size) if c != a and c not in near[a]] if moved else []
             if free:
@@ -104,29 +149,36 @@ def small_world(size: int, degree: int = 4, p: float = 0.1, seed: int = 0) -> To
                 near[c].add(a)
         return Graph.undirected(size, ((a, b) for a in range(size) for b in near[a]))
 
-    return _connected(name, f"degree {degree}, p = {p:.4g}", draw)
+    return _first_connected(name, f"degree {degree}, p = {p:.4g}", draw)
 
 
 def random_matching(size: int, seed: int = 0) -> Topology:
-    """In each round random pairs of nodes send to each other; of an odd number, one node stays alone.
+    """Pair the nodes at random in each round, so that each pair averages its values.
 
-    Degree 1, weights 1/2.
+    Args:
+        size: The number of nodes. If it is odd, one node has no partner in each round.
+        seed: The random seed, equal on all ranks.
+
+    Returns:
+        A time-varying topology of degree 1 that never repeats.
     """
 
     def pairs(round_: int) -> Graph:
-        order = np.argsort(_drawn(size, seed, _MATCHING, round_), kind="stable").tolist()
+        order = np.argsort(_random_words(size, seed, _MATCHING, round_), kind="stable").tolist()
         return Graph.undirected(size, zip(order[0::2], order[1::2], strict=False))
 
     return varying(size, pairs, name="random_matching")
 
 
-def _switched(size: int, degree: int, seed: int, name: int, attempt: int) -> Graph:
-    """A regular graph on a circle, after switching the ends of random pairs of edges."""
+def _draw_regular(size: int, degree: int, seed: int, stream: int, attempt: int) -> Graph:
+    """Draw a regular graph by switching the ends of random edge pairs in a circulant graph."""
     steps = [*range(1, degree // 2 + 1), *([size // 2] if degree % 2 else [])]
     edges: list[Edge] = sorted({(min(edge), max(edge)) for edge in circulant(size, steps).edges})
     taken = set(edges)
     count = _SWITCHES * len(edges)
-    for first, second in (_drawn(2 * count, seed, name, attempt).reshape(count, 2) >> np.uint64(1)).tolist():
+    for first, second in (
+        _random_words(2 * count, seed, stream, attempt).reshape(count, 2) >> np.uint64(1)
+    ).tolist():
         one, other = first % len(edges), second % len(edges)
         (a, b), (c, d) = edges[one], edges[other][:: 1 if second // len(edges) % 2 else -1]
         new = [(min(a, d), max(a, d)), (min(c, b), max(c, b))]
@@ -137,13 +189,13 @@ def _switched(size: int, degree: int, seed: int, name: int, attempt: int) -> Gra
     return Graph.undirected(size, edges)
 
 
-def _connected(name: str, hint: str, draw: Callable[[int], Graph]) -> Topology:
-    """The first connected graph that ``draw`` makes."""
+def _first_connected(name: str, hint: str, draw: Callable[[int], Graph]) -> Topology:
+    """Return the first connected graph among ``draw(0)``, ``draw(1)``, ... as a static topology."""
     for attempt in range(TRIES):
         graph = draw(attempt)
         if graph.strongly_connected():
             return fixed(name, graph)
-    raise TopologyError(f"{name}: none of {TRIES} graphs drawn is connected ({hint}); take more edges")
+    raise TopologyError(f"{name}: none of {TRIES} graphs drawn is connected ({hint}); use more edges")
 
 
 def _check(name: str, size: int, degree: int = 0, p: float = 0.0) -> None:
@@ -156,12 +208,12 @@ def _check(name: str, size: int, degree: int = 0, p: float = 0.0) -> None:
         raise TopologyError(f"{name}: p = {p}; a probability of 0 to 1 expected")
 
 
-def _drawn(count: int, seed: int, name: int, attempt: int) -> Words:
-    """Random words, (count,)."""
-    result: Words = words(key(seed, name, attempt), np.zeros(1, np.int64), count)[0]
+def _random_words(count: int, seed: int, stream: int, attempt: int) -> Words:
+    """Return ``count`` random 64-bit words."""
+    result: Words = words(key(seed, stream, attempt), np.zeros(1, np.int64), count)[0]
     return result
 
 
 def _uniform(drawn: Words) -> NDArray[np.float64]:
-    """Random words as numbers of [0, 1)."""
+    """Convert random words to floats in [0, 1)."""
     return (drawn >> np.uint64(11)).astype(np.float64) * 2.0**-53

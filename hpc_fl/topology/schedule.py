@@ -1,4 +1,4 @@
-"""The mixing matrices of all rounds, checked when made."""
+"""The validated mixing matrices of all rounds."""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -16,27 +16,36 @@ from hpc_fl.topology.topology import Groups, Topology
 from hpc_fl.topology.weights import Rule, auto, metropolis
 from hpc_fl.topology.weights import lazy as halved
 
-_KEPT: Final = 64
-"""Matrices kept, besides those of one period."""
-_DRAWN: Final = 16
+_CACHED_MATRICES: Final = 64
+"""The number of matrices that are cached in addition to those of one period."""
+_DESCRIBED_ROUNDS: Final = 16
 """Rounds that :meth:`Schedule.describe` shows, at most."""
 
 
 class Schedule:
-    """``matrix(round)`` for a topology and the weights of its edges; a function of the round, with no memory.
+    """Combines a topology with weights, validates them, and returns the mixing matrix of each round.
 
-    ``weights``: a rule; None: the weights that came with the topology, else
-    :func:`~hpc_fl.topology.weights.auto`. ``target``: one number above 0 for each node, whose weighted mean
-    is preserved in place of the plain one (with ``weights=None``: by Metropolis). ``lazy``: (I + W) / 2 in
-    place of W, between groups where there are groups. ``join``: where nodes are absent, their neighbours
-    exchange in their stead, whatever the weights (see :meth:`matrix`).
+    The matrices depend only on the arguments and the round, so all ranks compute the same ones without
+    communication. ``name``, ``size``, ``period``, ``static`` and ``groups`` are copied from the topology.
 
-    ``name``, ``size`` (the number of nodes, present or not), ``period`` (None: it never repeats), ``static``
-    (all rounds are alike) and ``groups`` are those of the topology.
+    Args:
+        topology: The graph of each round.
+        weights: The rule that assigns weights to a graph. The default is the topology's own weights if it has
+            any, and :func:`auto` otherwise.
+        target: A positive weight for each node, to preserve the weighted mean instead of the plain one. The
+            default rule is then :func:`metropolis`.
+        lazy: Whether to use (I + W) / 2 instead of W. In a hierarchical topology this applies between groups.
+        join: Whether the neighbours of absent nodes always connect directly. See :meth:`matrix`.
 
-    Every rank makes its own, alike, without a message. Raises :class:`TopologyError`, naming nodes: weights
-    below 0; rows or columns that do not sum to one (columns alone do for push-sum); nodes that do not hear of
-    each other within ``topology.window`` rounds; weights that go round in a circle and never reach consensus.
+    Raises:
+        TopologyError: If a weight is negative, rows and columns do not sum to one (for push-sum, columns
+            suffice), the nodes are not connected within ``topology.window`` rounds, or the mixing oscillates
+            instead of converging. The error names the nodes.
+
+    Example:
+        >>> schedule = Schedule(exponential(8))
+        >>> round(schedule.spectral_gap(), 2)
+        0.5
     """
 
     def __init__(
@@ -55,44 +64,57 @@ class Schedule:
         self._weights = weights
         self._target = _shares(target, topology)
         self._all = frozenset(range(topology.size))
-        self._matrix = lru_cache(maxsize=topology.window + _KEPT)(self._make)
+        self._matrix = lru_cache(maxsize=topology.window + _CACHED_MATRICES)(self._make)
         self._steps: list[MixingMatrix] = []
         self._steps = [self.matrix(t) for t in range(topology.window)]
         self._check()
 
     def matrix(self, round_: int, present: frozenset[int] | None = None) -> MixingMatrix:
-        """The weights of round ``round_`` (0, 1, ...) over all nodes, or over those ``present``: absent ones
-        keep their own values, and nobody takes of them.
+        """Return the mixing matrix of a round, optionally restricted to the nodes that are present.
 
-        Over the nodes present the matrix is again doubly stochastic, or column-stochastic, as the schedule
-        is. Rules for undirected graphs and push-sum weigh the edges left, which may no longer connect all
-        (see :meth:`components`). Where the graph is directed, or the weights came with it, no weights of the
-        edges left keep the mean: then what would have gone through an absent node goes at once to the nodes
-        behind it (:func:`~hpc_fl.topology.matrix.without_absent`), and nodes that this round connects stay
-        connected. Where rounds are pairs, nobody is behind an absent partner: some nodes may meet later, or
-        never. Raises :class:`TopologyError` for nodes that do not exist.
+        Absent nodes keep their values and send nothing. Over the other nodes, the matrix remains doubly
+        stochastic or column-stochastic, like the full one.
+
+        For undirected graphs and push-sum, the rule is applied to the remaining edges, which may be
+        disconnected (see :meth:`components`). For directed graphs, given weights and ``join``, weight that
+        would flow through an absent node goes directly to the nodes behind it, so nodes that this round
+        connects stay connected. In a round of pairs no node is behind an absent partner, so some nodes may
+        meet later or never.
+
+        Args:
+            round_: The round, from 0.
+            present: The nodes that take part, by default all.
+
+        Returns:
+            A matrix over all nodes, including the absent ones.
+
+        Raises:
+            TopologyError: If ``present`` holds a node that does not exist.
         """
-        if present is None and self.period and self._steps:  # the usual call; short messages would feel more
+        if (
+            present is None and self.period and self._steps
+        ):  # The fast path, which matters for short messages.
             return self._steps[round_ % self.period]
         at = round_ if self.period is None else round_ % self.period
-        return self._matrix(at, self._known(present))
+        return self._matrix(at, self._validate_present(present))
 
     def between(self, round_: int, present: frozenset[int] | None = None) -> MixingMatrix:
-        """The weights between ``groups``, for their means; a group with nobody present keeps its own."""
-        groups = remaining(self.groups, self._known(present))
+        """Return a round's mixing matrix between the group means. An absent group has an identity row."""
+        groups = remaining(self.groups, self._validate_present(present))
         return contracted(self.matrix(round_, present), groups)
 
     def components(self, present: frozenset[int] | None = None, round_: int = 0) -> Groups:
-        """The nodes present, in groups whose members all hear of each other within one period (or window)
-        from ``round_``: a single group where everybody hears of everybody.
+        """Return the connected components of the nodes in ``present``, over one window from ``round_``.
+
+        A single component means that information from every node reaches every other.
         """
-        known = self._known(present)
+        known = self._validate_present(present)
         graphs = [self.matrix(round_ + t, known).graph() for t in range(self._topology.window)]
         return tuple(c for c in graphs[0].union(graphs[1:]).components() if c[0] in known)
 
     @property
     def target(self) -> tuple[float, ...]:
-        """The shares of the nodes in the mean that is preserved; they sum to one."""
+        """Each node's share of the preserved mean. The shares sum to one."""
         return tuple(self._target.tolist())
 
     @cached_property
@@ -117,18 +139,23 @@ class Schedule:
         return bool(np.all(self._target == self._target[0]))
 
     def spectral_gap(self) -> float:
-        """One minus the factor, per round, by which the consensus error is multiplied at most; 0 to 1.
+        """Return the spectral gap per round, from 0 to 1: one minus the consensus error's contraction factor.
 
-        The factor is the largest singular value of ``P - 1 1^T / S`` to the power of 1 / rounds, P the
-        product of the matrices of one period (or window). For a static symmetric W that is the second
-        largest eigenvalue in modulus. With a target: in the norm weighted by it. For weights that keep no
-        mean (push-sum): the second largest modulus of P's eigenvalues, a rate that holds in the long run.
+        The factor is the largest singular value of ``P - 1 1^T / size`` to the power 1 / rounds, where P is
+        the product of the matrices of one period or window. For a static symmetric matrix, that is the second
+        largest eigenvalue in modulus. With a target, the norm is weighted by the target. For push-sum
+        weights, the second largest modulus of P's eigenvalues is used, which is an asymptotic rate.
         """
         return float(1.0 - self._factor ** (1.0 / self._topology.window))
 
     def rounds_to_consensus(self, factor: float = 1e-3) -> int | None:
-        """Rounds, a multiple of the period (or window), after which the consensus error is at most
-        ``factor`` of what it was, by the spectral gap; None where that promises nothing.
+        """Return the number of rounds after which the spectral gap bounds the consensus error by ``factor``.
+
+        Args:
+            factor: The target error, relative to the initial one.
+
+        Returns:
+            A multiple of the period or window, or None if the gap is 0.
         """
         if self.size == 1:
             return 0
@@ -138,7 +165,7 @@ class Schedule:
         return self._topology.window * max(periods, 1)
 
     def describe(self) -> dict[str, Any]:
-        """What a report draws, ready for JSON; ``steps``: by round, the messages [source, target, weight]."""
+        """Return a JSON-ready summary for reports. ``steps`` lists each round's [source, target, weight]."""
         return {
             "name": self.name,
             "size": self.size,
@@ -148,21 +175,21 @@ class Schedule:
             "period": self.period,
             "steps": [
                 [[j, i, w] for i in range(self.size) for j, w in matrix.sources(i)]
-                for matrix in self._steps[:_DRAWN]
+                for matrix in self._steps[:_DESCRIBED_ROUNDS]
             ],
         }
 
     @cached_property
     def _factor(self) -> float:
-        """What one period (or window) multiplies the consensus error by."""
+        """The contraction factor of the consensus error over one period or window."""
         steps = self._product()
         return contraction(steps, self._target) if self._keeps_mean else second_eigenvalue(steps)
 
     def _product(self) -> NDArray[np.float64]:
-        """The steps of one period (or window) as one, the first applied first."""
+        """Return the product of the matrices of one period or window, with round 0 applied first."""
         return reduce(lambda before, step: step @ before, [matrix.dense() for matrix in self._steps])
 
-    def _known(self, present: Iterable[int] | None) -> frozenset[int]:
+    def _validate_present(self, present: Iterable[int] | None) -> frozenset[int]:
         known = self._all if present is None else frozenset(present)
         if not known <= self._all:
             raise TopologyError(
@@ -182,35 +209,38 @@ class Schedule:
         if len(parts) > 1:
             rounds = f"{len(self._steps)} rounds" if len(self._steps) > 1 else "the graph"
             raise TopologyError(
-                f"{self.name}: {rounds} not connected: what is known in one of {listed(parts, 4)} never "
-                "reaches all others; add edges between them, both ways or in a cycle"
+                f"{self.name}: {rounds} not connected: the components {listed(parts, 4)} cannot all "
+                "reach each other; add edges between them, both ways or in a cycle"
             )
-        selfless = [i for w in self._steps for i in range(self.size) if w.self_weight(i) == 0]
-        if selfless and second_eigenvalue(self._product()) > 1 - 1e-9:
+        no_self_weight = [i for w in self._steps for i in range(self.size) if w.self_weight(i) == 0]
+        if no_self_weight and second_eigenvalue(self._product()) > 1 - 1e-9:
             raise TopologyError(
-                f"{self.name}: no consensus is reached, for nodes {listed(selfless)} keep nothing of their "
-                "own; give them a self weight, or take lazy=True"
+                f"{self.name}: no consensus is reached, because nodes {listed(no_self_weight)} have a self "
+                "weight of 0; give them a positive one, or set lazy=True"
             )
 
     def _make(self, round_: int, present: frozenset[int]) -> MixingMatrix:
         everybody = present == self._all
-        matrix = self._weighed(round_, present) if everybody else self._reduced(round_, present)
+        matrix = (
+            self._apply_weights(round_, present) if everybody else self._with_absent_nodes(round_, present)
+        )
         if self._lazy and self.groups:
             groups = remaining(self.groups, present)
             return expanded(halved(contracted(matrix, groups)), groups, self.size)
         return halved(matrix) if self._lazy else matrix
 
-    def _reduced(self, round_: int, present: frozenset[int]) -> MixingMatrix:
+    def _with_absent_nodes(self, round_: int, present: frozenset[int]) -> MixingMatrix:
+        """Reweight the remaining edges if that gives valid weights, and bypass the absent nodes otherwise."""
         reweighs = self._given is None and not (self._keeps_mean and self.directed)
         if reweighs and not self._join:
-            matrix = self._weighed(round_, present)
+            matrix = self._apply_weights(round_, present)
             with suppress(TopologyError):
                 if keeps_mean(matrix, self._target, self.name) or not self._keeps_mean:
                     return matrix
-        return without_absent(self._weighed(round_, self._all), present)
+        return without_absent(self._apply_weights(round_, self._all), present)
 
-    def _weighed(self, round_: int, present: frozenset[int]) -> MixingMatrix:
-        """The rule's weights for the edges between those present."""
+    def _apply_weights(self, round_: int, present: frozenset[int]) -> MixingMatrix:
+        """Return the topology's own weights, or the rule's weights for the edges between present nodes."""
         if self._given is not None:
             return self._given if isinstance(self._given, MixingMatrix) else self._given[round_]
         graph = self._topology.graph(round_)
@@ -222,20 +252,20 @@ class Schedule:
         between, sizes = group_graph(graph, groups), list(map(len, groups))
         if len(set(sizes)) > 1 and not between.symmetric:
             raise TopologyError(
-                f"{self.name}: groups of {listed(sizes)} nodes over a directed graph; expected are "
+                f"{self.name}: groups of {listed(sizes)} nodes over a directed graph; expected "
                 "groups of equal size, or an undirected graph between them"
             )
         return expanded(self._rule(sizes)(between), groups, self.size)
 
     def _rule(self, shares: Sequence[float]) -> Rule:
-        """The rule for a graph whose nodes have these ``shares`` of the mean."""
+        """Return the weight rule for a graph whose nodes have these ``shares`` of the mean."""
         if self._weights is not None:
             return self._weights
         return auto if len(set(shares)) == 1 else partial(metropolis, target=shares)
 
 
 def _shares(target: Sequence[float] | None, topology: Topology) -> NDArray[np.float64]:
-    """Each node's share in the mean that is to be preserved, (S,)."""
+    """Validate ``target`` and normalise it to sum to one. None gives equal shares."""
     shares = np.ones(topology.size) if target is None else np.array(target, np.float64)
     wrong = np.flatnonzero(~(np.isfinite(shares) & (shares > 0)))
     if shares.shape != (topology.size,) or len(wrong):
@@ -244,6 +274,6 @@ def _shares(target: Sequence[float] | None, topology: Topology) -> NDArray[np.fl
             f"{listed(wrong.tolist()) or 'none'}); {topology.size} numbers above 0 expected"
         )
     if target is not None and topology.groups:
-        raise TopologyError(f"{topology.name}: no target with groups; their nodes count alike")
+        raise TopologyError(f"{topology.name}: no target with groups, whose nodes have equal weight")
     result: NDArray[np.float64] = shares / shares.sum()
     return result

@@ -1,4 +1,4 @@
-"""Rules that make the weights of a graph.
+"""Rules that compute a mixing matrix from a graph.
 
 Metropolis, Rosenbluth, Rosenbluth, Teller, Teller: Equation of State Calculations by Fast Computing Machines,
 1953; Hastings, 1970; for averaging: Xiao, Boyd: Fast Linear Iterations for Distributed Averaging, Systems and
@@ -15,26 +15,35 @@ from hpc_fl.topology.graph import Graph
 from hpc_fl.topology.matrix import MixingMatrix
 
 Rule = Callable[[Graph], MixingMatrix]
-"""Makes weights for the edges of a graph and for what each node keeps. A node without edges keeps all of its
-own: w_ii = 1.
+"""A function that computes a graph's edge weights and self-weights. An isolated node gets w_ii = 1.
 
-The rules here give weights that float32 holds, so that what is to sum to one does so exactly: a model that is
-mixed 100,000 times by thirds rounded up would grow by 0.3%.
+The built-in rules round weights to values that are exact in float32, so that their sums are exactly one. A
+model that was mixed 100,000 times with thirds rounded up would grow by 0.3%.
 """
 
 _BITS: Final = 24
 """Binary digits of a weight after the point."""
 _LAZY_BITS: Final = 5
-"""The same for the smallest lazy weight, from its first digit that is not 0."""
+"""Significant bits of the smallest lazy weight."""
 
 
 def metropolis(graph: Graph, target: Sequence[float] | None = None) -> MixingMatrix:
-    """``w_ij = min(1 / (d_i + 1), (target_j / target_i) / (d_j + 1))`` for neighbours, d their degrees, and
-    w_ii the rest: rows sum to one and the ``target``-weighted mean is preserved.
+    """Compute Metropolis-Hastings weights for an undirected graph.
 
-    Without ``target`` that is 1 / (max(d_i, d_j) + 1), symmetric and doubly stochastic. ``target``: one
-    number a node, above 0 wherever the node has a neighbour; need not sum to one. Raises
-    :class:`TopologyError` for a directed graph.
+    For neighbours with degrees d, ``w_ij = min(1 / (d_i + 1), (target_j / target_i) / (d_j + 1))``, and w_ii
+    makes the row sum to one. Without a target this is 1 / (max(d_i, d_j) + 1), which is symmetric and doubly
+    stochastic.
+
+    Args:
+        graph: An undirected graph.
+        target: Each node's weight in the mean to preserve. The weights need not sum to one, and must be
+            positive for nodes with neighbours.
+
+    Returns:
+        A matrix that preserves the ``target``-weighted mean.
+
+    Raises:
+        TopologyError: If the graph is directed.
     """
     if not graph.symmetric:
         one_way = sorted((j, i) for j, i in graph.edges if (i, j) not in graph.edges)
@@ -51,18 +60,19 @@ def metropolis(graph: Graph, target: Sequence[float] | None = None) -> MixingMat
 
 
 def uniform(graph: Graph) -> MixingMatrix:
-    """A node takes the mean of its own values and those that arrive: ``w_ij = 1 / (in-degree of i + 1)``.
+    """Compute weights with which each node averages itself and its in-neighbours equally.
 
-    Rows sum to one; columns too where the graph is regular.
+    ``w_ij = 1 / (in-degree of i + 1)``. Rows sum to one, and so do columns if the graph is regular.
     """
     sources = map(graph.sources, range(graph.size))
     return MixingMatrix.from_others(dict.fromkeys(of, rounded(1.0 / (len(of) + 1))) for of in sources)
 
 
 def push_sum(graph: Graph) -> MixingMatrix:
-    """A node divides its values among itself and its targets: ``w_ij = 1 / (out-degree of j + 1)``.
+    """Compute column-stochastic weights, which split each node's value equally with its out-neighbours.
 
-    Columns sum to one, rows need not: for push-sum, which divides by a weight that travels along.
+    ``w_ij = 1 / (out-degree of j + 1)``. Rows need not sum to one, because push-sum divides by a scalar
+    weight that is mixed along with the values.
     """
     targets = [len(graph.targets(j)) for j in range(graph.size)]
     share = [rounded(1.0 / (count + 1)) for count in targets]
@@ -75,17 +85,21 @@ def push_sum(graph: Graph) -> MixingMatrix:
 
 
 def auto(graph: Graph) -> MixingMatrix:
-    """Doubly stochastic weights: :func:`metropolis` where the graph is undirected, :func:`uniform` where it
-    is directed and regular.
+    """Compute doubly stochastic weights: :func:`metropolis` if undirected, :func:`uniform` if regular.
 
-    Raises :class:`TopologyError` otherwise, naming nodes.
+    Raises:
+        TopologyError: If the graph is directed and not regular. The error names the nodes.
     """
     if graph.symmetric:
         return metropolis(graph)
     if graph.regular:
         return uniform(graph)
     degrees = [(i, len(graph.sources(i)), len(graph.targets(i))) for i in range(graph.size)]
-    uneven = [f"{i} ({come} in, {go} out)" for i, come, go in degrees if (come, go) != degrees[0][1:]]
+    uneven = [
+        f"{i} ({in_degree} in, {out_degree} out)"
+        for i, in_degree, out_degree in degrees
+        if (in_degree, out_degree) != degrees[0][1:]
+    ]
     raise TopologyError(
         f"a directed graph whose degrees differ: node {degrees[0][0]} ({degrees[0][1]} in, {degrees[0][2]} "
         f"out), but {listed(uneven)}; use push-sum (strategy sgp)"
@@ -93,10 +107,11 @@ def auto(graph: Graph) -> MixingMatrix:
 
 
 def lazy(matrix: MixingMatrix) -> MixingMatrix:
-    """(I + W) / 2: half as fast, and no eigenvalue of a symmetric W below 0, as exact diffusion needs.
+    """Return the lazy matrix (I + W) / 2, which mixes about half as fast.
 
-    Weights of a symmetric W are rounded down to a few bits, the same for both ways of an edge, and rows sum
-    to one exactly: so are the products with numbers of few bits. They are 1/16 smaller at most.
+    For a symmetric W it has no negative eigenvalues, as exact diffusion requires. Symmetric weights are also
+    rounded down to a few bits, by at most 1/16, so that row sums and products with low-precision values are
+    exact.
     """
     rows = [{j: w / 2 for j, w in row.items() if j != i} for i, row in enumerate(matrix.rows)]
     pairs = [(w, rows[j].get(i, 0.0)) for i, row in enumerate(rows) for j, w in row.items()]
@@ -109,5 +124,5 @@ def lazy(matrix: MixingMatrix) -> MixingMatrix:
 
 
 def rounded(weight: float, bits: int = _BITS) -> float:
-    """Rounded down to ``bits`` binary digits after the point."""
+    """Round ``weight`` down to ``bits`` binary digits after the point."""
     return floor(weight * 2.0**bits) / 2.0**bits

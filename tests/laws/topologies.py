@@ -1,4 +1,4 @@
-"""Every topology by name, as the tests of topologies need them: a function of the number of nodes."""
+"""Every topology by name, as a function of the number of nodes, and helpers for topology tests."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def consensus_error(x: NDArray[np.float64], target: NDArray[np.float64]) -> floa
 
 
 def mixed(schedule: Schedule, x: NDArray[np.float64], rounds: int) -> NDArray[np.float64]:
-    """``x`` (S,) after so many rounds."""
+    """Return ``x`` (S,) after the given number of gossip rounds."""
     for t in range(rounds):
         x = schedule.matrix(t).dense() @ x
     return x

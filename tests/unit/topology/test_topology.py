@@ -1,4 +1,4 @@
-"""Every topology: stochastic weights, connected, as fast as its spectral gap, as many messages as it says."""
+"""Properties of every topology: stochastic weights, connectivity, spectral gap and message counts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ seeds = st.integers(0, 2**32)
 
 
 def weights_of(steps: Topology) -> tuple[MixingMatrix, ...]:
-    """Those that came with a topology that changes."""
+    """Return the given weights of a time-varying topology."""
     assert isinstance(steps.given, tuple)
     return steps.given
 
@@ -135,7 +135,7 @@ def test_the_spectral_gap_of_known_graphs() -> None:
 
 
 @given(seed=seeds, size=st.integers(1, 33), t=st.integers(0, 10**9))
-def test_a_matching_is_one_and_every_rank_draws_the_same(seed: int, size: int, t: int) -> None:
+def test_random_matching_is_a_deterministic_matching(seed: int, size: int, t: int) -> None:
     first, second = (topology.random_matching(size, seed).graph(t) for _ in range(2))
     assert first == second
     assert first.symmetric
@@ -167,7 +167,7 @@ def test_a_small_world_keeps_its_edges_and_is_connected(seed: int, size: int, p:
     assert graph.strongly_connected()
 
 
-def test_a_small_world_of_no_change_is_the_lattice() -> None:
+def test_small_world_without_rewiring_is_the_lattice() -> None:
     assert topology.small_world(9, 2, 0.0).graph(0) == topology.ring(9).graph(0)
 
 
@@ -206,13 +206,13 @@ def test_an_expander_is_no_worse_than_a_random_regular_graph() -> None:
         (lambda: Graph(3, frozenset({(0, 3), (1, 1)})), r"\(0, 3\), \(1, 1\)"),
     ],
 )
-def test_what_cannot_be_made_is_refused(make: object, words: str) -> None:
+def test_invalid_sizes_and_options_are_refused(make: object, words: str) -> None:
     assert callable(make)
     with pytest.raises(TopologyError, match=words):
         make()
 
 
-def test_a_line_of_nodes_where_it_is_asked_for() -> None:
+def test_one_row_allows_a_prime_size() -> None:
     assert topology.torus(7, rows=1).graph(0) == topology.ring(7).graph(0)
     assert len(topology.grid(7, rows=1).graph(0).edges) == 12
 

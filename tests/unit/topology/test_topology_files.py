@@ -1,4 +1,4 @@
-"""Topologies of one's own: what is written is what is mixed, and what cannot be used is named."""
+"""Custom topologies from matrices, edge lists, files and networkx, and their error messages."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ EDGES = [(j, i, W[i][j]) for i in range(3) for j in range(3) if i != j and W[i][
 GRAPH = Graph.undirected(3, [(0, 1), (1, 2)])
 
 
-class Stand:
-    """A graph with as much of networkx as is used."""
+class FakeNetworkxGraph:
+    """A stand-in with the part of the networkx graph interface that from_networkx uses."""
 
     def __init__(self, nodes: Iterable[Any], edges: Sequence[tuple[Any, Any, dict[str, Any]]]) -> None:
         self.nodes, self._edges = nodes, edges
@@ -43,7 +43,7 @@ class Stand:
 
 
 @given(arrays(np.float64, (4, 4), elements=st.floats(0, 1)))
-def test_a_matrix_is_given_back(matrix: np.ndarray[tuple[int, ...], np.dtype[np.float64]]) -> None:
+def test_from_matrix_keeps_its_weights(matrix: np.ndarray[tuple[int, ...], np.dtype[np.float64]]) -> None:
     given_ = topology.from_matrix(matrix).given
     assert isinstance(given_, topology.MixingMatrix)
     assert np.array_equal(given_.dense(), matrix)
@@ -61,7 +61,7 @@ def test_a_matrix_is_given_back(matrix: np.ndarray[tuple[int, ...], np.dtype[np.
         ("half.json", json.dumps({"edges": EDGES[::2], "undirected": True, "size": 3})),
     ],
 )
-def test_a_file_with_weights(tmp_path: Path, name: str, text: str) -> None:
+def test_weights_are_read_from_a_file(tmp_path: Path, name: str, text: str) -> None:
     path = tmp_path / name
     path.write_text(text)
     made = topology.from_file(path)
@@ -90,23 +90,23 @@ def test_a_file_without_weights_gets_them_by_the_rule(tmp_path: Path, name: str,
         ("w.csv", "1, 2", r"shape \(1, 2\); a square one"),
         ("w.txt", "", "a square one"),
         ("w.txt", "1 0\n0 one", "w.txt, line 2"),
-        ("g.edges", "0 1\n1 0 0.5", r"edges \(1.0, 0.0, 0.5\); expected is j i for all"),
+        ("g.edges", "0 1\n1 0 0.5", r"edges \(1.0, 0.0, 0.5\); expected all j i"),
         ("g.edges", "", "edges none"),
         ("g.edges", "0 1\n-1 1\n0.5 1", r"\(-1.0, 1.0\), \(0.5, 1.0\)"),
         ("g.edges", "0 1\n2 1\n0 1", r"\(0, 1\) are listed more than once"),
         ("g.edges", "0 1\n1 1", r"edges \(1.0, 1.0\)"),
-        ("g.json", "{", "no JSON"),
-        ("g.json", "[[1]]", "keys none; expected is matrix"),
+        ("g.json", "{", "invalid JSON"),
+        ("g.json", "[[1]]", "keys none; expected either matrix"),
         ("g.json", '{"edges": [[0, 1]], "color": 1}', "keys color, edges"),
-        ("g.json", '{"edges": [[0, 1]], "size": "two"}', "a whole number"),
-        ("g.json", '{"edges": [[0, "b"]]}', "no edges: "),
-        ("g.json", '{"edges": 3}', "no edges: "),
+        ("g.json", '{"edges": [[0, 1]], "size": "two"}', r"size \(an integer\)"),
+        ("g.json", '{"edges": [[0, "b"]]}', "invalid edge list: "),
+        ("g.json", '{"edges": 3}', "invalid edge list: "),
         ("g.json", '{"edges": [[0, 4, 1], [4, 4, 1]], "size": 3}', "below 3 expected"),
-        ("g.json", '{"matrix": [[1, "b"], [0, 1]]}', "no matrix of numbers"),
+        ("g.json", '{"matrix": [[1, "b"], [0, 1]]}', "not a numeric matrix"),
         ("g.npy", "", r"ends in .csv .txt .edges .json"),
     ],
 )
-def test_what_cannot_be_used_is_named(tmp_path: Path, name: str, text: str, words: str) -> None:
+def test_invalid_file_error_names_the_problem(tmp_path: Path, name: str, text: str, words: str) -> None:
     path = tmp_path / name
     path.write_text(text)
     with pytest.raises(TopologyError, match=words) as caught:
@@ -115,20 +115,20 @@ def test_what_cannot_be_used_is_named(tmp_path: Path, name: str, text: str, word
     assert "\n" not in str(caught.value)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(TopologyError, match="cannot be read"):
         topology.from_file(tmp_path / "none.csv")
 
 
 @pytest.mark.parametrize("of", [networkx.Graph, networkx.DiGraph])
-def test_a_graph_of_networkx(of: Any) -> None:
+def test_from_networkx_converts_a_graph(of: Any) -> None:
     made = topology.from_networkx(of([("b", "c"), ("a", "b"), ("c", "a")]))
     directed, both = topology.directed_ring(3).graph(0), topology.complete(3).graph(0)
     assert made.graph(0) == (both if of is networkx.Graph else directed)
     assert made.given is None
 
 
-def test_graphs_that_networkx_makes() -> None:
+def test_from_networkx_accepts_real_networkx_graphs() -> None:
     assert topology.from_networkx(networkx.cycle_graph(7)).graph(0) == topology.ring(7).graph(0)
     assert topology.from_networkx(networkx.hypercube_graph(3)).graph(0) == topology.hypercube(8).graph(0)
     torus = networkx.grid_2d_graph(3, 4, periodic=True)
@@ -136,9 +136,9 @@ def test_graphs_that_networkx_makes() -> None:
 
 
 @pytest.mark.parametrize("real", [True, False])
-def test_weights_of_networkx(real: bool) -> None:
+def test_from_networkx_reads_edge_weights(real: bool) -> None:
     facts = [(10, 20, {"weight": 0.25}), (30, 20, {"weight": 0.5})]
-    graph: Any = networkx.Graph(facts) if real else Stand([30, 10, 20], facts)
+    graph: Any = networkx.Graph(facts) if real else FakeNetworkxGraph([30, 10, 20], facts)
     assert np.array_equal(Schedule(topology.from_networkx(graph)).matrix(0).dense(), W)
     plain = topology.from_networkx(graph, weight=None)
     assert plain.given is None
@@ -154,7 +154,7 @@ def test_weights_of_networkx(real: bool) -> None:
         (networkx.Graph(), "0 nodes"),
     ],
 )
-def test_what_cannot_be_used_of_networkx(graph: Any, words: str) -> None:
+def test_from_networkx_refuses_invalid_graphs(graph: Any, words: str) -> None:
     with pytest.raises(TopologyError, match=words):
         topology.from_networkx(graph)
 

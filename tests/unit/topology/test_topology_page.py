@@ -20,7 +20,7 @@ SIZES: Final = (8, 32, 128)
 
 
 @pytest.mark.parametrize(("name", "sent", "gaps", "rounds"), ROW.findall(PAGE))
-def test_the_table(name: str, sent: str, gaps: str, rounds: str) -> None:
+def test_table_gaps_and_rounds_match_the_code(name: str, sent: str, gaps: str, rounds: str) -> None:
     made = [getattr(topology, name)(size) for size in SIZES]
     schedules = [Schedule(one) for one in made]
     assert [f"{schedule.spectral_gap():.4f}" for schedule in schedules] == gaps.split(" / ")
@@ -30,11 +30,11 @@ def test_the_table(name: str, sent: str, gaps: str, rounds: str) -> None:
         assert degrees == {int(sent.split(" (", maxsplit=1)[0])}
 
 
-def test_one_peer_where_the_size_is_no_power_of_two() -> None:
-    told = re.search(r"its gap is ([\d.]+) at 5 nodes, ([\d.]+) at 12, ([\d.]+) at 100\.", PAGE)
-    assert told is not None
+def test_documented_one_peer_gaps_match_the_code() -> None:
+    documented = re.search(r"its gap is ([\d.]+) at 5 nodes, ([\d.]+) at 12, ([\d.]+) at 100\.", PAGE)
+    assert documented is not None
     gaps = [Schedule(topology.one_peer_exponential(size)).spectral_gap() for size in (5, 12, 100)]
-    assert [f"{gap:.2f}" for gap in gaps] == list(told.groups())
+    assert [f"{gap:.2f}" for gap in gaps] == list(documented.groups())
 
 
 def test_the_table_has_every_topology_of_a_size() -> None:

@@ -1,4 +1,4 @@
-"""Schedules: absent nodes, targets, push-sum, groups, what is refused, and what a report draws."""
+"""Schedules: absent nodes, targets, push-sum, groups, validation and the description for reports."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ few = settings(max_examples=150)
 
 
 def some(data: st.DataObject, size: int) -> frozenset[int]:
-    """Some of the nodes, maybe none."""
+    """Return a subset of the nodes, which may be empty."""
     return frozenset(data.draw(st.sets(st.integers(0, size - 1)), label="present"))
 
 
@@ -36,7 +36,7 @@ def one_way(size: int) -> Graph:
 
 
 def absent_stand_alone(w: np.ndarray[tuple[int, ...], np.dtype[np.float64]], present: frozenset[int]) -> bool:
-    """Whether absent nodes keep their own and nobody takes of them."""
+    """Return whether absent nodes keep their values and send nothing."""
     absent = [i for i in range(len(w)) if i not in present]
     return bool(
         np.array_equal(w[absent], np.eye(len(w))[absent]) and not w[np.ix_(sorted(present), absent)].any()
@@ -45,7 +45,7 @@ def absent_stand_alone(w: np.ndarray[tuple[int, ...], np.dtype[np.float64]], pre
 
 @few
 @given(name=names, size=sizes, t=rounds, lazy=st.booleans(), join=st.booleans(), data=st.data())
-def test_those_that_remain_still_keep_the_mean(
+def test_present_nodes_still_preserve_the_mean(
     name: str, size: int, t: int, lazy: bool, join: bool, data: st.DataObject
 ) -> None:
     present = some(data, size)
@@ -60,7 +60,7 @@ def test_those_that_remain_still_keep_the_mean(
         assert len(schedule.components(present)) == bool(present)
 
 
-def test_an_absent_partner_has_nobody_behind_it() -> None:
+def test_absent_partners_can_disconnect_a_pairwise_topology() -> None:
     """Of a hypercube's pairs 0-1, 2-3, then 0-2, 1-3, those of 0 and 3 are both absent: they never meet."""
     schedule = Schedule(topology.one_peer_hypercube(4), join=True)
     assert schedule.components(frozenset({0, 3})) == ((0,), (3,))
@@ -82,7 +82,7 @@ def test_push_sum_keeps_the_sum_over_those_that_remain(
 
 @few
 @given(size=sizes, rule=st.sampled_from([topology.metropolis, topology.uniform, None]), data=st.data())
-def test_a_rule_that_cannot_weigh_the_rest_gives_way(
+def test_absent_nodes_are_bypassed_if_reweighting_fails(
     size: int, rule: Rule | None, data: st.DataObject
 ) -> None:
     present = some(data, size)
@@ -92,7 +92,7 @@ def test_a_rule_that_cannot_weigh_the_rest_gives_way(
     assert np.allclose(w, w.T, rtol=0, atol=1e-12)
 
 
-def test_a_ring_falls_apart_but_a_directed_one_closes_up() -> None:
+def test_absent_nodes_split_a_ring_but_not_a_directed_ring() -> None:
     present = frozenset({0, 1, 3, 4})
     assert Schedule(topology.ring(6)).components(present) == ((0, 1), (3, 4))
     assert Schedule(topology.ring(6), join=True).components(present) == ((0, 1, 3, 4),)
@@ -114,7 +114,7 @@ def test_one_peer_stays_one_message_where_nodes_are_absent() -> None:
 
 
 @pytest.mark.parametrize("weights", [None, topology.push_sum])
-def test_nodes_that_there_are_not(weights: Rule | None) -> None:
+def test_unknown_present_nodes_are_refused(weights: Rule | None) -> None:
     with pytest.raises(TopologyError, match=r"present are 4, 9, which are not among the nodes 0\.\.3"):
         Schedule(topology.ring(4), weights).matrix(0, frozenset({1, 4, 9}))
 
@@ -213,7 +213,7 @@ TWO_PARTS = Graph.undirected(5, [(0, 1), (1, 2), (3, 4)])
             lambda: Schedule(topology.hierarchical([(0,), (1,), (2,)], topology.star), topology.push_sum),
             "must be doubly stochastic",
         ),
-        (lambda: Schedule(topology.from_matrix([[0, 1], [1, 0]])), "nodes 0, 1 keep nothing of their own"),
+        (lambda: Schedule(topology.from_matrix([[0, 1], [1, 0]])), "nodes 0, 1 have a self weight of 0"),
         (
             lambda: Schedule(topology.from_matrix([[0.5, 0.5], [0.4, 0.5]])),
             r"row 1 \(0\.9\), column 0 \(0\.9\)",
@@ -230,13 +230,13 @@ TWO_PARTS = Graph.undirected(5, [(0, 1), (1, 2), (3, 4)])
         ),
     ],
 )
-def test_what_mixes_badly_is_refused_by_name(make: object, words: str) -> None:
+def test_invalid_weights_are_refused_naming_the_nodes(make: object, words: str) -> None:
     assert callable(make)
     with pytest.raises(TopologyError, match=words):
         make()
 
 
-def test_lazy_saves_a_matrix_that_never_meets() -> None:
+def test_lazy_makes_a_periodic_matrix_converge() -> None:
     schedule = Schedule(topology.from_matrix([[0, 1], [1, 0]]), lazy=True)
     assert np.array_equal(schedule.matrix(0).dense(), np.full((2, 2), 0.5))
     assert schedule.rounds_to_consensus() == 1
@@ -252,7 +252,7 @@ def test_given_weights_are_used_as_they_are_and_a_rule_overrules_them() -> None:
     assert rest == pytest.approx(np.array([[0.88, 0, 0.12], [0, 1, 0], [0.12, 0, 0.88]]))
 
 
-def test_graphs_of_ones_own_by_sequence_function_and_iterator() -> None:
+def test_varying_accepts_a_sequence_function_or_iterator() -> None:
     steps = [topology.ring(4).graph(0), topology.star(4).graph(0)]
     by_sequence = Schedule(topology.varying(4, steps))
     by_function = Schedule(topology.varying(4, lambda t: steps[t % 2]))
@@ -264,7 +264,7 @@ def test_graphs_of_ones_own_by_sequence_function_and_iterator() -> None:
         assert by_sequence.matrix(t) == by_function.matrix(t) == by_iterator.matrix(t) == expected
 
 
-def test_an_iterator_that_ends_says_so() -> None:
+def test_exhausted_iterator_raises() -> None:
     def three() -> Iterator[Graph]:
         yield from itertools.repeat(topology.ring(4).graph(0), 3)
 
@@ -288,7 +288,7 @@ def test_the_description_holds_every_message_and_is_json(name: str, size: int) -
         assert np.array_equal(w, schedule.matrix(t).dense())
 
 
-def test_properties() -> None:
+def test_schedule_reports_its_properties() -> None:
     def told(schedule: Schedule) -> Sequence[object]:
         return schedule.static, schedule.period, schedule.directed, schedule.symmetric
 
