@@ -8,4 +8,4 @@ set -euo pipefail
 cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.."
 bash scripts/setup.sh dev
 # mkdocstrings formats signatures with the ruff of .venv.
-PATH="$PWD/.venv/bin:$PATH" exec .venv/bin/python -m mkdocs "${1:-build}" --strict
+NO_MKDOCS_2_WARNING=1 PATH="$PWD/.venv/bin:$PATH" exec .venv/bin/python -m mkdocs "${1:-build}" --strict

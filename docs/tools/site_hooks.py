@@ -17,6 +17,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
+from hpc_fl.bench import BENCHMARKS
 from hpc_fl.cli import app
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -80,12 +81,13 @@ def _api_pages(nav: Any) -> Iterator[tuple[str, str]]:
 
 
 def cli_reference() -> str:
-    """Return a page with the help text of every command."""
+    """Return a page with the help text of every command and benchmark."""
     group: Any = typer.main.get_command(app)
     root = group.make_context("hpc-fl", [], resilient_parsing=True, terminal_width=110, max_content_width=110)
     sections = [f"# Command line\n\n```text\n{group.get_help(root)}\n```\n"]
-    for name in group.list_commands(root):
-        if not (command := group.commands[name]).hidden:
-            context = command.make_context(name, [], parent=root, resilient_parsing=True)
-            sections.append(f"## {name}\n\n```text\n{command.get_help(context)}\n```\n")
+    visible = [name for name in group.list_commands(root) if not group.commands[name].hidden]
+    for name, *arguments in [*([name] for name in visible), *(["bench", name] for name in BENCHMARKS)]:
+        command, title = group.commands[name], " ".join([name, *arguments])
+        context = command.make_context(name, arguments, parent=root, resilient_parsing=True)
+        sections.append(f"## {title}\n\n```text\n{command.get_help(context)}\n```\n")
     return "\n".join(sections)
