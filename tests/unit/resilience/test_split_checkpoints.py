@@ -68,6 +68,8 @@ def stored(folder):
 
 
 def snapshot_of(session):
+    """Return the restored state, after logging the warnings that a run shows at its start."""
+    session._emit_beginning()
     return session.federation.snapshot()
 
 
