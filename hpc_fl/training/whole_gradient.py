@@ -14,7 +14,7 @@ from hpc_fl.training.optim import OptimizerSpec
 
 def standing(work: LocalWork) -> LocalWork:
     """Return ``work`` changed to one epoch at learning rate 0, as :class:`WholeGradients` needs it."""
-    steps = replace(work.steps, epochs=1, steps=None, drop_last=False, each=None)
+    steps = replace(work.steps, epochs=1, steps=None, drop_last=False, each=None, stragglers=0.0)
     return replace(work, steps=steps, optimizer=OptimizerSpec("SGD", {"lr": 0.0}), clip_norm=None)
 
 

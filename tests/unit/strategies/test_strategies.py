@@ -101,3 +101,15 @@ def test_fedprox_with_mu_0_is_fedavg_to_the_bit(executor: str, tmp_path: Path) -
     ]
     assert torch.equal(found[0], found[1])
     assert not torch.allclose(found[0], found[2], atol=1e-3)
+
+
+def test_scaffold_option_1_takes_the_full_gradient_of_stragglers_too(tmp_path: Path) -> None:
+    """After one round, the server's variate is the mean gradient at the initial model."""
+    variates = []
+    for stragglers in (0.0, 0.9):
+        training = {"epochs": 1, "batch_size": 4, "executor": "loop", "stragglers": stragglers}
+        strategy = {"name": "scaffold", "option": 1}
+        session = run(solo(), tmp_path / str(stragglers), rounds=1, strategy=strategy, training=training)
+        shared = session.federation.rounds.state().shared
+        variates.append(next(tensor for name, tensor in shared.items() if name.endswith("variate")))
+    torch.testing.assert_close(*variates)
