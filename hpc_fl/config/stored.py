@@ -77,6 +77,8 @@ def _resets(config: RunSchema) -> Iterator[tuple[str, object]]:
         yield "exchange.overlap", False
     if config.training.solver is not None and config.training.solver.name == "cocoa":
         yield from _cocoa_resets(config)
+    if config.student and config.training.optimizer.name == "LBFGS":
+        yield "student", None  # Its first step ended such a run.
     if config.strategy.name == "adpsgd" and exchange.gossip.radius is not None:
         yield "exchange.gossip.radius", None
     if attack is not None:

@@ -20,7 +20,7 @@ from hpc_fl.robust.consensus import median_over_ranks
 from hpc_fl.robust.norms import norm
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalWork
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.losses import CrossEntropy
 from hpc_fl.training.measure import Measure
 from hpc_fl.training.seeding import Stream, permutations
 from hpc_fl.training.upload import upload
@@ -164,7 +164,7 @@ class StudentTrainer:
 
     def _distillation_loss(self, outputs: Tensor, answers: Tensor) -> Tensor:
         """Return the batch's summed KL divergence of softened classes, or else its squared error."""
-        if self.work.loss is not LOSSES["cross_entropy"]:
+        if not isinstance(self.work.loss, CrossEntropy):
             return F.mse_loss(outputs, answers, reduction="none").flatten(1).mean(1).sum()
         student, teacher = (
             (each / self.temperature).log_softmax(-1).flatten(0, -2) for each in (outputs, answers)

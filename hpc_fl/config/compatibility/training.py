@@ -98,8 +98,13 @@ def _whole_float32_step_obstacles(config: RunSchema) -> Iterator[str]:
 
 
 def check_optimizer(config: RunSchema) -> Iterator[str]:
-    """Yield an error if ``training.optimizer_rest`` has nothing to update, or cannot run beside Muon."""
+    """Yield an error if an optimiser has nothing to update, or cannot train the parameters that it gets."""
     training = config.training
+    if config.student and training.optimizer.name == "LBFGS":
+        yield (
+            "training.optimizer.name: got 'LBFGS' with student, whose distillation changes the batch in "
+            "every step. Use SGD or Adam, or remove student."
+        )
     if training.optimizer_rest and training.rest is None:
         yield (
             f"training.optimizer_rest: got {training.optimizer_rest.name!r}, but training.optimizer: "

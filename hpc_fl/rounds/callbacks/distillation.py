@@ -23,7 +23,7 @@ from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import LocalWork, Trained
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.losses import CrossEntropy
 from hpc_fl.training.measure import Measure
 
 
@@ -130,7 +130,7 @@ class Distillation(Callback):
             return torch.zeros(0)
         self.model.load(values)
         outputs = torch.cat([*self._measure.outputs(x)]).float().cpu()
-        return outputs.log_softmax(-1) if self.work.loss is LOSSES["cross_entropy"] else outputs
+        return outputs.log_softmax(-1) if isinstance(self.work.loss, CrossEntropy) else outputs
 
     @torch.no_grad()
     def _mean_outputs(self, x: Tensor, parties: Sequence[int]) -> Tensor:
