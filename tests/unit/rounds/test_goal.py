@@ -22,7 +22,7 @@ ROUNDS = 6
 
 
 def goal_after(stop: Stop, *scores: tuple[float, float | None]) -> str | None:
-    """What is reached after evaluations with these losses and accuracies, half of them in a resumed run."""
+    """Return the stopping reason after these evaluations, the second half of them in a resumed run."""
     goal = EarlyStopping(stop, classifies=scores[0][1] is not None)
     for loss, accuracy in scores:
         before, goal = goal, EarlyStopping(stop, goal.classifies)

@@ -69,7 +69,7 @@ def test_memory_of_kept_optimizer_state_is_reported(tmp_path: Path) -> None:
     training = {"optimizer": {"name": "Adam", "lr": 0.01}, "keep_optimizer": True, "executor": "loop"}
     session = Session(config(training=training), solo(), run_dir=tmp_path)
     (line,) = [line for line in session.site.remarks() if "keep_optimizer" in line]
-    assert "2 numbers a parameter" in line
+    assert "2 numbers per parameter" in line
     assert "6 parties" in line
 
 
@@ -85,7 +85,7 @@ class TwoHeads(nn.Module):
 
 
 def opposite() -> Dataset:
-    """Two parties that call the same things by opposite names."""
+    """Return two parties that give the same inputs opposite labels."""
     x = np.random.default_rng(0).normal(size=(200, 2)).astype(np.float32)
     y, groups = (x[:, 0] > 0).astype(np.int64), np.repeat([0, 1], 100)
     return from_arrays("opposite", x, np.where(groups == 0, y, 1 - y), x[:4], y[:4], groups=groups)
@@ -213,7 +213,7 @@ def test_admms_residual_is_in_the_record_and_falls(tmp_path: Path) -> None:
 
 
 class Half(Strategy):
-    """Goes half of the way."""
+    """A strategy that applies half of the mean update."""
 
     def step(self, params: torch.Tensor, update: torch.Tensor, state: Any) -> None:
         params.add_(update, alpha=0.5)
@@ -236,7 +236,7 @@ def test_custom_strategy_is_selected_by_import_path(tmp_path: Path) -> None:
 
 
 class Normalised(nn.Module):
-    """With statistics of its own."""
+    """A model with normalisation statistics."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -247,7 +247,7 @@ class Normalised(nn.Module):
 
 
 def shifted() -> Dataset:
-    """The same question, asked in other units at the second party."""
+    """Return two parties with the same task, whose features have different scales."""
     x = np.random.default_rng(0).normal(size=(200, 2)).astype(np.float32)
     y, groups = (x[:, 0] > 0).astype(np.int64), np.repeat([0, 1], 100)
     x[100:] = 50 * x[100:] + 1000

@@ -218,7 +218,7 @@ def test_drawn_times_have_their_mean(law: str) -> None:
 
 
 def versions(strategy: dict[str, Any], buffer: int, rounds: int) -> float:
-    """The same by hand, with all models kept."""
+    """Compute the expected model versions directly, as a reference."""
     pace, models = VirtualAsynchronous(range(3), Durations((1.0, 1.5, 4.0), 0), 3, buffer, 0), [3.0]
     for number in range(rounds):
         version, x, moves = pace.arrivals(number), models[-1], []

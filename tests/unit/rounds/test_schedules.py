@@ -74,15 +74,13 @@ def schedule(seed: int) -> tuple[dict[str, Any], int]:
 
 
 def weigh(record: dict[str, Any], sizes: Any, counted: list[int], late: bool) -> Any:
-    """By samples, and less where late work counts in a later round."""
+    """Return the weight by samples, discounted if late work counts in a later round."""
     ages = dict(zip(record["cohort"], record["ages"], strict=True))
     return sizes[counted] * np.array([ages[party] + 1.0 if late else 1.0 for party in counted]) ** -0.5
 
 
 def check(seed: int, folder: Path) -> None:
-    """On one rank, and stopped and resumed on other numbers of them: the same bits, which are those that the
-    records make.
-    """
+    """Check that the run is bitwise identical after resumes on other rank counts, and matches its records."""
     changes, diverges = schedule(seed)
     whole = params_of(run(solo(), folder / "whole", rounds=9, **changes))
     stop, *ranks = np.random.default_rng(seed).integers((1, 1, 1), (9, 5, 5)).tolist()

@@ -42,7 +42,7 @@ def test_clustered_sampling_is_proportional_to_samples_with_less_variance() -> N
 
 
 class Alone:
-    """What a measure does on one rank."""
+    """A single-rank stand-in for ``Measure``."""
 
     def reduce(self, buf: Any, kind: str) -> None:
         pass

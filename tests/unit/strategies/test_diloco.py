@@ -41,7 +41,7 @@ def model() -> FlatModel:
 
 
 def moved(rank: int, step: int, n: int) -> torch.Tensor:
-    """What a rank's own optimiser adds in a step; one rank is lost in one of them."""
+    """Return a rank's local update in a step. One rank diverges in one step."""
     made = torch.randn(n, generator=torch.Generator().manual_seed(100 * step + rank)) / 10
     return made * torch.inf if (rank, step) == (1, 7) else made
 

@@ -133,7 +133,7 @@ def numbers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def reached(rate: float) -> Any:
-    """By party, how much of the way to its own optimum local steps go: 1 - (1 - rate a)^steps."""
+    """Return the fraction 1 - (1 - rate a)^steps of the distance to its optimum that each party covers."""
     return 1 - (1 - rate * A) ** STEPS
 
 
@@ -190,7 +190,7 @@ def test_personal_models_converge_to_their_regularised_optima(tmp_path: Path) ->
 
 
 def local(w: float, party: int, more: Any = lambda _: 0.0) -> float:
-    """Where a party's local steps lead from ``w``; ``more``: what is added to its gradient."""
+    """Return a party's model after local steps from ``w``, with ``more`` added to each gradient."""
     for _ in range(STEPS[party]):
         w -= RATE * (A[party] * (w - B[party]) + more(w))
     return w

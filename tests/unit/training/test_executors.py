@@ -240,7 +240,7 @@ def test_fedprox_minimises_the_loss_and_its_proximal_term(kind: str, name: str) 
 
 
 class Diary(StepHook):
-    """Writes down by party what it was called for, and how far the party was by then."""
+    """A hook that records its calls for each party, with the party's progress at that time."""
 
     def __init__(self) -> None:
         self.calls: dict[int, list[str]] = {}
