@@ -30,7 +30,15 @@ from torch import Tensor, nn
 from hpc_fl.errors import ModelError
 from hpc_fl.multidevice import DeviceLayout, MultiDeviceTensor, parts_of
 from hpc_fl.multidevice.forward import DeviceDispatcher
-from hpc_fl.slots import Constant, Share, Slot, Whole, named_tensors, replace_tensors, running_statistics
+from hpc_fl.slots import (
+    ConstantBuffer,
+    ModelShare,
+    Slot,
+    UnsplitShare,
+    named_tensors,
+    replace_tensors,
+    running_statistics,
+)
 
 STATISTICS: Final = "statistics"
 """The name under which a model's averaged buffers are exchanged, next to the algorithm's own vectors."""
@@ -71,7 +79,7 @@ class FlatModel:
         rules: Buffer rules that override the defaults, by :mod:`fnmatch` pattern; the first match wins. An
             integer buffer with the rule ``mean`` is rounded to nearest.
         changing: The names of the buffers that training changes, as found by
-            :func:`hpc_fl.models.checks.try_out`. The default is the running statistics of torch's
+            :func:`hpc_fl.models.checks.trial_forward`. The default is the running statistics of torch's
             normalisation layers.
         share: The part of the module that this rank trains, if other ranks hold the rest. ``values`` and the
             rules then cover only this part. A callable share also computes the forward pass.
@@ -106,12 +114,12 @@ class FlatModel:
         module: nn.Module,
         rules: Mapping[str, Rule] | None = None,
         changing: Collection[str] | None = None,
-        share: Share | None = None,
+        share: ModelShare | None = None,
         personal: Sequence[str] = (),
         autocast: torch.dtype | None = None,
         matrices: Collection[str] = (),
     ) -> None:
-        self.module, self.share, self.autocast = module, share or Whole(), autocast
+        self.module, self.share, self.autocast = module, share or UnsplitShare(), autocast
         self.matrices = matrices
         self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices
         holds = self.share.holds
@@ -301,7 +309,7 @@ class FlatModel:
 
     def keep_constants(self) -> None:
         """Record the current values of the constant buffers as the reference for :meth:`require_joined`."""
-        self._constants = [Constant(slot) for slot in self._unchanged]
+        self._constants = [ConstantBuffer(slot) for slot in self._unchanged]
 
     def local_state(self) -> dict[str, Tensor]:
         """Return copies of a party's own state: its personal parameters and its ``local`` buffers."""

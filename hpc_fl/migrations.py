@@ -210,7 +210,7 @@ STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 
-MEANT_BY_NULL: Final[Mapping[tuple[str, ...], Any]] = {
+LEGACY_NULL_VALUES: Final[Mapping[tuple[str, ...], Any]] = {
     ("training", "dtype"): "float32", ("exchange", "gossip", "step"): "codec", ("data", "decimal"): ".",
     ("data", "features"): ["*"], ("data", "prepare"): "none",
 }  # fmt: skip
@@ -220,7 +220,7 @@ The YAML files with which those runs were started keep that meaning on resume.
 """
 
 
-def config_of_today(tree: Mapping[str, Any], source: object = "format", since: int = FORMAT) -> Tree:
+def migrate_config(tree: Mapping[str, Any], source: object = "format", since: int = FORMAT) -> Tree:
     """Return a copy of a stored configuration, upgraded to the current format and without its ``format`` key.
 
     Args:
@@ -233,13 +233,13 @@ def config_of_today(tree: Mapping[str, Any], source: object = "format", since: i
     """
     found = deepcopy(dict(tree))
     number = found.pop("format", since)
-    require_known(source, number)
+    require_known_format(source, number)
     for step in STEPS[number - 1 :]:
         step.config(found)
     return found
 
 
-def checkpoint_of_today(snapshot: MigratableSnapshot, model: FlatModel) -> None:
+def migrate_checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
     """Upgrade a checkpoint snapshot to the current format in place, given the run's ``model``."""
     for step in STEPS[snapshot.format - 1 :]:
         step.checkpoint(snapshot, model)
@@ -251,12 +251,12 @@ def missing_noise(config: Any, first_format: int) -> str | None:
     return next(filter(None, (step.missing_noise(config) for step in STEPS[first_format - 1 :])), None)
 
 
-def unsaid_format(versions: Mapping[str, Any]) -> int:
+def infer_format(versions: Mapping[str, Any]) -> int:
     """Infer the format from versions.json, for a run whose config.yaml does not record it."""
     return 2 if "data" in versions else 1
 
 
-def require_known(source: object, number: Any) -> None:
+def require_known_format(source: object, number: Any) -> None:
     """Raise :class:`ConfigError`, naming ``source``, unless this release can read the format ``number``."""
     if not isinstance(number, int) or number < 1:
         raise ConfigError(f"{source}: it says format {number!r}, expected a number from 1 to {FORMAT}")

@@ -29,7 +29,7 @@ from hpc_fl.config.data import with_private_partition
 from hpc_fl.config.load import read_yaml
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.errors import ConfigError, HpcFlError
-from hpc_fl.migrations import FORMAT, MEANT_BY_NULL, missing_noise, require_known, unsaid_format
+from hpc_fl.migrations import FORMAT, LEGACY_NULL_VALUES, infer_format, missing_noise, require_known_format
 from hpc_fl.versions import versions
 
 _CHANGEABLE_ON_RESUME: Final = (
@@ -110,7 +110,7 @@ class RunDir:
         """
         try:
             tree = read_yaml(self.config)
-            since = FORMAT if "format" in tree else unsaid_format(self.facts())
+            since = FORMAT if "format" in tree else infer_format(self.facts())
             config = make_config(upgrade_config(tree, self.config, since))
         except ConfigError as error:
             reasons = "; ".join(str(error).splitlines())
@@ -160,7 +160,7 @@ class RunDir:
         if not self.config.exists():
             return None
         first_format = self.facts().get("format", 3)  # recorded since format 4
-        require_known(self.versions, first_format)
+        require_known_format(self.versions, first_format)
         return None if first_format == FORMAT else missing_noise(self.kept_config(), first_format)
 
     def create(self, config: Config, facts: dict[str, Any]) -> None:
@@ -242,7 +242,7 @@ def newest_run(runs: Path, name: str | None = None) -> RunDir:
     return RunDir(max(found, key=lambda path: (path.stat().st_mtime, path.name)))
 
 
-def continued(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
+def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
     """Return the configuration with which to resume the run in ``folder``.
 
     Automatic choices, such as the executor or the codec, keep their stored values, so that the result is
@@ -265,7 +265,7 @@ def continued(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Conf
             "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
         )
     stored, requested = folder.kept_config().model_dump(mode="json"), config.model_dump(mode="json")
-    for path, legacy_value in MEANT_BY_NULL.items():
+    for path, legacy_value in LEGACY_NULL_VALUES.items():
         was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))
         if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
             new[path[-1]] = legacy_value
@@ -329,7 +329,7 @@ def agree_on_folder(
     answer, config = None, with_private_partition(config, own_data="data" in given)
     if transport.rank == 0:
         folder = _choose_folder(config, run_dir, resume, held)
-        chosen = continued(folder, config, given) if resume else config
+        chosen = config_for_resume(folder, config, given) if resume else config
         answer = json.dumps([str(folder.path.absolute()), chosen.model_dump(mode="json")]).encode()
     path, tree = json.loads(broadcast_bytes(transport, answer))
     tree["runs"] = str(config.runs)
@@ -360,7 +360,7 @@ def _choose_folder(
     return folder
 
 
-def how_to_go_on(config: Config, run_dir: Path | None, ranks: int, began: float) -> str:
+def resume_hint(config: Config, run_dir: Path | None, ranks: int, began: float) -> str:
     """Return a line with the command that resumes a failed run, or "" if the run has no checkpoint.
 
     ``began`` is the run's start as Unix time. Folders whose configuration is older belong to other runs.

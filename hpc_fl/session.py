@@ -19,10 +19,10 @@ from hpc_fl.assemble import RunContext, make_context, make_rounds
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.assemble.privacy import make_privacy_callback
-from hpc_fl.assemble.resume import NOTHING, may_be_away, read_resume_info
+from hpc_fl.assemble.resume import NEW_RUN, allows_absent_sites, read_resume_info
 from hpc_fl.assemble.student import Student
 from hpc_fl.comm import runtime
-from hpc_fl.comm.consortium import prove
+from hpc_fl.comm.consortium import verify_shared_key
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
@@ -32,8 +32,8 @@ from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.federation import Federation, Outcome
 from hpc_fl.flat import tensors_of
 from hpc_fl.metrics import peak_megabytes
-from hpc_fl.migrations import checkpoint_of_today
-from hpc_fl.parallel import picture
+from hpc_fl.migrations import migrate_checkpoint
+from hpc_fl.parallel import display
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot, common_folder
 from hpc_fl.resilience.agreement import on_root
 from hpc_fl.resilience.elastic import run_elastic
@@ -143,7 +143,7 @@ def train(
         with runtime.guard(transport, survives=elastic) if transport.size > 1 else nullcontext():
             if elastic:
                 _require_replaceable(requested, transport)
-            prove(transport, requested.comm.key)
+            verify_shared_key(transport, requested.comm.key)
             runtime.set_threads(transport, requested.comm.threads)
 
             def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
@@ -198,7 +198,7 @@ def _require_replaceable(config: Config, transport: Transport) -> None:
     """Raise :class:`ConfigError` if the surviving ranks could not take over from a dead one."""
     if transport.size > 1 and not runtime.ulfm():
         raise ConfigError("elastic: mpirun is to end all ranks when one dies; start it with --with-ft ulfm")
-    if config.comm.transport not in runtime.HEARS_OF_DEATHS:
+    if config.comm.transport not in runtime.FAULT_TOLERANT_TRANSPORTS:
         raise ConfigError(
             f"elastic: comm.transport={config.comm.transport} does not say that a rank has died"
         )
@@ -248,7 +248,7 @@ class Session:
             model=self._originals.watch(model) if split else model,
             dataset=dataset,
             placement=placement,
-            before=read_resume_info(first, RunDir(local_path), transport, agreed) if resume else NOTHING,
+            before=read_resume_info(first, RunDir(local_path), transport, agreed) if resume else NEW_RUN,
         )
         student = self.site.config.student
         self._student = None if student is None else Student.of(self.site, student)
@@ -261,7 +261,9 @@ class Session:
         store = CheckpointStore(self._folder.checkpoints, agreed.checkpoint.keep, warn=self._notes.append)
         checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
         read = (
-            partial(read_for_rejoin, store) if may_be_away(agreed) else partial(checkpoints.read, lazy=True)
+            partial(read_for_rejoin, store)
+            if allows_absent_sites(agreed)
+            else partial(checkpoints.read, lazy=True)
         )
         snapshot = read(transport, self.parties.store.party_ids) if resume else None
         if resume and snapshot is None:
@@ -300,7 +302,7 @@ class Session:
         """Migrate a checkpoint to today's format and continue from it."""
         if snapshot.format == 1:  # its migration computes with the tensors
             snapshot = snapshot.materialized()
-        checkpoint_of_today(snapshot, self.site.model)
+        migrate_checkpoint(snapshot, self.site.model)
         self.federation.restore(snapshot, self._warn)
         if not self.site.config.data.online:
             self._notes += _size_change_warnings(self.parties, snapshot.meta.get("samples", []))
@@ -363,7 +365,7 @@ class Session:
             if self._trace is not None:
                 write_trace(self._trace, self._folder, transport)
             if self.site.stages is not None:
-                step = picture.planned(self.site.stages.plan), picture.measured(self.site.stages)
+                step = display.planned(self.site.stages.plan), display.measured(self.site.stages)
                 self._recorder.emit(StagesRan(*step))
             summary = self._summary(outcome)
             self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))

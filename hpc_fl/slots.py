@@ -17,7 +17,7 @@ LARGE_BUFFER: Final = 1 << 16
 """From this many bytes on, a buffer is built and placed like a parameter, as quantised weights need."""
 
 
-class Share(Protocol):
+class ModelShare(Protocol):
     """The part of a module that this rank trains when the other layers are on other ranks."""
 
     @property
@@ -34,8 +34,8 @@ class Share(Protocol):
         """Update this rank's copies of the tensors that other ranks train. Every rank must call this."""
 
 
-class Whole:
-    """The :class:`Share` of a rank that trains the whole module alone."""
+class UnsplitShare:
+    """The :class:`ModelShare` of a rank that trains the whole module alone."""
 
     ranks = 1
 
@@ -111,7 +111,7 @@ def _refresh_weight_list(layer: nn.RNNBase) -> None:
     layer._flat_weight_refs = [None if weight is None else weakref.ref(weight) for weight in weights]
 
 
-class Constant:
+class ConstantBuffer:
     """A watcher that detects changes to a buffer that must stay constant.
 
     The tensor's version counter is checked first. If it has advanced, a checksum of the contents decides,
@@ -162,7 +162,7 @@ def running_statistics(module: nn.Module) -> set[str]:
     }
 
 
-def fitting_input(module: nn.Module, x: Tensor) -> Tensor:
+def cast_input(module: nn.Module, x: Tensor) -> Tensor:
     """Cast floating-point ``x`` to the dtype of the module's first parameter; leave other dtypes alone."""
     dtype = next(module.parameters()).dtype
     return x.to(dtype) if x.is_floating_point() else x

@@ -22,7 +22,7 @@ from typing import Final, NoReturn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError, HpcFlError, TransportTimeout
-from hpc_fl.netlab.lab import NetLab, end
+from hpc_fl.netlab.lab import NetLab, remove_lab
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _TIMED_OUT: Final = 124
@@ -63,7 +63,7 @@ def act(args: argparse.Namespace) -> int:
             ends = f"{lab.layout.host_names[0]} to {lab.layout.host_names[-1]}, {lab.layout.network}"
             print(f"lab {args.name}: {ends}, {args.rate} links, for {args.ttl:g} s")
         case "down":
-            end(args.name)
+            remove_lab(args.name)
         case "run":
             return _run(NetLab.attach(args.name), args)
         case "with":

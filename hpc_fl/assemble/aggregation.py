@@ -7,7 +7,7 @@ from hpc_fl.config import Config
 from hpc_fl.config.aggregators import Robust
 from hpc_fl.flat import FlatModel
 from hpc_fl.robust import Aggregator, Bucketing, Mean, SendersMean
-from hpc_fl.robust.attack import LIES, Attacked
+from hpc_fl.robust.attack import UPDATE_FORGERIES, Attacked
 from hpc_fl.robust.consensus import MedianLocalBuffers
 from hpc_fl.robust.quorum import Quorum
 from hpc_fl.robust.statistics import StatisticsMedian
@@ -25,7 +25,7 @@ def make_aggregator(config: Config, strategy: Strategy) -> Aggregator | None:
     aggregator = _rule(config, strategy) if is_robust(config) else None
     if config.exchange.own_elements:
         aggregator = SendersMean()
-    if (attack := config.attack) is not None and attack.name in LIES:
+    if (attack := config.attack) is not None and attack.name in UPDATE_FORGERIES:
         return Attacked(aggregator or Mean(), attack.name, attack.parties)
     return aggregator
 

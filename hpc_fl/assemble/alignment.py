@@ -13,8 +13,8 @@ from hpc_fl import data
 from hpc_fl.assemble.resume import ResumeInfo
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
-from hpc_fl.data.linked import ASKED, HELD_OUT, TRAINED, LinkedRows, alike
 from hpc_fl.data.source import Int64Array
+from hpc_fl.data.vertical_table import ASKED, HELD_OUT, TRAINED, AlignedRows, normalise_id
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import require_packages
 
@@ -44,7 +44,7 @@ class AlignedTables:
     judge: int
     samples: int
     classes: int | None
-    own: LinkedRows | None
+    own: AlignedRows | None
     asked: Sequence[str]
     notes: tuple[str, ...]
 
@@ -65,7 +65,7 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
     """
     table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
     has_samples = isinstance(made, data.Dataset) or (isinstance(made, data.LocalData) and made.parties)
-    if has_samples or not isinstance(table, data.LinkedTable | None):
+    if has_samples or not isinstance(table, data.VerticalTable | None):
         raise ConfigError(
             "partition: vertical with data.local needs data.name=files and, as data.id, the column that "
             "identifies each row"
@@ -122,12 +122,12 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
     )
 
 
-def _common_rows(table: data.LinkedTable, transport: Transport) -> tuple[Int64Array, Any]:
+def _common_rows(table: data.VerticalTable, transport: Transport) -> tuple[Int64Array, Any]:
     """Return this site's rows whose ids all sites have, in a common order, and their train/test split."""
     require_packages()
     from hpc_fl.privacy.psi import intersect
 
-    ids = [alike(one) for one in table.ids]
+    ids = [normalise_id(one) for one in table.ids]
     metadata = {"name": table.name, "rows": len(ids), "target": table.target is not None}
     sites = allgather_json(transport, metadata)
     label_owners = [rank for rank, site in enumerate(sites) if site["target"]]

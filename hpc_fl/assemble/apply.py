@@ -15,8 +15,8 @@ from hpc_fl import data
 from hpc_fl.assemble.model import make_model
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.data.source import Array, ArraySource
-from hpc_fl.data.tables.opening import open_table
-from hpc_fl.data.tables.raw import Known
+from hpc_fl.data.tables.raw import KnownType
+from hpc_fl.data.tables.typed import open_table
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.resilience.model_file import find_checkpoint, read_model
 from hpc_fl.rundir import GIVEN, RunDir
@@ -76,7 +76,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
     x = recipe.x(raw)
     ids: tuple[str, ...] = ()
     if id_ is not None:
-        column = open_table(table, id_, (), decimal, {id_: Known("text")}, blank_rows=True).target
+        column = open_table(table, id_, (), decimal, {id_: KnownType("text")}, blank_rows=True).target
         ids = tuple("" if place < 0 else column.words[int(place)] for place in column.values)
     y = np.zeros((2, len(recipe.targets)), np.int64 if recipe.task == "classification" else np.float32)
     y = y if recipe.more else y[:, 0]
@@ -89,12 +89,12 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
     model.module.eval()
     with torch.no_grad():
         parts = [model.module(part) for part in torch.split(torch.from_numpy(x), _BATCH_SIZE)]
-    found = scores_of(torch.cat(parts), recipe)
+    found = to_predictions(torch.cat(parts), recipe)
     found.values[np.all([column.gaps for column in raw.features], 0)] = np.nan
     return replace(found, remarks=(*raw.remarks, *recipe.strange(raw)), ids=ids)
 
 
-def scores_of(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
+def to_predictions(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
     """Convert a model's outputs (n, ...) to class probabilities, or to values in the target's units."""
     targets, outputs = recipe.targets, outputs.double()
     if recipe.task == "regression":

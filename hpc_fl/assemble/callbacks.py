@@ -12,7 +12,7 @@ from torch import Tensor
 from hpc_fl import data
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.parties import Parties
-from hpc_fl.assemble.parts import no_rows
+from hpc_fl.assemble.parts import empty_batch
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -120,7 +120,7 @@ def make_distillation(
 
 
 def _shared_samples(pattern: str, dataset: data.Dataset, transport: Transport) -> Tensor:
-    x, _ = no_rows(dataset)
+    x, _ = empty_batch(dataset)
     try:
         found = data.unlabelled(pattern, x.shape[1:], x.dtype)
     except DataError as error:

@@ -23,7 +23,7 @@ from hpc_fl.resilience.tensor_file import open_tensors
 from hpc_fl.resilience.whole_module import first_names, host_tensors, whole_state
 from hpc_fl.rounds import Rounds, RoundState
 from hpc_fl.slots import named_tensors, replace_tensors
-from hpc_fl.strategies.streams import cut
+from hpc_fl.strategies.streams import split_into_fragments
 
 
 class Checkpointer:
@@ -43,7 +43,9 @@ class Checkpointer:
         self.module = context.model.module
         config = context.config
         fragmenter = (
-            partial(cut, fragments=config.strategy.options()["fragments"]) if config.streams else None
+            partial(split_into_fragments, fragments=config.strategy.options()["fragments"])
+            if config.streams
+            else None
         )
         self._split = SplitState(context.model, context.party, fragmenter)
         self._writes_parties = _writes_parties(context, store)

@@ -23,18 +23,18 @@ from hpc_fl.assemble.footprint import RunBuffers
 from hpc_fl.assemble.model import flatten_whole
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.parties import Parties, make_parties
-from hpc_fl.assemble.parts import make_cohort, make_schedule, read_data, takes
+from hpc_fl.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
 from hpc_fl.assemble.privacy import make_secret_cohort
-from hpc_fl.assemble.resume import NOTHING, ResumeInfo
+from hpc_fl.assemble.resume import NEW_RUN, ResumeInfo
 from hpc_fl.assemble.scheduler import in_virtual_time
 from hpc_fl.assemble.stages import (
     data_on,
     divide_ranks,
     is_distributed,
     make_stages,
-    require_apart,
+    require_independent_samples,
 )
-from hpc_fl.assemble.work import make_work, steps_of_each, with_speeds
+from hpc_fl.assemble.work import make_work, steps_per_party, with_speeds
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm.transport import Transport
@@ -95,7 +95,7 @@ class RunContext:
     cohort: Cohort
     work: LocalWork
     executor: Executor
-    executor_choice: auto.Choice
+    executor_choice: auto.ExecutorChoice
     own_model: bool
     why_codec: str
     schedule: Schedule | None
@@ -146,7 +146,7 @@ def make_context(
     model: Callable[[], nn.Module] | None = None,
     dataset: data.Dataset | Callable[..., object] | None = None,
     placement: tuple[Sequence[int], ...] | None = None,
-    before: ResumeInfo = NOTHING,
+    before: ResumeInfo = NEW_RUN,
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -176,7 +176,7 @@ def make_context(
 
     def read(round_: int) -> data.Dataset | data.LocalData:
         if callable(dataset):
-            return data.function(dataset, {"round_": round_} if takes(dataset, "round_") else {})
+            return data.function(dataset, {"round_": round_} if has_parameter(dataset, "round_") else {})
         return dataset or read_data(asked, round_, legacy_split=before.legacy_split)
 
     parties = make_parties(asked, read(0), transport, device, placement, before)
@@ -211,8 +211,8 @@ def make_context(
     work = make_work(config, built.trial, parties, transport)
     if config.training.steps_by is not None and config.training.speeds is None:
         config = with_speeds(config, flat, parties, work, transport)
-        work = replace(work, steps=replace(work.steps, each=steps_of_each(config.training)))
-    require_apart(config, flat, work.loss, parties.dataset)
+        work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training)))
+    require_independent_samples(config, flat, work.loss, parties.dataset)
     config = with_calibrated_noise(config, work, parties.sizes, cohort, record, transport)
     choice = choose_executor(
         config,
@@ -282,7 +282,7 @@ def _with_parties_and_codec(
     return config, why
 
 
-def _with_executor(config: Config, choice: auto.Choice) -> Config:
+def _with_executor(config: Config, choice: auto.ExecutorChoice) -> Config:
     training = config.training.model_copy(update={"executor": choice.name})
     comm = config.comm.model_copy(update={"threads": choice.threads or config.comm.threads})
     return config.model_copy(update={"training": training, "comm": comm})

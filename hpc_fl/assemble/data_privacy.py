@@ -69,7 +69,7 @@ def unbounded_steps(config: Config, provenance: Provenance, pooled: Source | Non
     return tuple(steps)
 
 
-def claim(config: Config, provenance: Provenance, *, text: bool) -> str:
+def privacy_claim(config: Config, provenance: Provenance, *, text: bool) -> str:
     """State which data an epsilon protects, and what it treats as public.
 
     Args:

@@ -15,7 +15,7 @@ from hpc_fl.parallel.split import host_memory_warning
 from hpc_fl.slots import running_statistics
 from hpc_fl.telemetry.units import format_bytes
 from hpc_fl.topology import Schedule
-from hpc_fl.training.optimizer_state import moved_by, numbers_kept
+from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
 
 if TYPE_CHECKING:
     from hpc_fl.assemble.context import RunContext
@@ -97,13 +97,16 @@ def _on_model_parallelism(context: RunContext) -> Iterator[str]:
 def _on_optimizer(context: RunContext) -> Iterator[str]:
     model, optimizer = context.model, context.work.optimizer
     if optimizer.rest is not None:
-        hidden = moved_by(optimizer, model)[0][1]
+        hidden = parameter_counts(optimizer, model)[0][1]
         yield (
             f"{optimizer.name} updates {sum(model.hidden)} hidden matrices, "
             f"{hidden / model.trainable:.0%} of the parameters, and {optimizer.rest.name} the rest"
         )
     if context.work.keep_optimizer:
-        states = [(numbers_kept(one), one.name, updated) for one, updated in moved_by(optimizer, model)]
+        states = [
+            (state_elements_per_parameter(one), one.name, updated)
+            for one, updated in parameter_counts(optimizer, model)
+        ]
         each = " and ".join(f"{n} number{'s' * (n != 1)} per parameter for {name}" for n, name, _ in states)
         hosted = len(context.parties.store.party_ids)
         size = 4 * hosted * sum(numbers * updated for numbers, _, updated in states)

@@ -10,7 +10,7 @@ import torch
 
 from hpc_fl import data
 from hpc_fl.assemble.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
-from hpc_fl.assemble.stages import backward_of
+from hpc_fl.assemble.stages import pipeline_backward
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
@@ -72,7 +72,7 @@ def choose_executor(
     sizes: data.source.Int64Array,
     expected: int,
     split: bool,
-) -> auto.Choice:
+) -> auto.ExecutorChoice:
     """Resolve ``training.executor``. Every rank must call this.
 
     Limits torch to one thread if the measurement, or the resumed run, found that to be enough.
@@ -98,9 +98,9 @@ def choose_executor(
         raise ConfigError(f"training.executor: got {name!r}, but {needs_loop}. Use loop or auto.")
     if needs_loop is not None or name != "auto":
         reason = needs_loop if needs_loop is not None and name == "auto" else "as configured"
-        choice = auto.Choice(_LOOP if name == "auto" else name, reason, config.comm.threads)
+        choice = auto.ExecutorChoice(_LOOP if name == "auto" else name, reason, config.comm.threads)
     else:
-        choice = auto.choose(
+        choice = auto.measure_fastest_executor(
             model,
             store,
             work,
@@ -169,5 +169,5 @@ def make_executor(
         return VmapExecutor(model, store, work)
     if training.executor == HogwildExecutor.name:
         return HogwildExecutor(model, store, work, buffers)
-    backward = None if context.stages is None else backward_of(model, context.stages, work)
+    backward = None if context.stages is None else pipeline_backward(model, context.stages, work)
     return LoopExecutor(model, store, work, buffers, backward)

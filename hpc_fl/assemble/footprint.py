@@ -24,7 +24,7 @@ from hpc_fl.parallel.memory import Footprint
 from hpc_fl.privacy.per_sample import samples_at_once
 from hpc_fl.strategies import MODEL, Own
 from hpc_fl.training.optim import OptimizerSpec
-from hpc_fl.training.optimizer_state import numbers_kept
+from hpc_fl.training.optimizer_state import state_elements_per_parameter
 
 _PROBE: Final = 8
 """The number of parameters of the model on which a strategy's buffers are counted."""
@@ -335,7 +335,7 @@ class RunBuffers:
 def _state_per_parameter(optimizer: OptimizerSpec) -> int:
     if optimizer.name == "SparseAdam":  # It rejects the dense gradient of a trial step.
         return 2
-    return 0 if optimizer.searches else numbers_kept(optimizer)
+    return 0 if optimizer.searches else state_elements_per_parameter(optimizer)
 
 
 def _copies(tensors: Iterable[torch.Tensor]) -> int:

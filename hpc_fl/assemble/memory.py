@@ -19,7 +19,7 @@ from hpc_fl.assemble.devices import main_device, make_workers
 from hpc_fl.assemble.fit import build_within_memory, require_whole_fit, single_layers_fit
 from hpc_fl.assemble.footprint import Need, RunBuffers
 from hpc_fl.assemble.parties import make_parties
-from hpc_fl.assemble.parts import no_rows, personal_of, read_data
+from hpc_fl.assemble.parts import empty_batch, personal_patterns, read_data
 from hpc_fl.assemble.stages import example_batch, plan_split, require_party_size
 from hpc_fl.assemble.work import check_outputs, make_loss
 from hpc_fl.comm.threads.transport import solo
@@ -32,7 +32,7 @@ from hpc_fl.parallel.memory import tensor_sizes
 from hpc_fl.parallel.plan import Plan
 from hpc_fl.parallel.profile import measure_layers
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.slots import fitting_input
+from hpc_fl.slots import cast_input
 from hpc_fl.telemetry.units import format_bytes, plain_table
 from hpc_fl.training.measure import BATCH_BYTES, read_samples
 
@@ -104,7 +104,10 @@ class MemoryPlan:
     def elements(self) -> int:
         """The number of trainable parameters and averaged buffers."""
         module = self._built.module
-        rules, personal = self._config.training.buffers, personal_names(personal_of(self._config), module)
+        rules, personal = (
+            self._config.training.buffers,
+            personal_names(personal_patterns(self._config), module),
+        )
         buffers = dict(module.named_buffers())
         averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
         trained = (one for one in module.parameters() if one.requires_grad)
@@ -132,7 +135,9 @@ class MemoryPlan:
         model = self._split_peaks() if self.is_split else {(0, self._device): self._unsplit_peak()}
         store, test = self._parties.store, self._parties.test
         loaded = store.x.nbytes + store.y.nbytes
-        sample = sum(rows.itemsize * int(np.prod(rows.shape[1:])) for rows in no_rows(self._parties.dataset))
+        sample = sum(
+            rows.itemsize * int(np.prod(rows.shape[1:])) for rows in empty_batch(self._parties.dataset)
+        )
         held_out = 0 if test is None else len(test) * sample // self.buffers.ranks
         data = loaded * self.buffers.hosted // self._config.parties + held_out
         # Planning has loaded the libraries and the data source that a rank loads, so their size is measured.
@@ -186,7 +191,7 @@ class MemoryPlan:
         )
         x, y = read_samples(samples, np.arange(count) % len(samples), next(module.parameters()).device)
         with nullcontext() if cast is None else torch.autocast(x.device.type, getattr(torch, cast)):
-            return module(fitting_input(module, x)).float(), y
+            return module(cast_input(module, x)).float(), y
 
     def _evaluation(self, stages: Sequence[frozenset[str]]) -> list[float]:
         """Return the bytes of activations in an evaluation for stages that use the named tensors."""

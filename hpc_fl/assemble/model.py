@@ -16,19 +16,19 @@ import torch
 from torch import nn
 
 from hpc_fl import data, models
-from hpc_fl.assemble.parts import component, no_rows, personal_of
-from hpc_fl.collectives.agreement import compare
+from hpc_fl.assemble.parts import component, empty_batch, personal_patterns
+from hpc_fl.collectives.agreement import handshake
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.flat import FlatModel, personal_names
 from hpc_fl.models import hidden_matrices
-from hpc_fl.models.checks import Trial, try_out
+from hpc_fl.models.checks import TrialResult, trial_forward
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.rng import key
-from hpc_fl.slots import Share, as_bytes, named_tensors
+from hpc_fl.slots import ModelShare, as_bytes, named_tensors
 from hpc_fl.training.measure import read_samples
 from hpc_fl.training.seeding import Stream
 
@@ -57,14 +57,14 @@ class BuiltModule:
     """
 
     module: nn.Module
-    trial: Trial
+    trial: TrialResult
     matrices: frozenset[str]
     shared_shapes: tuple[tuple[int, ...], ...]
     fallback: str | None
 
-    def flatten(self, config: Config, share: Share | None = None) -> FlatModel:
+    def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
         """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
-        section, personal = config.training, personal_of(config)
+        section, personal = config.training, personal_patterns(config)
         cast = None if section.autocast is None else getattr(torch, section.autocast)
         changing = self.trial.changing
         return FlatModel(self.module, section.buffers, changing, share, personal, cast, self.matrices)
@@ -76,7 +76,7 @@ def make_model(
     transport: Transport,
     device: torch.device,
     user: Callable[[], nn.Module] | None,
-) -> tuple[FlatModel, Trial]:
+) -> tuple[FlatModel, TrialResult]:
     """Build the whole model on ``device`` with rank 0's initial values. Every rank must call this.
 
     Args:
@@ -133,7 +133,7 @@ def make_module(
         else:
             module, fallback = CASTS[dtype](factory().to(device)), None
         x = read_samples(dataset.train, np.arange(2) % len(dataset.train), device)[0]
-        trial = try_out(module, x)
+        trial = trial_forward(module, x)
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
         matrices = frozenset[str]() if config.training.rest is None else _muon_parameters(config, module, x)
     if config.training.rest is not None and not matrices:
@@ -141,7 +141,7 @@ def make_module(
             f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
             "has none between its inputs and its last layer. Use another optimiser, such as AdamW."
         )
-    patterns = personal_of(config)
+    patterns = personal_patterns(config)
     personal = personal_names(patterns, module)
     trained = {name: tuple(p.shape) for name, p in module.named_parameters() if p.requires_grad}
     shapes = tuple(shape for name, shape in trained.items() if name not in personal)
@@ -181,7 +181,7 @@ def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) 
         yield from tensors
         return
     digests = [sha256(as_bytes(materialize(one)).cpu().numpy().data).digest() for one in tensors]
-    notes = compare(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
+    notes = handshake(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
     for place, (tensor, digest) in enumerate(zip(tensors, digests, strict=True)):
         if all(note[32 * place :][:32] == digest for note in notes):
             yield tensor
@@ -215,7 +215,7 @@ def _call_factory(config: Config, dataset: data.Dataset, user: Callable[[], nn.M
             ) from error
         module = make()
     else:
-        outputs = dataset.classes or prod(no_rows(dataset)[1].shape[1:])
+        outputs = dataset.classes or prod(empty_batch(dataset)[1].shape[1:])
         make = component(config.model, "model", models, columns=dataset.columns)
         module = make(dataset.train.shape, outputs)
     if not isinstance(module, nn.Module):

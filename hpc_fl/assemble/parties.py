@@ -18,14 +18,14 @@ from numpy.typing import NDArray
 
 from hpc_fl import data
 from hpc_fl.assemble.alignment import AlignedTables, align_tables
-from hpc_fl.assemble.data_privacy import claim, is_private, unbounded_steps
+from hpc_fl.assemble.data_privacy import is_private, privacy_claim, unbounded_steps
 from hpc_fl.assemble.parts import component, make_cohort
-from hpc_fl.assemble.resume import NOTHING, ResumeInfo
+from hpc_fl.assemble.resume import NEW_RUN, ResumeInfo
 from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
-from hpc_fl.data.fingerprint import Facts, content, digest, disagreement, fingerprint, layout
+from hpc_fl.data.fingerprint import Fingerprint, content, digest, disagreement, fingerprint, layout
 from hpc_fl.data.party_test import follow_groups, hold_out
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import Int64Array
@@ -91,7 +91,7 @@ class Parties:
     legacy_split: bool = False
     private: bool = False
 
-    def fingerprint(self) -> Facts:
+    def fingerprint(self) -> Fingerprint:
         """Return the metadata by which a resumed run recognises its data; see :func:`fingerprint`."""
         return fingerprint(self.dataset, private=self.private)
 
@@ -116,7 +116,7 @@ def make_parties(
     transport: Transport,
     device: torch.device,
     placement: tuple[Sequence[int], ...] | None = None,
-    before: ResumeInfo = NOTHING,
+    before: ResumeInfo = NEW_RUN,
 ) -> Parties:
     """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
 
@@ -164,7 +164,7 @@ def _with_privacy(config: Config, parties: Parties, before: ResumeInfo) -> Parti
     unbounded = unbounded_steps(config, dataset.provenance, None if config.data.local else dataset.train)
     notes = parties.notes
     if not unbounded and dataset.columns is None:
-        notes = (*notes, claim(config, dataset.provenance, text=config.data.name == "text"))
+        notes = (*notes, privacy_claim(config, dataset.provenance, text=config.data.name == "text"))
     private = not (before.legacy_split or dataset.provenance.public)
     return replace(
         parties, notes=notes, unbounded=unbounded, legacy_split=before.legacy_split, private=private
@@ -286,7 +286,7 @@ def _preprocess_fitted(
                 "data.prepare: other sites have tables that need preprocessing, but this site's data are not "
                 "tables. Give all sites data of the same kind."
             )
-        tables = data.Unprepared(made.name, {}, task=config.data.options().get("task", "classification"))
+        tables = data.RawSiteTables(made.name, {}, task=config.data.options().get("task", "classification"))
     elif not waits and not config.data.local:
         return made, None
     else:
@@ -302,7 +302,7 @@ def _preprocess_fitted(
         transport.allreduce(sums)
         return sums
 
-    return data.together(tables, partial(allgather_json, transport), sum_up)
+    return data.fit_preprocessing(tables, partial(allgather_json, transport), sum_up)
 
 
 def _masked_sum(sums: NDArray[np.float64], transport: Transport) -> NDArray[np.float64]:
@@ -417,7 +417,7 @@ def _gather_local_parties(
             *(mine.notes if private and not silent else ()),
             *(_duplicate_warnings(parties) if private else ()),
             *dict.fromkeys(note for theirs in found for note in theirs["notes"]),
-            *data.coded_apart({party["name"]: party["labels"] for party in parties}),
+            *data.label_offset_warnings({party["name"]: party["labels"] for party in parties}),
         ),
         tokens_per_byte=_tokens_per_byte(
             [party["text"] for party in parties] if mine.test is None else [_text_size(mine.test)]
@@ -491,7 +491,7 @@ def _duplicate_warnings(parties: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def _test_set_metadata(test: data.Source | None) -> Facts:
+def _test_set_metadata(test: data.Source | None) -> Fingerprint:
     """Return the metadata by which the ranks check that they have the same shared test set."""
     samples = {"held-out samples for all": 0 if test is None else len(test)}
     return samples if test is None else {**samples, **layout(test), **content(test, "held-out")}
@@ -504,7 +504,9 @@ def _in_id_order(parties: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{**party, "name": f"{party['name']} of rank {party['rank']}"} for party in parties]
 
 
-def _check_local_parties(name: str, parties: Sequence[Mapping[str, Any]], tests: Mapping[str, Facts]) -> None:
+def _check_local_parties(
+    name: str, parties: Sequence[Mapping[str, Any]], tests: Mapping[str, Fingerprint]
+) -> None:
     """Raise DataError if the sites' columns, shapes or test sets differ, or two parties have equal data."""
     if not parties:
         raise DataError(f"{name}: data.local is set, but no rank brings data")

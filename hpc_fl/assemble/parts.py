@@ -24,28 +24,28 @@ from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement
-from hpc_fl.training.cohort import Clustered, Cohort, Drawn, Listed, Poisson
+from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
 
 COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
     **dict.fromkeys(
-        ("all", "lazy", "ornstein_uhlenbeck"), lambda _, config, __: Listed([range(config.parties)])
+        ("all", "lazy", "ornstein_uhlenbeck"), lambda _, config, __: FixedCohort([range(config.parties)])
     ),
-    "uniform": lambda section, config, _: Drawn(config.parties, section.size, config.seed),
+    "uniform": lambda section, config, _: RandomCohort(config.parties, section.size, config.seed),
     "poisson": lambda section, config, _: Poisson(config.parties, section.rate, config.seed),
     "weighted": lambda section, config, sizes: _by_size(config, section.size, sizes),
     "clustered": lambda section, config, sizes: Clustered(section.size, config.seed, sizes),
     "power_of_choice": lambda section, config, sizes: _by_size(config, section.candidates, sizes),
-    "norm": lambda section, config, _: Drawn(
+    "norm": lambda section, config, _: RandomCohort(
         config.parties, section.candidates or config.parties, config.seed
     ),
-    "fixed": lambda section, _, __: Listed(section.rounds),
+    "fixed": lambda section, _, __: FixedCohort(section.rounds),
 }
 """The builder of each cohort rule, which takes its section, the configuration and the parties' sizes."""
 _RUN_ARGUMENTS: Final = ("round_", "columns")
 """The arguments that a user's function may ask for: the finished rounds, and each party's feature columns."""
 
 
-def find(name: str, key_path: str) -> Callable[..., Any]:
+def import_function(name: str, key_path: str) -> Callable[..., Any]:
     """Import a user's function by its name, ``package.module:function``, also from the working directory.
 
     Args:
@@ -66,7 +66,7 @@ def find(name: str, key_path: str) -> Callable[..., Any]:
     return found  # type: ignore[no-any-return]
 
 
-def takes(function: Callable[..., Any], name: str) -> bool:
+def has_parameter(function: Callable[..., Any], name: str) -> bool:
     """Return whether ``function`` has a parameter called ``name``."""
     try:
         return name in signature(function).parameters
@@ -85,8 +85,8 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
             function can get only ``round_`` and ``columns``.
     """
     if isinstance(section, Custom):
-        function = find(section.name, f"{key_path}.name")
-        passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and takes(function, name)}
+        function = import_function(section.name, f"{key_path}.name")
+        passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and has_parameter(function, name)}
         return partial(function, **passed | section.args)
     made_by = resolve_name(f"hpc_fl.{section.made_by}") if section.made_by else getattr(home, section.name)
     known = signature(made_by).parameters
@@ -119,7 +119,7 @@ def read_data(
     return data.function(made.func, made.keywords)
 
 
-def no_rows(dataset: data.Dataset) -> tuple[data.source.Array, data.source.Array]:
+def empty_batch(dataset: data.Dataset) -> tuple[data.source.Array, data.source.Array]:
     """Return empty inputs (0, *shape) and targets (0, *target), which show the data's shapes and dtypes."""
     return dataset.train.rows(np.empty(0, np.int64))
 
@@ -143,7 +143,7 @@ def make_strategy(config: Config) -> strategies.Strategy:
     return strategy
 
 
-def personal_of(config: Config) -> tuple[str, ...]:
+def personal_patterns(config: Config) -> tuple[str, ...]:
     """Return the name patterns of the personal parameters, which each party keeps for itself."""
     of_strategy = () if config.exchange.topology is not None else make_strategy(config).personal
     return of_strategy or config.training.personal
@@ -171,7 +171,7 @@ def _require_strategy_type(strategy: object, kind: type, section: Named, instead
         )
 
 
-def _by_size(config: Config, size: int, sizes: Int64Array) -> Drawn:
+def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
     """Draw parties in proportion to their samples, without also weighting them by their samples.
 
     Strategies whose server state is a weighted sum of party states keep the plain weights, and so does CoCoA.
@@ -180,7 +180,7 @@ def _by_size(config: Config, size: int, sizes: Int64Array) -> Drawn:
     strategy, solver = config.strategy, config.training.solver
     paired = (strategy.spec.by_share and strategy.name != "fednova") or (solver and solver.name == "cocoa")
     by_samples = strategy.options().get("weighting", "samples") != "equal"
-    return Drawn(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
+    return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
 
 
 def make_cohort(config: Config, sizes: Int64Array) -> Cohort:

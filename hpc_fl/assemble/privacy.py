@@ -11,7 +11,7 @@ from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.privacy.account import Account, times, without_sampling
+from hpc_fl.privacy.account import Account, scale_calls, without_sampling
 from hpc_fl.privacy.record import Calls, PrivacyRecord
 from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.resilience.agreement import on_root
@@ -123,7 +123,7 @@ def _earlier_account(
             f"{folder.privacy} is missing or damaged. The privacy account continues from the checkpoint, "
             f"and {rounds} later rounds are charged at the most that they can have cost."
         )
-    account.calls += times(cost, rounds + (rounds > 0 and callback.background))
+    account.calls += scale_calls(cost, rounds + (rounds > 0 and callback.background))
     account.releases += rounds
     if missing_noise is not None:
         account.no_bound([f"in earlier rounds, {missing_noise}"])

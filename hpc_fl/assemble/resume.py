@@ -34,7 +34,7 @@ class ResumeInfo:
     legacy_split: bool = False
 
 
-NOTHING: Final = ResumeInfo()
+NEW_RUN: Final = ResumeInfo()
 """The value for a new run."""
 _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
@@ -51,7 +51,7 @@ def read_resume_info(first: RunDir, own: RunDir, transport: Transport, config: C
     """
 
     def kept() -> list[Any]:
-        parties = parties_in(first.checkpoints) if may_be_away(config) else ([], 0)
+        parties = parties_in(first.checkpoints) if allows_absent_sites(config) else ([], 0)
         legacy = first.config.exists() and first.facts().get("format", 3) < _PRIVATE_SPLITS_SINCE
         return [first.recipe.read_text() if first.recipe.exists() else "", *parties, legacy]
 
@@ -65,6 +65,6 @@ def read_resume_info(first: RunDir, own: RunDir, transport: Transport, config: C
     )
 
 
-def may_be_away(config: Config) -> bool:
+def allows_absent_sites(config: Config) -> bool:
     """Return whether the run continues without a site that is absent."""
     return config.data.local and config.cohort.within is not None

@@ -14,7 +14,7 @@ from hpc_fl.assemble.context import RunContext
 from hpc_fl.assemble.exchange import make_exchange
 from hpc_fl.assemble.executor import make_executor
 from hpc_fl.assemble.gossip import make_gossip_exchange
-from hpc_fl.assemble.parts import make_decentralised, make_strategy, no_rows
+from hpc_fl.assemble.parts import empty_batch, make_decentralised, make_strategy
 from hpc_fl.assemble.scheduler import make_scheduler
 from hpc_fl.assemble.selection import make_selection
 from hpc_fl.assemble.transforms import make_transforms
@@ -31,7 +31,7 @@ from hpc_fl.rounds.callbacks.duality_gap import DualityGap
 from hpc_fl.rounds.callbacks.group import CallbackGroup
 from hpc_fl.strategies import DiLoCo, Distil, Ensemble, Strategy
 from hpc_fl.strategies.dual import Dual
-from hpc_fl.strategies.streams import Fragment, Streams, cut
+from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
 from hpc_fl.telemetry.units import format_bytes
 from hpc_fl.training.cocoa import Cocoa
 from hpc_fl.training.ensemble import EnsembleEvaluator
@@ -39,7 +39,7 @@ from hpc_fl.training.evaluate import ConsensusEvaluator, Evaluator
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.losses import LOSSES
 from hpc_fl.training.measure import Measure
-from hpc_fl.training.whole_gradient import WholeGradients, standing
+from hpc_fl.training.whole_gradient import WholeGradients, frozen_epoch
 
 E = TypeVar("E", bound=Evaluator)
 
@@ -89,7 +89,7 @@ def _global_model(context: RunContext, strategy: Strategy) -> GlobalModelRounds:
     if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
         arguments["local_models"] = exchange.encoders["update"]
     if strategy.whole_gradient:
-        work = standing(context.work)
+        work = frozen_epoch(context.work)
         # Separate buffers, so that the extra pass does not change those of the parties.
         extra_pass = make_executor(context.executors, model, work, LocalBuffers(model))
         arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
@@ -155,7 +155,7 @@ def _streaming(context: RunContext, strategy: DiLoCo) -> StreamingRounds:
         Fragment(
             slice(part[0].start, part[-1].stop), make_exchange(context.exchange_context(), strategy, part)
         )
-        for part in cut(model.shared_segments, strategy.fragments)
+        for part in split_into_fragments(model.shared_segments, strategy.fragments)
     ]
     local = context.config.exchange.error_feedback.local
     return StreamingRounds(
@@ -175,7 +175,7 @@ def _tokens_per_sample(strategy: Strategy, dataset: data.Dataset) -> int:
     """Return the number of tokens in a sample if the strategy weights parties by tokens, and 1 otherwise."""
     if getattr(strategy, "weighting", None) != "tokens":
         return 1
-    shape = no_rows(dataset)[1].shape[1:]
+    shape = empty_batch(dataset)[1].shape[1:]
     if dataset.classes is None or not shape:
         raise ConfigError(
             f"strategy.weighting: got 'tokens', which {dataset.name} does not have; expected samples or equal"

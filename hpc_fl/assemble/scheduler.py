@@ -22,7 +22,7 @@ from hpc_fl.rounds.asynchronous.realtime import RealTimeScheduler
 from hpc_fl.rounds.asynchronous.repeats import RepeatingExecutor, UpdateMerger
 from hpc_fl.rounds.asynchronous.scheduler import ArrivalScheduler, Scheduler
 from hpc_fl.rounds.asynchronous.virtual_time import VirtualAsynchronous, VirtualSSP, VirtualSynchronous
-from hpc_fl.strategies.fedasync import AGES
+from hpc_fl.strategies.fedasync import STALENESS_DISCOUNTS
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, samples_of
 from hpc_fl.training.loop import LoopExecutor
@@ -157,7 +157,7 @@ def _merger(config: Config, model: FlatModel, parties: int) -> UpdateMerger | No
             "several updates in a round. That does not work with strategy.compensate, pace.push or "
             f"pace.pull. Remove those, or use a buffer of at most {parties}."
         )
-    return UpdateMerger(AGES[options.get("staleness", "constant")], model.trainable)
+    return UpdateMerger(STALENESS_DISCOUNTS[options.get("staleness", "constant")], model.trainable)
 
 
 def _durations(config: Config, transport: Transport) -> Durations:

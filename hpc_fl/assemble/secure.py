@@ -24,7 +24,7 @@ from hpc_fl.exchange.shared_indices import SharedIndices
 from hpc_fl.flat import STATISTICS, Segment
 from hpc_fl.privacy.fixed_point import sum_as_floats
 from hpc_fl.privacy.packages import require_packages
-from hpc_fl.robust.attack import LIES
+from hpc_fl.robust.attack import UPDATE_FORGERIES
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
@@ -86,7 +86,11 @@ def make_private_exchange(
 def _sums_integers(config: Config) -> bool:
     """Return whether the noise is added to an integer sum. Simulated attacks need every party's update."""
     noise, attack = config.exchange.noise, config.attack
-    return noise is not None and noise.where != "local" and (attack is None or attack.name not in LIES)
+    return (
+        noise is not None
+        and noise.where != "local"
+        and (attack is None or attack.name not in UPDATE_FORGERIES)
+    )
 
 
 def _secure_exchange(

@@ -23,10 +23,10 @@ from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.flat import FlatModel
 from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
-from hpc_fl.parallel.plan import Options, Plan
+from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.planner import free_per_group, make_plan
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.slots import fitting_input
+from hpc_fl.slots import cast_input
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.loop import Backward
 from hpc_fl.training.losses import Loss, batch_weight
@@ -163,19 +163,19 @@ def example_batch(config: Config, module: nn.Module, parties: Parties) -> tuple[
     count = max(config.training.batch_size or int(parties.sizes.max()), config.parallel.microbatches)
     chosen = np.arange(count) % len(parties.dataset.train)
     x = read_samples(parties.dataset.train, chosen, next(module.parameters()).device)[0]
-    return (fitting_input(module, x),)
+    return (cast_input(module, x),)
 
 
-def _options(config: Config, workers: Workers) -> Options:
+def _options(config: Config, workers: Workers) -> PipelineOptions:
     section = config.parallel
-    names = {field.name for field in fields(Options)} & type(section).model_fields.keys()
+    names = {field.name for field in fields(PipelineOptions)} & type(section).model_fields.keys()
     given = {name: getattr(section, name) for name in names - {"stages", "devices"}}
     if section.total == 1:  # a single stage never waits for another
         given["microbatches"] = 1
-    return Options(section.total, workers.devices * section.party_ranks, **given)
+    return PipelineOptions(section.total, workers.devices * section.party_ranks, **given)
 
 
-def require_apart(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
+def require_independent_samples(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
     """Check that micro-batches give the same outputs and losses as a whole batch.
 
     Args:
@@ -206,7 +206,7 @@ def require_apart(config: Config, model: FlatModel, loss: Loss, dataset: Dataset
             )
 
 
-def backward_of(model: FlatModel, stages: Split, work: LocalWork) -> Backward:
+def pipeline_backward(model: FlatModel, stages: Split, work: LocalWork) -> Backward:
     """Return the function that runs a batch forward and backward through the pipeline stages."""
     return partial(_backward, model, stages, work.loss, work.steps.smallest)
 
@@ -218,7 +218,7 @@ def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Ten
     targets, weight = torch.tensor_split(y, count), batch_weight(loss, y)
     with model.casting():
         total = stages.accumulate(
-            fitting_input(model.module, x),
+            cast_input(model.module, x),
             count,
             lambda outputs, number: loss.per_sample(outputs.float(), targets[number]).sum() / weight,
         )

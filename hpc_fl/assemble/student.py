@@ -16,7 +16,7 @@ from hpc_fl.config.schema import StudentSection
 from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice.forward import DeviceDispatcher
 from hpc_fl.rounds.student import StudentTrainer, samples_of_parties
-from hpc_fl.slots import fitting_input
+from hpc_fl.slots import cast_input
 from hpc_fl.training.evaluate import Evaluator, Scores
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.measure import Measure
@@ -52,7 +52,7 @@ class Student:
         forward = DeviceDispatcher(teacher.eval()) if len(context.model.devices) > 1 else teacher.eval()
         with torch.no_grad():
             batches = torch.split(samples.x, _BATCH) if len(samples.x) else ()
-            answers = [forward(fitting_input(teacher, x)).float() for x in batches]
+            answers = [forward(cast_input(teacher, x)).float() for x in batches]
         trainer = StudentTrainer(
             model=model,
             work=context.work,

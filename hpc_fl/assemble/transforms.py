@@ -19,7 +19,7 @@ from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event
 from hpc_fl.privacy.sampling import SecretCohort
-from hpc_fl.robust.attack import Broken
+from hpc_fl.robust.attack import NanAttack
 from hpc_fl.telemetry.ledger import Ledger
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def make_transforms(
             "sampling": _amplifying(context),
             "in_sum": in_sum,
         }
-    made: list[Any] = [Broken(attack.parties)] if attack is not None and attack.name == "nan" else []
+    made: list[Any] = [NanAttack(attack.parties)] if attack is not None and attack.name == "nan" else []
     for one in section.transforms:
         clip = {"clip": made[-1]} if made else {}
         made.append(component(one, "exchange.transforms", **arguments, **clip)())

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from hpc_fl.assemble.alignment import AlignedTables
-from hpc_fl.assemble.apply import scores_of, write_scores
+from hpc_fl.assemble.apply import to_predictions, write_scores
 from hpc_fl.assemble.context import RunContext
 from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.transforms import make_transforms
 from hpc_fl.assemble.work import targets_of
 from hpc_fl.compression.registry import CODECS
-from hpc_fl.data.linked import ASKED
+from hpc_fl.data.vertical_table import ASKED
 from hpc_fl.exchange import Transforms
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.packages import require_packages
@@ -91,6 +91,6 @@ def _local_columns(context: RunContext, linked: AlignedTables) -> LocalColumns:
 def _write_unlabelled_scores(linked: AlignedTables, id_: str, outputs: Tensor, folder: Path) -> str:
     """Write the scores of the rows without a target into ``folder``, and return a line that says so."""
     assert linked.own is not None
-    found = replace(scores_of(outputs.cpu(), linked.own.recipe), ids=tuple(linked.asked))
+    found = replace(to_predictions(outputs.cpu(), linked.own.recipe), ids=tuple(linked.asked))
     write_scores(found, folder / SCORES, id_)
     return f"{folder / SCORES}: {len(outputs)} rows without a target"

@@ -11,28 +11,28 @@ from torch import Tensor
 
 from hpc_fl import data
 from hpc_fl.assemble.parties import Parties
-from hpc_fl.assemble.parts import find, make_strategy, no_rows
+from hpc_fl.assemble.parts import empty_batch, import_function, make_strategy
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.torch_names import WARMUP_COSINE
 from hpc_fl.config.training import Training
 from hpc_fl.errors import ConfigError, DataError, ModelError, few
 from hpc_fl.flat import FlatModel
-from hpc_fl.models.checks import Trial
+from hpc_fl.models.checks import TrialResult
 from hpc_fl.training import auto
 from hpc_fl.training.batches import LocalSteps
 from hpc_fl.training.executor import LocalWork
-from hpc_fl.training.losses import IGNORED, LOSSES, ONE_CLASS, Balanced, CustomLoss, Loss
-from hpc_fl.training.measure import read_samples, share_of
+from hpc_fl.training.losses import IGNORED, LOSSES, ONE_CLASS, BalancedCrossEntropy, CustomLoss, Loss
+from hpc_fl.training.measure import rank_sample_indices, read_samples
 from hpc_fl.training.optim import OptimizerSpec
-from hpc_fl.training.optimizer_state import numbers_kept
+from hpc_fl.training.optimizer_state import state_elements_per_parameter
 from hpc_fl.training.targets import Target
 
 _CHECKED_PARTIES: Final = 100
 """The number of parties whose targets are checked before the start, if rows are read lazily."""
 
 
-def make_work(config: Config, trial: Trial, parties: Parties, transport: Transport) -> LocalWork:
+def make_work(config: Config, trial: TrialResult, parties: Parties, transport: Transport) -> LocalWork:
     """Build the local work of a round. Every rank must call this.
 
     Args:
@@ -67,7 +67,7 @@ def make_work(config: Config, trial: Trial, parties: Parties, transport: Transpo
     # Over a topology there is no server that could step.
     gradient_only = config.exchange.topology is None and make_strategy(config).gradient_only
     smallest = _smallest_batch(config, trial.smallest_batch, parties)
-    each = steps_of_each(section)
+    each = steps_per_party(section)
     steps = LocalSteps(
         section.step_size,
         section.epochs,
@@ -77,7 +77,7 @@ def make_work(config: Config, trial: Trial, parties: Parties, transport: Transpo
         each,
         section.stragglers,
     )
-    keep = config.keeps_optimizer and numbers_kept(optimizer) > 0
+    keep = config.keeps_optimizer and state_elements_per_parameter(optimizer) > 0
     reduced = section.solver is not None and section.solver.name == "svrg"
     return LocalWork(
         steps,
@@ -112,7 +112,7 @@ def _balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
     known = parties.store.y[parties.store.y != IGNORED]
     counts = torch.bincount(known.cpu(), minlength=classes or 0)
     transport.allreduce(counts)
-    return Balanced(counts)
+    return BalancedCrossEntropy(counts)
 
 
 def optimizer_of(section: Training) -> OptimizerSpec:
@@ -121,7 +121,7 @@ def optimizer_of(section: Training) -> OptimizerSpec:
     return OptimizerSpec(section.optimizer.name, section.optimizer.options(), rest=rest)
 
 
-def steps_of_each(section: Training) -> tuple[int, ...] | None:
+def steps_per_party(section: Training) -> tuple[int, ...] | None:
     """Return each party's number of local steps in proportion to its speed, or None without known speeds."""
     if section.speeds is None or section.steps is None:
         return None
@@ -144,7 +144,7 @@ def with_speeds(
     Returns:
         The configuration with ``training.speeds``, relative to the fastest party.
     """
-    mine = np.array([auto.steps_a_second(model, parties.store, work)])
+    mine = np.array([auto.measure_steps_per_second(model, parties.store, work)])
     by_rank = np.zeros(transport.size)
     transport.allgather(mine, by_rank)
     found = np.ones(config.parties)
@@ -214,10 +214,10 @@ def make_loss(config: Config, dataset: data.Dataset) -> Loss:
     Raises:
         ConfigError: If the named loss does not suit the data set's targets.
     """
-    name, kind = config.training.loss, no_rows(dataset)[1].dtype.kind
+    name, kind = config.training.loss, empty_batch(dataset)[1].dtype.kind
     usual = "cross_entropy" if dataset.classes is not None else "mse" if kind == "f" else "bce"
     if ":" in name:
-        return CustomLoss(find(name, "training.loss"), classifies=usual != "mse")
+        return CustomLoss(import_function(name, "training.loss"), classifies=usual != "mse")
     if name != "auto" and (name in ONE_CLASS) != (usual in ONE_CLASS):
         what = "has one class a sample" if usual == "cross_entropy" else "has no classes"
         raise ConfigError(f"training.loss: got {name!r}, but {dataset.name} {what}; expected {usual} or auto")
@@ -229,7 +229,9 @@ def _check_targets(loss: Loss, parties: Parties, transport: Transport) -> None:
     dataset, labels = parties.dataset, loss is LOSSES["bce"]
     if dataset.train.labels is not None or not (labels or dataset.classes):
         return  # the data set itself has looked at labels (n,); a regression takes any number
-    held_out = read_samples(dataset.test, share_of(dataset.test, transport), torch.device("cpu"))[1]
+    held_out = read_samples(dataset.test, rank_sample_indices(dataset.test, transport), torch.device("cpu"))[
+        1
+    ]
     top, ignored = (1, 0) if dataset.classes is None else (dataset.classes - 1, IGNORED)
     some = parties.store.of(parties.store.party_ids[:_CHECKED_PARTIES])  # or all, where they are in memory
     for part, y in (("training", some.y), ("held-out", held_out)):

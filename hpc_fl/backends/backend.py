@@ -5,13 +5,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.backends.bits import Bits
+from hpc_fl.backends.bits import BitKernels
 from hpc_fl.backends.chunks import ChunkKernels
-from hpc_fl.backends.signature import Array, Signature, Take
+from hpc_fl.backends.signature import Array, AsBackendArray, Signature
 from hpc_fl.backends.sparse import SparseKernels
 
 
-class Backend(SparseKernels, Bits, ChunkKernels):
+class Backend(SparseKernels, BitKernels, ChunkKernels):
     """The compression kernels on the arrays of one device. This class is the slow NumPy reference.
 
     The ``native`` and ``cuda`` backends are bitwise identical to the reference, except for mean magnitudes,
@@ -46,17 +46,17 @@ class Backend(SparseKernels, Bits, ChunkKernels):
 
 SIGNATURES: Final = {
     name: Signature(definition)
-    for kernels in (SparseKernels, Bits, ChunkKernels)
+    for kernels in (SparseKernels, BitKernels, ChunkKernels)
     for name, definition in vars(kernels).items()
     if not name.startswith("_")
 }
 """The signature of each kernel, by the kernel's name."""
 
 
-class Checked(Backend):
+class CheckedBackend(Backend):
     """A wrapper that validates arguments with :meth:`Signature.check` before it calls ``backend``."""
 
-    def __init__(self, backend: Any, take: Take) -> None:
+    def __init__(self, backend: Any, take: AsBackendArray) -> None:
         self.name = backend.name
         for name in ("empty", "check"):
             setattr(self, name, getattr(backend, name))
@@ -64,7 +64,7 @@ class Checked(Backend):
             setattr(self, name, partial(self._call, getattr(backend, name), signature, take))
 
     @staticmethod
-    def _call(kernel: Any, signature: Signature, take: Take, *given: Any, **named: Any) -> Any:
+    def _call(kernel: Any, signature: Signature, take: AsBackendArray, *given: Any, **named: Any) -> Any:
         return kernel(*signature.check(take, given, named))
 
 

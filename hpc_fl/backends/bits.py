@@ -13,20 +13,20 @@ from hpc_fl.backends.signature import (
     MAX_N,
     Array,
     In,
-    Kept,
+    NextResidual,
     Number,
     Out,
     Residual,
     Sizes,
     Sum,
     Update,
-    eighths,
+    bitmask_bytes,
 )
 from hpc_fl.backends.sparse import corrected
 
 
 def _nbytes(size: Sizes) -> int:
-    return eighths(size) * size["width"]
+    return bitmask_bytes(size) * size["width"]
 
 
 def _blocks(size: Sizes) -> int:
@@ -41,7 +41,7 @@ Block = Annotated[
 ]
 
 
-class Bits:
+class BitKernels:
     """The sign and quantisation kernels. :class:`hpc_fl.backends.backend.Backend` has the conventions."""
 
     def add_sign(
@@ -49,9 +49,9 @@ class Bits:
         g: Update,
         e: Residual,
         e_scales: Annotated[Array | None, In("float32", "segments")],
-        c: Kept,
+        c: NextResidual,
         bounds: Bounds,
-        bits: Annotated[Array, Out("uint8", eighths)],
+        bits: Annotated[Array, Out("uint8", bitmask_bytes)],
         scales: Annotated[Array, Out("float32", "segments")],
     ) -> None:
         """Compress the update plus its residual to one sign bit per element and one scale per segment.
@@ -88,7 +88,7 @@ class Bits:
 
     def add_signs(
         self,
-        bits: Annotated[Array, In("uint8", eighths)],
+        bits: Annotated[Array, In("uint8", bitmask_bytes)],
         bounds: Bounds,
         scales: Scales,
         weight: float,
@@ -112,7 +112,7 @@ class Bits:
         self,
         g: Update,
         e: Residual,
-        c: Kept,
+        c: NextResidual,
         width: Width,
         block: Block,
         key: Annotated[int, Number(lambda key: 0 <= key < 2**64, "64 bits")],

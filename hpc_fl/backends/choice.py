@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from hpc_fl.backends import library
-from hpc_fl.backends.backend import Backend, Checked, host_array
+from hpc_fl.backends.backend import Backend, CheckedBackend, host_array
 from hpc_fl.backends.cuda import Cuda
 from hpc_fl.backends.device import gpu_index
 from hpc_fl.backends.gpu import GpuBackend
@@ -23,7 +23,7 @@ BACKEND: Final = "HPC_FL_BACKEND"
 
 _CPU: Final[dict[str, Callable[[], Backend]]] = {
     "native": Native,
-    "reference": lambda: Checked(Backend(), host_array),
+    "reference": lambda: CheckedBackend(Backend(), host_array),
 }
 
 

@@ -9,10 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.backends.refusal import Refusal
-from hpc_fl.backends.signature import MAX_N, Array, In, Kept, Number, Out, Residual, Sizes, Update
+from hpc_fl.backends.signature import MAX_N, Array, In, NextResidual, Number, Out, Residual, Sizes, Update
 from hpc_fl.backends.sparse import corrected, largest
 
-LONGEST: Final = 4096
+MAX_CHUNK_SIZE: Final = 4096
 """The maximum number of elements in a chunk."""
 _FIT_ITERATIONS: Final = 2
 """The iterations that fit levels and scale to each other. More iterations gain less than 2%."""
@@ -26,14 +26,14 @@ def low_bits(size: int, keep: int) -> int:
     return max(0, (size // keep).bit_length() - 2)
 
 
-def sent(n: int, size: int, keep: int) -> int:
+def selected_count(n: int, size: int, keep: int) -> int:
     """Return the number of elements selected from n, at ``keep`` per chunk of ``size``."""
     return n // size * min(keep, size) + min(keep, n % size)
 
 
 def code_bytes(n: int, size: int, keep: int, bits: int) -> int:
     """Return the bytes that the codes (value and low gap bits) of the selected elements occupy."""
-    return -(-sent(n, size, keep) * (bits + low_bits(size, keep)) // 8)
+    return -(-selected_count(n, size, keep) * (bits + low_bits(size, keep)) // 8)
 
 
 def _chunks(size: Sizes) -> int:
@@ -41,7 +41,7 @@ def _chunks(size: Sizes) -> int:
 
 
 def _sent(size: Sizes) -> int:
-    return sent(size["n"], size["size"], size["keep"])
+    return selected_count(size["n"], size["size"], size["keep"])
 
 
 def _code_bytes(size: Sizes) -> int:
@@ -52,7 +52,7 @@ def _multiple_of_eight(most: int) -> Number:
     return Number(lambda x: 8 <= x <= most and x % 8 == 0, f"a multiple of 8 up to {most}")
 
 
-ChunkSize = Annotated[int, _multiple_of_eight(LONGEST)]
+ChunkSize = Annotated[int, _multiple_of_eight(MAX_CHUNK_SIZE)]
 ValueBits = Annotated[int, Number(lambda bits: 1 <= bits <= 8, "1 to 8")]
 
 
@@ -63,7 +63,7 @@ class ChunkKernels:
         self,
         g: Update,
         e: Residual,
-        c: Kept,
+        c: NextResidual,
         size: ChunkSize,
         keep: ChunkSize,
         bits: ValueBits,

@@ -21,7 +21,7 @@ from hpc_fl.errors import ConfigError
 
 # No fused multiply-add and no flushing of subnormals, so that results are bitwise identical to the CPU's.
 OPTIONS: Final = ("--std=c++17", "--fmad=false", "--ftz=false")
-OLDEST: Final = 70
+MIN_COMPUTE_CAPABILITY: Final = 70
 """The minimum compute capability, times ten. The kernels need ``__nanosleep`` to wait for other blocks."""
 BLOCKS_PER_PROCESSOR: Final = 8
 INSTALL: Final = "pip install 'hpc_fl[gpu]', or 'hpc_fl[gpu12]' beside a torch for CUDA 12"
@@ -92,7 +92,7 @@ class CupyLauncher:
         """Return the current GPU's compute capability, such as "90". Raise ConfigError below 7.0."""
         device = self._cupy.cuda.Device()
         found: str = device.compute_capability
-        if int(found) < OLDEST:
+        if int(found) < MIN_COMPUTE_CAPABILITY:
             raise ConfigError(
                 f"GPU {device.id} has compute capability {found[:-1]}.{found[-1]}, the kernels need 7.0 "
                 "(Volta) or newer: move the buffers to the CPU"

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from hpc_fl.backends.backend import SIGNATURES, Backend, host_array
-from hpc_fl.backends.chunks import code_bytes, sent
+from hpc_fl.backends.chunks import code_bytes, selected_count
 from hpc_fl.backends.device import download, upload
 from hpc_fl.backends.multidevice_blocks import Run, runs_of
 from hpc_fl.backends.refusal import Refusal
@@ -207,7 +207,10 @@ class _SpanKernels:
                 outputs = (
                     output(run, codes[code_bytes(run.start, *form) : code_bytes(run.stop, *form)]),
                     output(run, scales[run.blocks(size)]),
-                    output(run, steps[sent(run.start, size, keep) : sent(run.stop, size, keep)]),
+                    output(
+                        run,
+                        steps[selected_count(run.start, size, keep) : selected_count(run.stop, size, keep)],
+                    ),
                 )
                 with run.write(c) as rest:
                     self._on(run.device).add_chunks(run.read(g), run.read(e), rest, *form, *outputs)

@@ -15,7 +15,7 @@ from hpc_fl.errors import CodecError
 
 Array = Any
 """A NumPy or CuPy array. Each backend also accepts other arrays on its device through DLPack."""
-Take = Callable[[Any], Array | None]
+AsBackendArray = Callable[[Any], Array | None]
 """Returns a zero-copy view in the backend's array type, or None for an object that is not on its device."""
 Sizes = Mapping[str, int]
 """The named array lengths and the numeric arguments of one kernel call."""
@@ -47,7 +47,7 @@ class Number:
     expected: str
 
 
-def eighths(size: Sizes) -> int:
+def bitmask_bytes(size: Sizes) -> int:
     """Return ceil(n / 8), the number of bytes that hold n bits."""
     return -(-size["n"] // 8)
 
@@ -55,7 +55,7 @@ def eighths(size: Sizes) -> int:
 Update = Annotated[Array, In("float32", "n")]
 Residual = Annotated[Array | None, In("float32", "n")]
 """The error-feedback residual of earlier updates. None means zeros."""
-Kept = Annotated[Array | None, Out("float32", "n")]
+NextResidual = Annotated[Array | None, Out("float32", "n")]
 """The output for the next residual. None disables it."""
 Sum = Annotated[Array, Out("float32", "n")]
 """An array that a kernel adds to."""
@@ -77,7 +77,7 @@ class Signature:
         # Arrays that define a named length come before arrays whose length is derived from it.
         self._arrays = sorted(arrays, key=lambda array: callable(array[2].length))
 
-    def check(self, take: Take, given: Sequence[Any], named: Mapping[str, Any]) -> Iterable[Any]:
+    def check(self, take: AsBackendArray, given: Sequence[Any], named: Mapping[str, Any]) -> Iterable[Any]:
         """Validate a call and return its arguments in order, as Python numbers and backend arrays.
 
         Raises:
@@ -109,7 +109,7 @@ def _number(name: str, x: Any, kind: type, rule: Number | None) -> Any:
     return number
 
 
-def _array(name: str, x: Any, take: Take, rule: In, sizes: dict[str, Any]) -> Array:
+def _array(name: str, x: Any, take: AsBackendArray, rule: In, sizes: dict[str, Any]) -> Array:
     array = take(x)
     if array is None:
         raise CodecError(f"{name}: {type(x).__name__} given, which is no array of this backend's device")

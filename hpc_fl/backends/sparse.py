@@ -9,7 +9,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.backends.refusal import Refusal
-from hpc_fl.backends.signature import Array, In, Kept, Number, Out, Residual, Sum, Update, eighths
+from hpc_fl.backends.signature import (
+    Array,
+    In,
+    NextResidual,
+    Number,
+    Out,
+    Residual,
+    Sum,
+    Update,
+    bitmask_bytes,
+)
 
 Indices = Annotated[Array, In("int32", "k")]
 NewIndices = Annotated[Array, Out("int32", "k")]
@@ -23,7 +33,7 @@ class SparseKernels:
         self,
         g: Update,
         e: Residual,
-        c: Kept,
+        c: NextResidual,
         indices: NewIndices,
         values: Annotated[Array, Out("float32", "k")],
         hint: float | Array = 0.0,
@@ -50,7 +60,7 @@ class SparseKernels:
         self,
         g: Update,
         e: Residual,
-        c: Kept,
+        c: NextResidual,
         tau: Annotated[float, Number(lambda tau: tau >= 0, "0 or more")],
         indices: Annotated[Array, Out("int32", "n")],
         values: Annotated[Array, Out("float32", "n")],
@@ -154,7 +164,9 @@ class SparseKernels:
         chosen[indices] = True
         mask[:] = np.packbits(chosen, bitorder="little")
 
-    def decode_mask(self, mask: Annotated[Array, In("uint8", eighths)], n: Size, indices: NewIndices) -> None:
+    def decode_mask(
+        self, mask: Annotated[Array, In("uint8", bitmask_bytes)], n: Size, indices: NewIndices
+    ) -> None:
         """Write the positions of the set bits of ``mask`` to ``indices``.
 
         Raises:

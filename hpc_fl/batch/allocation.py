@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from hpc_fl.batch.defaults import ClusterDefaults
-from hpc_fl.batch.slurm import Nodes, seconds
+from hpc_fl.batch.slurm import NodeGroup, parse_time_limit
 from hpc_fl.errors import ConfigError
 
 
@@ -30,7 +30,7 @@ class AllocationRequest:
     def __str__(self) -> str:
         return f"{self.ranks} rank{'s' * (self.ranks > 1)} on {self.nodes} node{'s' * (self.nodes > 1)}"
 
-    def check(self, cluster: Sequence[Nodes]) -> None:
+    def check(self, cluster: Sequence[NodeGroup]) -> None:
         """Raise ConfigError if no requested partition has enough suitable nodes or allows the time."""
         known = {nodes.partition for nodes in cluster}
         asked = (
@@ -51,12 +51,12 @@ class AllocationRequest:
             )
         self._check_time(candidates)
 
-    def _check_time(self, candidates: Sequence[Nodes]) -> None:
+    def _check_time(self, candidates: Sequence[NodeGroup]) -> None:
         if self.time is None:
             return
-        if (asked := seconds(self.time)) is None:
+        if (asked := parse_time_limit(self.time)) is None:
             raise ConfigError(f"--time: got {self.time!r}, expected e.g. 30 (minutes), 8:00:00 or 2-12:00:00")
-        if candidates and all(asked > (seconds(nodes.limit) or math.inf) for nodes in candidates):
+        if candidates and all(asked > (parse_time_limit(nodes.limit) or math.inf) for nodes in candidates):
             # Slurm would accept such a job and leave it pending for ever.
             raise ConfigError(
                 f"--time: got {self.time}, but partition {candidates[0].partition} allows "
@@ -64,7 +64,7 @@ class AllocationRequest:
             )
 
 
-def settle(
+def resolve_request(
     site: ClusterDefaults, given: Iterable[tuple[str, bool | int | str | None]]
 ) -> tuple[AllocationRequest, ClusterDefaults]:
     """Merge command-line sbatch options into the cluster's defaults, and extract the resource request.

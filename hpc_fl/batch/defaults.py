@@ -42,7 +42,7 @@ class ClusterDefaults(Section):
     python: str = ""
 
 
-def read_site(path: Path | None = None) -> ClusterDefaults:
+def read_cluster_defaults(path: Path | None = None) -> ClusterDefaults:
     """Read the cluster's defaults from ``slurm.yaml``. A missing file gives empty defaults.
 
     ``$NAME`` is expanded from the current environment, except in the bash values. Raises ConfigError, naming

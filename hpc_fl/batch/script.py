@@ -9,13 +9,13 @@ from typing import Final
 
 from hpc_fl.batch.allocation import AllocationRequest
 from hpc_fl.batch.defaults import ClusterDefaults
-from hpc_fl.batch.slurm import seconds
+from hpc_fl.batch.slurm import parse_time_limit
 from hpc_fl.errors import ConfigError
 
 BODY: Final = Path(__file__).with_name("job.sh")
 SETTINGS: Final = "submitted.yaml"
 """The snapshot of the configuration in the run's folder. The original may change while the job is queued."""
-NUMBER: Final = "job.id"
+JOB_ID_FILE: Final = "job.id"
 """The file of Slurm job ids. A line is appended whenever a job is submitted, starts or ends."""
 OUTPUT: Final = "slurm-"
 """The prefix of the jobs' output files."""
@@ -49,7 +49,7 @@ def render(
         "",
         *(f"module load {shlex.quote(module)}" for module in site.modules),
         *site.prolog,
-        f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{where}/{NUMBER}; }}',
+        f'note() {{ echo "${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}" >>{where}/{JOB_ID_FILE}; }}',
         "note && trap note EXIT  # so that a job that was refused meanwhile is not the last line",
         f"run_dir={run_dir}",
         f"python=({site.python or shlex.quote(sys.executable)})",
@@ -64,7 +64,7 @@ def _options(
 ) -> Mapping[str, bool | int | str | None]:
     """Return sbatch's long options. The caller omits those whose value is None or False."""
     # Each array task gets its own output file (%A_%a). A literal percent sign in the path is doubled.
-    notice = int(min(_NOTICE, (seconds(request.time or "0") or math.inf) / 4))
+    notice = int(min(_NOTICE, (parse_time_limit(request.time or "0") or math.inf) / 4))
     output = f"{str(folder).replace('%', '%%')}/{OUTPUT}{'%j' if array is None else '%A_%a'}.out"
     return {
         "job-name": name,

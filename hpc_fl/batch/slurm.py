@@ -28,7 +28,7 @@ _MESSAGE_PREFIX: Final = re.compile(r"^\w+: (error: |fatal: )?")
 
 
 @dataclass(frozen=True)
-class Nodes:
+class NodeGroup:
     """A group of `count` identical nodes in a partition. `limit` is the time limit in Slurm's format."""
 
     partition: str
@@ -74,7 +74,7 @@ def installed() -> bool:
     return shutil.which("sbatch") is not None
 
 
-def ask(*command: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
+def run_slurm_command(*command: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
     """Run a Slurm command with ``text`` on stdin, and return its result without checking the exit code.
 
     Raises ConfigError if Slurm is not installed, and HpcFlError if the command takes more than a minute.
@@ -94,28 +94,30 @@ def ask(*command: str, text: str | None = None) -> subprocess.CompletedProcess[s
         ) from error
 
 
-def said(done: subprocess.CompletedProcess[str]) -> str:
+def command_message(done: subprocess.CompletedProcess[str]) -> str:
     """Return a Slurm command's stderr (or else stdout) as one line, without the "sbatch: error:" prefixes."""
     lines = (done.stderr or done.stdout).splitlines()
     return "; ".join(dict.fromkeys(_MESSAGE_PREFIX.sub("", line) for line in lines if line.strip()))
 
 
-def cluster() -> list[Nodes]:
+def cluster() -> list[NodeGroup]:
     """Return the node groups of all partitions, from sinfo. Raises ConfigError or HpcFlError on failure."""
-    done = ask("sinfo", "--all", "--noconvert", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l")
+    done = run_slurm_command(
+        "sinfo", "--all", "--noconvert", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l"
+    )
     if done.returncode:
-        raise HpcFlError(f"cannot list Slurm's partitions: {said(done)}")
+        raise HpcFlError(f"cannot list Slurm's partitions: {command_message(done)}")
     return list(_nodes(done.stdout.splitlines()))
 
 
-def _nodes(lines: Iterable[str]) -> Iterator[Nodes]:
+def _nodes(lines: Iterable[str]) -> Iterator[NodeGroup]:
     for line in lines:
         partition, marked, count, cpus, gres, limit = line.split("|")
         gpus = sum(map(int, _GPUS.findall(gres)))
-        yield Nodes(partition, marked.endswith("*"), int(count), int(cpus), gpus, limit)
+        yield NodeGroup(partition, marked.endswith("*"), int(count), int(cpus), gpus, limit)
 
 
-def seconds(text: str) -> float | None:
+def parse_time_limit(text: str) -> float | None:
     """Parse a Slurm time limit (minutes, m:s, h:m:s, d-h, d-h:m or d-h:m:s) into seconds.
 
     Returns infinity for 0 or "UNLIMITED", and None if the text is not a time.
@@ -131,11 +133,11 @@ def seconds(text: str) -> float | None:
 
 def jobs() -> dict[str, SlurmJob]:
     """Return this user's jobs by id, from squeue. Slurm forgets a job some minutes after it has finished."""
-    done = ask(
+    done = run_slurm_command(
         "squeue", "--all", "--noheader", "--array", "--me", "--states=all", "--format=%i|%T|%r|%M|%N|%o"
     )
     if done.returncode:
-        raise HpcFlError(f"cannot list Slurm's jobs: {said(done)}")
+        raise HpcFlError(f"cannot list Slurm's jobs: {command_message(done)}")
     found = {}
     for line in done.stdout.splitlines():
         number, state, reason, elapsed, nodes, script = line.split("|", 5)
@@ -143,7 +145,7 @@ def jobs() -> dict[str, SlurmJob]:
     return found
 
 
-def end(number: str, *, now: bool) -> None:
+def cancel_job(number: str, *, now: bool) -> None:
     """Cancel a job, an array task, or a whole array.
 
     Unless ``now`` is set, a running job gets SIGTERM, on which ``job.sh`` stops it after the current round.
@@ -164,8 +166,8 @@ def end(number: str, *, now: bool) -> None:
     signalled = [job.number for job in active if job.state in _SIGNALLABLE_STATES and not now]
     cancelled = [job.number for job in active if job.number not in (*signalled, *suspended)]
     for options, numbers in (([], cancelled), (["--signal=TERM", "--batch"], signalled)):
-        if numbers and (done := ask("scancel", *options, *numbers)).returncode:
-            raise HpcFlError(f"job {number} cannot be ended: {said(done)}")
+        if numbers and (done := run_slurm_command("scancel", *options, *numbers)).returncode:
+            raise HpcFlError(f"job {number} cannot be ended: {command_message(done)}")
     if suspended:
         raise ConfigError(
             f"job {suspended[0]} is suspended, and cannot end its round: wait until it resumes, or end it "

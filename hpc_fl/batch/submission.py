@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.batch import slurm
-from hpc_fl.batch.script import NUMBER, OUTPUT, SETTINGS
+from hpc_fl.batch.script import JOB_ID_FILE, OUTPUT, SETTINGS
 from hpc_fl.errors import ConfigError
 
 _ELSEWHERE: Final = "elsewhere.txt"
@@ -47,7 +47,7 @@ class Submission:
     @property
     def id_file(self) -> Path:
         """The path of the file that lists the submission's job ids."""
-        return self.folder / NUMBER
+        return self.folder / JOB_ID_FILE
 
     @property
     def number(self) -> str:
@@ -101,7 +101,7 @@ def submissions(runs: Path) -> Sequence[Submission]:
     noted = runs / _ELSEWHERE
     elsewhere = noted.read_text().splitlines() if noted.exists() else []
     registered = [Submission(Path(line)) for line in dict.fromkeys(elsewhere)]
-    found = [Submission(file.parent) for file in runs.glob(f"*/{NUMBER}")]
+    found = [Submission(file.parent) for file in runs.glob(f"*/{JOB_ID_FILE}")]
     found += [one for one in registered if one.id_file.exists()]
     return sorted(found, key=lambda one: max(map(int, one.numbers({}))))
 
@@ -115,7 +115,7 @@ def find(target: str | None, runs: Path) -> Submission:
     if target is None:
         if not known_submissions:
             raise ConfigError(
-                f"nothing was submitted from here: no {NUMBER} under {runs}; give the run's folder"
+                f"nothing was submitted from here: no {JOB_ID_FILE} under {runs}; give the run's folder"
             )
         return known_submissions[-1].current(jobs)
     folder = Path(target)
@@ -129,5 +129,5 @@ def find(target: str | None, runs: Path) -> Submission:
                 return Submission(one.folder, found[1], found[2])
     known = ", ".join(one.numbers({})[-1] for one in known_submissions[-5:]) or "none"
     raise ConfigError(
-        f"{target}: neither a job submitted from here ({runs} has: {known}) nor a folder with {NUMBER}"
+        f"{target}: neither a job submitted from here ({runs} has: {known}) nor a folder with {JOB_ID_FILE}"
     )

@@ -13,7 +13,7 @@ from hpc_fl.batch.script import SETTINGS, render
 from hpc_fl.batch.submission import Submission
 from hpc_fl.config import Config, dump_config
 from hpc_fl.errors import ConfigError, HpcFlError
-from hpc_fl.rundir import RunDir, continued, new_folder
+from hpc_fl.rundir import RunDir, config_for_resume, new_folder
 
 
 def prepare(
@@ -70,7 +70,7 @@ def _remove_empty(folder: Path) -> None:
         folder.parent.rmdir()
 
 
-def send(submission: Submission, script: str, runs: Mapping[str, Config]) -> str:
+def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) -> str:
     """Write the script and configurations, submit the job with sbatch, and return its job id.
 
     Raises:
@@ -88,7 +88,7 @@ def send(submission: Submission, script: str, runs: Mapping[str, Config]) -> str
         raise HpcFlError(
             f"{submission.folder}: cannot be written ({error.strerror}); choose another with --run-dir"
         ) from error
-    done = slurm.ask("sbatch", "--parsable", str(submission.script))
+    done = slurm.run_slurm_command("sbatch", "--parsable", str(submission.script))
     if done.returncode:
         for file in files:
             if file in before:
@@ -96,7 +96,7 @@ def send(submission: Submission, script: str, runs: Mapping[str, Config]) -> str
             else:
                 file.unlink()
                 _remove_empty(file.parent)
-        raise ConfigError(f"Slurm would not take this job: {slurm.said(done)}")
+        raise ConfigError(f"Slurm would not take this job: {slurm.command_message(done)}")
     number = done.stdout.strip().partition(";")[0]  # a cluster's name may follow
     with submission.id_file.open("a") as numbers:
         numbers.write(f"{number}\n")
@@ -130,20 +130,26 @@ def _check_run(folder: RunDir, config: Config, resume: bool) -> None:
         raise ConfigError(
             f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another"
         )
-    continued(folder, config)
+    config_for_resume(folder, config)
     from hpc_fl.resilience.lock import locked  # imports torch
 
     with locked(folder.path):  # raises where a job is writing it
         pass
 
 
-def try_out(script: str) -> None:
+def warn_if_unschedulable(script: str) -> None:
     """Run ``sbatch --test-only`` and warn on stderr if Slurm could not schedule the job now.
 
     This is only a warning, because sbatch still queues a job that the nodes' current state holds up.
     """
-    if slurm.installed() and (done := slurm.ask("sbatch", "--test-only", text=script)).returncode:
-        print(f"hpc-fl submit: Slurm could not start this job now: {slurm.said(done)}", file=sys.stderr)
+    if (
+        slurm.installed()
+        and (done := slurm.run_slurm_command("sbatch", "--test-only", text=script)).returncode
+    ):
+        print(
+            f"hpc-fl submit: Slurm could not start this job now: {slurm.command_message(done)}",
+            file=sys.stderr,
+        )
 
 
 def _check_script(script: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import yaml
 
-from hpc_fl.config.numbers import Written, read_value
+from hpc_fl.config.numbers import NumberWithText, read_value
 from hpc_fl.errors import ConfigError
 
 _RANGE: Final = re.compile(r"(-?\d+)\.\.(-?\d+)")
@@ -36,7 +36,7 @@ class Sweep:
     at_once: int | None = None
 
 
-ALONE: Final = Sweep((SweepTask("", ()),))
+SINGLE_RUN: Final = Sweep((SweepTask("", ()),))
 """The trivial sweep: a single run that uses the job's folder directly."""
 
 
@@ -93,4 +93,4 @@ def _label(value: Any) -> str:
 
 def _setting(value: Any) -> str:
     """Format a value as one line of YAML."""
-    return value.text if isinstance(value, Written) else json.dumps(value)
+    return value.text if isinstance(value, NumberWithText) else json.dumps(value)

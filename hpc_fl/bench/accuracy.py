@@ -18,18 +18,18 @@ from hpc_fl.telemetry.track import track
 CONFIGS: Final = Path(__file__).parents[2] / "configs"
 """The folder of a source checkout; an installed package does not have it."""
 
-BARS: Final = {"digits": (30, 97.0), "breast_cancer": (30, 95.0)}
+TARGETS: Final = {"digits": (30, 97.0), "breast_cancer": (30, 95.0)}
 """The number of rounds and the target accuracy in per cent, by configuration."""
 
-Found: TypeAlias = Sequence[Mapping[str, Any]]
+RunResults: TypeAlias = Sequence[Mapping[str, Any]]
 """The results of :meth:`Runs.run` for runs that differ only in their seed."""
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield each configuration's test accuracy after the last round, averaged over the seeds."""
     opts = BenchmarkOptions("accuracy", options, configs=str(CONFIGS))
-    for name in track({name: name for name in opts.names("case", BARS)}):
-        rounds, percent = BARS[name]
+    for name in track({name: name for name in opts.names("case", TARGETS)}):
+        rounds, percent = TARGETS[name]
         rounds = opts.number("rounds") if opts["rounds"] else rounds
         config = Path(opts["configs"]) / f"{name}.yaml"
         runs = Runs(config, rounds, opts.number("ranks"), opts.numbers("seeds", 0))
@@ -45,7 +45,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         ]
 
 
-def _mean_accuracy_percent(runs: Found) -> float:
+def _mean_accuracy_percent(runs: RunResults) -> float:
     return 100 * float(mean(run["accuracy"] for run in runs))
 
 
@@ -96,13 +96,13 @@ class Runs:
             "bytes": max(map(sum, zip(*exchanged, strict=True))),
         }
 
-    def facts(self, results: Found) -> dict[str, Any]:
+    def facts(self, results: RunResults) -> dict[str, Any]:
         """Return the record fields ``n``, ``ranks``, ``threads`` and ``bytes`` of these results."""
         one = results[0]
         return {"n": one["parameters"], "ranks": self.ranks, "threads": one["threads"], "bytes": one["bytes"]}
 
     def compared(
-        self, title: str, results: Found, reference: tuple[str, Found], margin: float | None
+        self, title: str, results: RunResults, reference: tuple[str, RunResults], margin: float | None
     ) -> Record:
         """Build a record that compares the mean accuracy of some runs with that of baseline runs.
 

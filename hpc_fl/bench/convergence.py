@@ -13,11 +13,11 @@ from hpc_fl.bench.record import Record
 from hpc_fl.config.load import DIGITS
 from hpc_fl.telemetry.track import track
 
-POINTS: Final = 0.5
+MARGIN: Final = 0.5
 """The target: at most this many percentage points below the uncompressed runs."""
 
 
-BARRED: Final = ("topk10", "topk1", "onebit")
+WITH_TARGET: Final = ("topk10", "topk1", "onebit")
 """The cases that have a target."""
 CASES: Final = {
     "topk10": ("top-k 10%", "{name: topk, ratio: 0.1}"),
@@ -52,4 +52,4 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         plain = dense[0]["bytes"]
         share = f", {100 * results[0]['bytes'] / plain:.1f}% bytes" if plain else ""
         title = f"{case}, {runs.rounds} rounds{share}"
-        yield [runs.compared(title, results, ("dense", dense), POINTS if name in BARRED else None)]
+        yield [runs.compared(title, results, ("dense", dense), MARGIN if name in WITH_TARGET else None)]

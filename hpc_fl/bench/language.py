@@ -42,7 +42,7 @@ _EVERY_STEP: Final = (
     "parties=1", f"training.batch_size={8 * _PARTIES}", "training.keep_optimizer=true", "strategy=fedavg",
 )  # fmt: skip
 """The baseline: one party with all parties' batches, which equals averaging gradients after every step."""
-WAYS: Final[Mapping[str, tuple[float, tuple[str, ...]]]] = {
+METHODS: Final[Mapping[str, tuple[float, tuple[str, ...]]]] = {
     "diloco": (1.01, ()),
     "diloco in 3 fragments": (1.01, ("strategy.fragments=3", "strategy.delay=2")),
     "diloco with chunks": (
@@ -64,7 +64,7 @@ _LINKS: Final[Mapping[str, dict[str, Any] | None]] = {
     "4 fragments, 120 steps": {"every": 120, "fragments": 4, "delay": 29},
     HOROVOD: None,
 }
-SECONDS: Final = 0.25
+STEP_SECONDS: Final = 0.25
 """The simulated duration of a local step."""
 _PARTS: Final = 8
 
@@ -73,7 +73,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected cases."""
     opts = BenchmarkOptions("language", options)
     cases = opts.names("case", _CASES)
-    if "link" in cases and (reason := netns.why_not(opts["rate"])):
+    if "link" in cases and (reason := netns.unavailable_reason(opts["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave out link")
     for name in cases:
         yield from _CASES[name](opts)
@@ -83,8 +83,8 @@ def _quality(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Compare each method's test bits per byte and bytes sent, after equal numbers of steps and samples."""
     rounds, reached = opts.number("rounds"), dict[str, tuple[float, float]]()
     runs = Runs(CONFIGS / "language.yaml", rounds, _PARTIES, opts.numbers("seeds", 0))
-    for name in track({name: name for name in (_EACH, *WAYS)}):
-        target, own = WAYS.get(name, (None, _EVERY_STEP))
+    for name in track({name: name for name in (_EACH, *METHODS)}):
+        target, own = METHODS.get(name, (None, _EVERY_STEP))
         results = runs.each(*_SMALL, f"evaluate.every={rounds}", *own)
         sent, bits = results[0]["bytes"], fmean(one["bits"] for one in results)
         if name == _EACH:
@@ -103,7 +103,7 @@ def _quality(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def draw(reached: Mapping[str, tuple[float, float]], path: Path) -> None:
     """Plot test loss against traffic. ``reached`` maps each method to (bytes per round, bits per byte)."""
-    from hpc_fl.report.canvas import STACK, grid, plotting, write_picture
+    from hpc_fl.report.canvas import STACK, grid, plotting, save_figure
 
     with plotting():
         figure, places = grid(1, 1, height=4.0)
@@ -114,7 +114,7 @@ def draw(reached: Mapping[str, tuple[float, float]], path: Path) -> None:
             axis.annotate(name, place, xytext=offset, textcoords="offset points", ha="center")
         axis.set(xscale="log", xlabel="bytes sent by a rank in 30 steps", ylabel="bits per byte, held out")
         axis.margins(x=0.25, y=0.15)
-        write_picture(figure, path)
+        save_figure(figure, path)
 
 
 def _link(opts: BenchmarkOptions) -> Iterator[list[Record]]:
@@ -168,9 +168,9 @@ def computing(n: int, options: dict[str, Any] | None) -> dict[str, float]:
 def _compute_fraction(steps: int, exchange: Callable[[], object]) -> float:
     began = time.perf_counter()
     for _ in range(steps):
-        time.sleep(SECONDS)
+        time.sleep(STEP_SECONDS)
         exchange()
-    return steps * SECONDS / (time.perf_counter() - began)
+    return steps * STEP_SECONDS / (time.perf_counter() - began)
 
 
 def _encode(opts: BenchmarkOptions) -> Iterator[list[Record]]:

@@ -15,7 +15,7 @@ from hpc_fl.bench.record import Record
 from hpc_fl.bench.split_memory import over_gpus, over_ranks
 from hpc_fl.telemetry.track import track
 
-BAR: Final = 4.0
+TARGET: Final = 4.0
 PARTIES: Final = 1000
 """Parties on each rank."""
 _ROUNDS: Final = 2
@@ -46,7 +46,7 @@ def _many_parties(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         above, one = median(run["peak"] for run in results) - plain_peak, results[0]
         title = f"FedAvg, {executor} ({one['executor']})" if executor == "auto" else f"FedAvg, {executor}"
         fields = {"n": one["n"], "ranks": count, "threads": one["threads"]}
-        yield [Record.at_most(title, above / (4 * one["n"]), BAR, "buffers", **fields)]
+        yield [Record.at_most(title, above / (4 * one["n"]), TARGET, "buffers", **fields)]
 
 
 def config_for(width: int, ranks: int, executor: str) -> dict[str, Any]:
@@ -63,7 +63,7 @@ def measure(executor: str, width: int) -> dict[str, Any]:
     """Run two rounds with evaluation and a checkpoint, and return the largest peak memory of any rank."""
     import torch
 
-    from hpc_fl.comm.measured import slowest
+    from hpc_fl.comm.measurement_cache import max_over_ranks
     from hpc_fl.config import make_config
     from hpc_fl.session import Session
 
@@ -74,7 +74,7 @@ def measure(executor: str, width: int) -> dict[str, Any]:
         session.run()
         chosen, n = session.site.executor_choice.name, session.federation.model.n
         return {
-            "peak": slowest(transport, resident()["VmHWM"]),
+            "peak": max_over_ranks(transport, resident()["VmHWM"]),
             "n": n,
             "executor": chosen,
             "threads": torch.get_num_threads(),

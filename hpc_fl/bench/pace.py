@@ -30,9 +30,9 @@ from hpc_fl.telemetry.track import say, track
 
 SLOWEST: Final = 4
 BUFFER: Final = "strategy={name: fedbuff, buffer: 4}"
-VIRTUAL: Final = 0.5
+VIRTUAL_TIME_TARGET: Final = 0.5
 """The target: FedBuff's virtual time to the accuracy, as a fraction of that of synchronous rounds."""
-KEPT: Final = 0.95
+THROUGHPUT_TARGET: Final = 0.95
 """The target: the fraction of their throughput that fast parties keep when one party is slow."""
 PER_STEP: Final = 0.02
 MILLION: Final = 1_000_000
@@ -73,7 +73,8 @@ def _virtual(opts: BenchmarkOptions) -> Iterator[list[Record]]:
         yield [
             Record.of(
                 f"virtual time to {opts['accuracy']}%, fedbuff, seed {seed}", buffered["seconds"][-1],
-                "synchronous", waiting["seconds"][-1], VIRTUAL, unit="s", **runs.facts([buffered]),
+                "synchronous", waiting["seconds"][-1], VIRTUAL_TIME_TARGET, unit="s",
+                **runs.facts([buffered]),
             )
         ]  # fmt: skip
 
@@ -86,7 +87,7 @@ def _real(_: BenchmarkOptions) -> Iterator[list[Record]]:
             results = {slow: _fast_party_throughput(slow, settings) for slow in (True, False)}
             kept = 100 * results[True] / results[False]
             case = f"throughput of three parties with a slow fourth, {n} parameters, {name}"
-            yield [Record.at_least(case, kept, 100 * KEPT, "%", ranks=4)]
+            yield [Record.at_least(case, kept, 100 * THROUGHPUT_TARGET, "%", ranks=4)]
 
 
 def _arrivals(_: BenchmarkOptions) -> Iterator[list[Record]]:
@@ -120,7 +121,7 @@ def _server(_: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def _overlap(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Time rounds with and without overlap, on two hosts whose exchange takes as long as their training."""
-    if reason := netns.why_not(opts["rate"]):
+    if reason := netns.unavailable_reason(opts["rate"]):
         say(f"overlap: no virtual cluster here: {reason}")
         return
     results = {}

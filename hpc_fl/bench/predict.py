@@ -13,16 +13,16 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.collectives.ranks import Series, Timing, measure_all
 from hpc_fl.bench.processes import run_worker, worker
 from hpc_fl.bench.record import Record
-from hpc_fl.collectives.cost import agreement
+from hpc_fl.collectives.cluster_model import ClusterModel
+from hpc_fl.collectives.cost import handshake_seconds
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import ClusterModel
 from hpc_fl.comm.runtime import available_cores
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, OneBit, TopK
 from hpc_fl.errors import ConfigError
 from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
-from hpc_fl.prediction.machine import Machine, joined
+from hpc_fl.prediction.machine import Machine, average_machines
 from hpc_fl.prediction.probe import measure_machine
 from hpc_fl.telemetry.track import track
 
@@ -50,10 +50,12 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Fit the cost model, then yield measured and predicted times, and finally the error statistics."""
     opts = BenchmarkOptions("predict", options)
     places = _parse_points(opts["points"])
-    if reason := netns.why_not(_FITTED_RATE):
+    if reason := netns.unavailable_reason(_FITTED_RATE):
         raise ConfigError(reason)
     times, errors = opts.number("times"), list[float]()
-    machine = joined([_fit(hosts) for hosts in track({f"fit on {hosts} hosts": hosts for hosts in _FITTED})])
+    machine = average_machines(
+        [_fit(hosts) for hosts in track({f"fit on {hosts} hosts": hosts for hosts in _FITTED})]
+    )
     for hosts, rate in track({f"{hosts} hosts at {rate}": (hosts, rate) for hosts, rate in places}):
         records = list(_measure_and_predict(machine, hosts, rate, times))
         errors += (100 * abs(1 / record.ratio - 1) for record in records if record.ratio)
@@ -92,7 +94,7 @@ def _measure_and_predict(machine: Machine, hosts: int, rate: str, times: int) ->
     world = _world(machine, hosts, rate)
     for timing in (Timing(**one) for one in timings):
         codec = _POINTS[timing.name][0]
-        predicted = agreement(world) + world.seconds(work_of(world, codec, timing.n))
+        predicted = handshake_seconds(world) + world.seconds(work_of(world, codec, timing.n))
         case = f"{timing.name}, {timing.n} elements at {rate}"
         fields = {"n": timing.n, "ranks": hosts, "bytes": timing.bytes}
         yield Record.of(case, timing.seconds, "predicted", predicted, None, **fields)

@@ -23,9 +23,9 @@ SETTINGS: Final = (
     "data=hpc_fl.bench.prox:data", "partition=natural", "parties=30", "model=logistic",
     "training={epochs: 20, batch_size: 10, optimizer: {lr: 0.01}}",
 )  # fmt: skip
-END: Final = 0.65
+LOSS_TARGET: Final = 0.65
 """The target: FedProx's mean loss over the last rounds, as a fraction of FedAvg's."""
-SPREAD: Final = 0.2
+SPREAD_TARGET: Final = 0.2
 """The target: the standard deviation of FedProx's loss, as a fraction of FedAvg's when it drops stragglers.
 """
 LAST: Final = 50
@@ -71,10 +71,14 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         fields = runs.facts([fedprox])
         if case == "all in time":
             pair = fmean(fedprox["losses"][-LAST:]), "fedavg", fmean(fedavg["losses"][-LAST:])
-            yield [Record.of(f"loss of the last rounds, seed {seed}", *pair, END, unit="", **fields)]
+            yield [Record.of(f"loss of the last rounds, seed {seed}", *pair, LOSS_TARGET, unit="", **fields)]
         else:
             pair = _spread(fedprox), "fedavg, stragglers dropped", _spread(fedavg)
-            yield [Record.of(f"spread of the loss, 90% late, seed {seed}", *pair, SPREAD, unit="", **fields)]
+            yield [
+                Record.of(
+                    f"spread of the loss, 90% late, seed {seed}", *pair, SPREAD_TARGET, unit="", **fields
+                )
+            ]
 
 
 def _spread(results: Mapping[str, Any]) -> float:

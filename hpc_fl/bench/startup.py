@@ -15,7 +15,7 @@ from hpc_fl.launch.mpirun import mpirun_command
 from hpc_fl.telemetry.jsonl import read_jsonl
 from hpc_fl.telemetry.track import track
 
-BAR: Final = 1.5
+TARGET: Final = 1.5
 HELP_SECONDS: Final = 0.3
 _IMPORTS: Final = "import torch, mpi4py.MPI"
 _OURS: Final = (sys.executable, "-m", "hpc_fl")
@@ -42,7 +42,7 @@ def _first_round(ranks: int, times: int) -> Record:
     bare = mpirun_command(ranks, [sys.executable, "-c", _IMPORTS])
     subjects = partial(_until_first_round, ranks), partial(timed, partial(run_command, bare))
     ours, theirs = interleave(*subjects, times=times)
-    return Record.of("until first round", ours, "bare imports", theirs, BAR, ranks=ranks)
+    return Record.of("until first round", ours, "bare imports", theirs, TARGET, ranks=ranks)
 
 
 def _until_first_round(ranks: int) -> float:

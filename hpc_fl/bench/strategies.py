@@ -30,7 +30,7 @@ STRATEGIES: Final[Mapping[str, str]] = {
 }
 """The value of the key ``strategy`` for each case."""
 CORRECTED: Final = ("scaffold", "feddyn")
-BAR: Final = 0.6
+TARGET: Final = 0.6
 """The target of the ``CORRECTED`` strategies at the strongest skew, as a fraction of FedAvg's rounds."""
 TRAINING: Final = ("training.epochs=10", "training.optimizer.momentum=0", "training.optimizer.lr=0.1")
 
@@ -46,7 +46,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
         settings = (*TRAINING, goal, f"partition.alpha={skew}", f"strategy={STRATEGIES[name]}")
         results[skew][name] = runs.each(*settings)
         needed, plain = (mean(len(one["accuracies"]) for one in results[skew][n]) for n in (name, "fedavg"))
-        target = BAR if name in CORRECTED and float(skew) <= min(map(float, skews)) else None
+        target = TARGET if name in CORRECTED and float(skew) <= min(map(float, skews)) else None
         fields = runs.facts(results[skew][name])
         title = f"{name}, Dirichlet({skew}), {opts['accuracy']}%"
         yield [Record.of(title, needed, "fedavg", plain, target, unit="rounds", **fields)]
@@ -56,7 +56,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def draw(results: Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]], path: Path) -> None:
     """Plot each strategy's mean number of rounds, with one panel per skew."""
-    from hpc_fl.report.canvas import STACK, grid, plotting, write_picture
+    from hpc_fl.report.canvas import STACK, grid, plotting, save_figure
 
     with plotting():
         figure, places = grid(1, len(results), height=4.0)
@@ -68,4 +68,4 @@ def draw(results: Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]], path:
             axis.invert_yaxis()
             axis.set(xlabel="rounds", title=f"Dirichlet({skew})")
             axis.margins(x=0.12)
-        write_picture(figure, path)
+        save_figure(figure, path)

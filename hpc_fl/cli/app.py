@@ -77,7 +77,7 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
     one.
     """
     from hpc_fl.config import load_config
-    from hpc_fl.config.load import change
+    from hpc_fl.config.load import apply_overrides
 
     files = [word for word in settings or [] if "=" not in word]
     if len(files) > 1:
@@ -87,7 +87,7 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
         from hpc_fl.rundir import RunDir
 
         if (folder := RunDir(resumed)).holds_run():
-            return change(folder.kept_config().model_dump(mode="json"), overrides)
+            return apply_overrides(folder.kept_config().model_dump(mode="json"), overrides)
     return load_config(path, overrides)
 
 

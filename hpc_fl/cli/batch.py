@@ -62,17 +62,17 @@ def submit(
     jobs (partition, account, modules, launcher) in ~/.config/hpc_fl/slurm.yaml.
     """
     from hpc_fl.batch import submit as batch
-    from hpc_fl.batch.allocation import settle
-    from hpc_fl.batch.defaults import read_site
+    from hpc_fl.batch.allocation import resolve_request
+    from hpc_fl.batch.defaults import read_cluster_defaults
     from hpc_fl.batch.submission import remember
-    from hpc_fl.batch.sweep import ALONE, read_sweep
+    from hpc_fl.batch.sweep import SINGLE_RUN, read_sweep
 
     given = {
         "nodes": nodes, "ntasks-per-node": ntasks_per_node, "cpus-per-task": cpus_per_task,
         "gpus-per-node": gpus_per_node, "time": time, "partition": partition,
     }  # fmt: skip
-    request, site = settle(read_site(), [*map(_option, option or []), *given.items()])
-    sweep = ALONE if array is None else read_sweep(array)
+    request, site = resolve_request(read_cluster_defaults(), [*map(_option, option or []), *given.items()])
+    sweep = SINGLE_RUN if array is None else read_sweep(array)
     run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
     runs = _configurations(sweep, settings or [], run_dir if resume else None)
     submission, script = batch.prepare(
@@ -80,10 +80,10 @@ def submit(
     )
     if dry_run:
         typer.echo(script, nl=False)
-        batch.try_out(script)
+        batch.warn_if_unschedulable(script)
     else:
-        description = f"{request}" if sweep is ALONE else f"{len(runs)} runs, each with {request}"
-        number = batch.send(submission, script, runs)
+        description = f"{request}" if sweep is SINGLE_RUN else f"{len(runs)} runs, each with {request}"
+        number = batch.submit_job(submission, script, runs)
         remember(submission, RUNS)
         _announce(number, description, submission.folder)
 
@@ -176,9 +176,9 @@ def cancel(
 
     A pending job is cancelled immediately. A cancelled job is not requeued.
     """
-    from hpc_fl.batch.slurm import end
+    from hpc_fl.batch.slurm import cancel_job
 
     submission = _find(target)
-    end(submission.number, now=now)
+    cancel_job(submission.number, now=now)
     task = f"--array={submission.task} " if submission.task else ""
     typer.echo(f"to resume later: sbatch {task}{shlex.quote(str(_short(submission.script)))}")

@@ -109,7 +109,7 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
     """
     from hpc_fl import assemble
     from hpc_fl.comm.threads.transport import solo
-    from hpc_fl.migrations import checkpoint_of_today
+    from hpc_fl.migrations import migrate_checkpoint
     from hpc_fl.resilience import CheckpointStore
     from hpc_fl.rundir import GIVEN
     from hpc_fl.state import party_substates
@@ -126,7 +126,7 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
     round_ = int(checkpoint.name.removeprefix("round-"))
     snapshot = CheckpointStore(run.checkpoints).read(transport, range(config.parties), round=round_)
     assert snapshot is not None
-    checkpoint_of_today(snapshot, model)
+    migrate_checkpoint(snapshot, model)
     buffers = LocalBuffers(model)
     buffers.restore(party_substates(snapshot.parties, "buffer"))
     model.load(snapshot.tensors["params"])

@@ -107,17 +107,17 @@ def site(
 
     from hpc_fl.comm.guard import StopSignals
     from hpc_fl.comm.tls.site import SiteHub
-    from hpc_fl.config.load import change
-    from hpc_fl.data.files import matching
+    from hpc_fl.config.load import apply_overrides
+    from hpc_fl.data.files import matching_files
     from hpc_fl.privacy.packages import require_packages
 
     require_packages()
-    matching(data, None)  # Fail before the other sites wait for this one.
+    matching_files(data, None)  # Fail before the other sites wait for this one.
     overrides = [f"data.train={json.dumps(data)}", f"data.site={json.dumps(name or key.stem)}", *(own or [])]
     _check_site_settings(overrides)
     hub = SiteHub(_address(lead, "--lead"), key, typer.echo)
     greeting = json.loads(hub.told)
-    config = change(yaml.safe_load(greeting["config"]), overrides)
+    config = apply_overrides(yaml.safe_load(greeting["config"]), overrides)
     hub.timeout = config.comm.timeout
     typer.echo(f"all sites connected: run {config.name}, {config.rounds} rounds")
     signals = StopSignals(lambda name: hub.tell(f"{hub.who} asks all to stop ({name})"))
@@ -126,12 +126,12 @@ def site(
 
 def _check_site_settings(given: list[str]) -> None:
     """Raise :class:`ConfigError` if the settings are valid for neither local tables nor local text."""
-    from hpc_fl.config.load import change
+    from hpc_fl.config.load import apply_overrides
 
     problems = []
     for kind in ("files", "text"):
         try:
-            change({"data": {"name": kind, "local": True}}, given)
+            apply_overrides({"data": {"name": kind, "local": True}}, given)
         except ConfigError as error:
             problems.append(error)
     if len(problems) > 1:

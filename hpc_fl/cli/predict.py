@@ -46,7 +46,7 @@ def probe(
     if ranks is not None:
         raise ConfigError("-n: mpirun or srun started this process already; leave -n out")
 
-    from hpc_fl.prediction.picture import machine_table
+    from hpc_fl.prediction.display import machine_table
     from hpc_fl.prediction.probe import measure_machine
 
     transport = runtime.start()

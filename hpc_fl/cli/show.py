@@ -63,7 +63,7 @@ def compare(
     requirements = [comparison.Requirement.parse(text) for text in require or []]
     groups = read_groups(runs, by or [])
     if baseline is not None:
-        requirements.append(comparison.near(read_groups([baseline], by or []), tolerance))
+        requirements.append(comparison.baseline_requirement(read_groups([baseline], by or []), tolerance))
     console = terminal()
     console.print(comparison.table(groups, to, console))
     if mixed := sorted({key for group in groups for key in group.mixed}):
@@ -95,7 +95,7 @@ def data(
     from numpy.random import default_rng
 
     from hpc_fl import assemble
-    from hpc_fl.data import as_dataset, as_local, notes_of, partition, picture
+    from hpc_fl.data import as_dataset, as_local, label_distribution, notes_of, partition
 
     config = load(settings)
     loaded = assemble.read_data(config)
@@ -114,10 +114,10 @@ def data(
     if dataset.train.labels is None:
         typer.echo(f"samples: {listed(division.sizes.tolist(), 40)}; the data have no class labels to show")
         return
-    matrix = picture.label_matrix(dataset.train, division)
-    terminal().print(picture.table(matrix))
+    matrix = label_distribution.label_matrix(dataset.train, division)
+    terminal().print(label_distribution.table(matrix))
     if output is not None:
-        picture.draw(matrix, output)
+        label_distribution.draw(matrix, output)
         typer.echo(output)
 
 
@@ -129,7 +129,7 @@ def plan(
     """Predict each device's peak memory, and show the pipeline stages."""
     from hpc_fl.assemble import MemoryPlan
     from hpc_fl.assemble.stages import unsharded_warning
-    from hpc_fl.parallel import picture
+    from hpc_fl.parallel import display
     from hpc_fl.parallel.split import host_memory_warning
 
     memory, console = MemoryPlan(load(settings), ranks), terminal(highlight=False)
@@ -149,9 +149,9 @@ def plan(
         if warning := unsharded_warning(stages):
             typer.echo(warning, err=True)
         typer.echo(f"\n{options.stages} stages, {options.microbatches} micro-batches, {options.schedule}\n")
-        console.print(picture.table(stages))
-        step, advice = picture.planned(stages), picture.advice(stages, memory.unsplit_seconds())
-        for line in ("", *picture.layers(stages), "", *picture.lines(step), "", advice):
+        console.print(display.table(stages))
+        step, advice = display.planned(stages), display.advice(stages, memory.unsplit_seconds())
+        for line in ("", *display.layers(stages), "", *display.lines(step), "", advice):
             typer.echo(line)
 
 

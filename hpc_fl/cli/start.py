@@ -16,7 +16,7 @@ from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
 
 if TYPE_CHECKING:
     from hpc_fl.config import Config
-    from hpc_fl.launch.horovodrun import Given
+    from hpc_fl.launch.horovodrun import HorovodrunOptions
 
 RANKS = "Start this many ranks with mpirun. Omit it under mpirun or srun, or to train in one process."
 RANKS_OF_RUN = "The number of ranks (default: all slots of the hosts or of the Slurm job)."
@@ -59,7 +59,7 @@ def train(
         run_dir = newest_run(settings or [])
     config = load(settings, run_dir if resume else None)
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
-    supports_ulfm = config.comm.transport in runtime.HEARS_OF_DEATHS and config.cohort.first is None
+    supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
     ulfm = elastic or (None if supports_ulfm and not no_ulfm else False)
     options = [] if run_dir is None else ["--run-dir", str(run_dir)]
     options += ["--resume"] if resume else []
@@ -87,12 +87,12 @@ class AsHorovodrun(TyperCommand):
     """A command that also accepts horovodrun's options, and leaves them in ``ctx.obj``."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        from hpc_fl.launch.horovodrun import take
+        from hpc_fl.launch.horovodrun import extract_horovodrun_options
 
         valued = {
             name for option in self.params if not getattr(option, "is_flag", True) for name in option.opts
         }
-        ctx.obj, rest = take(args, valued)
+        ctx.obj, rest = extract_horovodrun_options(args, valued)
         return super().parse_args(ctx, rest)
 
 
@@ -125,7 +125,7 @@ def run(
         raise ConfigError("-H and --hostfile: give one of them")
     host_options = ["--host", hosts] if hosts is not None else []
     host_options += ["--hostfile", str(hostfile)] if hostfile is not None else []
-    given: Given = context.obj
+    given: HorovodrunOptions = context.obj
     if given.unused:
         typer.echo(f"hpc-fl run: without effect here, and left out: {', '.join(given.unused)}", err=True)
     code = launch.run_program(ranks, program, host_options, given, as_horovod=as_horovod, elastic=elastic)
@@ -137,13 +137,13 @@ def _start_ranks(
 ) -> int:
     from hpc_fl.comm import runtime
     from hpc_fl.launch import mpirun as launch
-    from hpc_fl.rundir import how_to_go_on
+    from hpc_fl.rundir import resume_hint
 
     runtime.check_installed(config.comm.transport)
     began = time.time()
     code = launch.launch(ranks, program, ulfm=ulfm, survives=elastic)
     if code not in (EXIT_OK, EXIT_CONFIG, EXIT_RESUME):
-        typer.echo(how_to_go_on(config, run_dir, ranks, began), err=True, nl=False)
+        typer.echo(resume_hint(config, run_dir, ranks, began), err=True, nl=False)
     return code
 
 

@@ -25,7 +25,7 @@ _POLL_INTERVAL: Final = 0.01
 
 
 class CallSignature:
-    """The properties of a call that must match on all ranks, hashed once for reuse in :func:`compare`."""
+    """The properties of a call that must match on all ranks, hashed once for reuse in :func:`handshake`."""
 
     def __init__(self, facts: Mapping[str, object]) -> None:
         self._texts = {key: str(value) for key, value in facts.items()}
@@ -52,7 +52,7 @@ class Agreement(NamedTuple):
     nbytes: int = RECORD_BYTES
 
 
-def compare(
+def handshake(
     transport: Transport,
     facts: Mapping[str, object] | CallSignature,
     number: float = 0.0,
@@ -92,11 +92,13 @@ def compare(
     sent = described + b"\0" + note  # JSON has no zeros
     parts = [one.split(b"\0", 1) for one in allgather_bytes(transport, sent)]
     if any(theirs != described for theirs, _ in parts):
-        raise TransportError(difference({rank: json.loads(theirs) for rank, (theirs, _) in enumerate(parts)}))
+        raise TransportError(
+            describe_mismatch({rank: json.loads(theirs) for rank, (theirs, _) in enumerate(parts)})
+        )
     return Agreement(numbers, tuple(theirs for _, theirs in parts), RECORD_BYTES + _LENGTH_BYTES + len(sent))
 
 
-def difference(everyone: Mapping[int, Mapping[str, str]]) -> str:
+def describe_mismatch(everyone: Mapping[int, Mapping[str, str]]) -> str:
     """Return an error message that lists each differing property, with its values and their ranks."""
     differing = []
     for key in sorted({key for one in everyone.values() for key in one}):

@@ -7,7 +7,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.collectives.messages import others, wait_for
+from hpc_fl.collectives.messages import other_ranks, wait_for
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -66,10 +66,10 @@ class Allgather:
         messages[transport.rank] = mine
         receives = [
             transport.irecv(piece, rank, shorter="no")
-            for rank in others(transport)
+            for rank in other_ranks(transport)
             for piece in _pieces(messages[rank])
         ]
-        sends = [transport.isend(p, rank) for rank in others(transport) for p in _pieces(mine)]
+        sends = [transport.isend(p, rank) for rank in other_ranks(transport) for p in _pieces(mine)]
         headers = len(mine) - payload_bytes + _LENGTH
         self._ledger.add("allgather", allgather_bytes_sent(payload_bytes, transport.size))
         self._ledger.add("headers", allgather_bytes_sent(headers, transport.size))

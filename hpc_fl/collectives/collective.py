@@ -18,7 +18,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-def for_rank(work: Callable[P, T]) -> Callable[P, T]:
+def with_thread_context(work: Callable[P, T]) -> Callable[P, T]:
     """Wrap ``work`` to run in another thread with this thread's thread count, current GPU and streams.
 
     torch otherwise gives a new thread all cores of the machine, GPU 0 and the default streams.
@@ -94,7 +94,7 @@ class Running(Generic[T]):
         return self._future.done()
 
 
-class Lane:
+class CollectiveQueue:
     """A background thread that runs one transport's collectives in submission order. It starts on first use.
 
     Every rank must submit in the same order. The collectives overlap with the training thread, because the
@@ -110,7 +110,7 @@ class Lane:
         """Queue ``job`` and return its handle."""
         if self._pool is None:
             self._pool = ThreadPoolExecutor(1, self._name)
-        self._last = future = self._pool.submit(for_rank(job))
+        self._last = future = self._pool.submit(with_thread_context(job))
         return Running(future, self._name)
 
     @property

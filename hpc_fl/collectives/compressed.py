@@ -8,9 +8,9 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.backends import on_device
-from hpc_fl.collectives.agreement import CallSignature, compare
+from hpc_fl.collectives.agreement import CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
-from hpc_fl.collectives.collective import Lane, Reduced, Reduction, Running, check_threads
+from hpc_fl.collectives.collective import CollectiveQueue, Reduced, Reduction, Running, check_threads
 from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
@@ -67,7 +67,7 @@ class Compressed(Reduction):
     def __post_init__(self) -> None:
         self._transport = self.transport.dup()
         self._residual = Residual(self.decay) if self.feedback else None
-        self._lane = Lane(f"{self.name} allreduce")
+        self._lane = CollectiveQueue(f"{self.name} allreduce")
         self._facts: dict[object, CallSignature] = {}
 
     @classmethod
@@ -96,7 +96,7 @@ class Compressed(Reduction):
         return self._lane.submit(lambda: self._call(buffer, weight, number))
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
-        agreement = compare(self._transport, self._facts_of(buffer), weight, note, number)
+        agreement = handshake(self._transport, self._facts_of(buffer), weight, note, number)
         call = CollectiveCall(number, agreement.numbers, self.mean)
         self._charge_headers(agreement.nbytes)
         if any(not 0 <= one < float("inf") for one in call.weights):
@@ -165,7 +165,7 @@ class Compressed(Reduction):
         self._transport.close()
 
 
-def too_large() -> NotFiniteError:
+def sum_overflow_error() -> NotFiniteError:
     """Return the error to raise when the sum of finite buffers overflows."""
     return NotFiniteError("the sum over the ranks is not finite: the buffers are too large to add")
 

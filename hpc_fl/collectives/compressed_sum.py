@@ -66,7 +66,7 @@ class Summed(Compressed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank = self._transport.rank
         left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
-        self._add(weigh(x, call.shares(left_out)[rank]))
+        self._add(scale_by_share(x, call.shares(left_out)[rank]))
         return left_out
 
     def _add(self, x: Tensor) -> None:
@@ -106,7 +106,7 @@ class Linear(Summed):
         return left_out
 
 
-def weigh(x: Tensor, share: float) -> Tensor:
+def scale_by_share(x: Tensor, share: float) -> Tensor:
     """Multiply ``x`` in place by a rank's share and return it. A share of 0 also clears NaNs."""
     if share > 0 and x.is_cpu and x.numel() <= _SHORT and not is_split(x):
         array = x.numpy()

@@ -1,7 +1,7 @@
 """Predict the time of a reduction and choose a codec, from measurements of a cluster.
 
-:mod:`hpc_fl.collectives.formulas` counts the work of each collective, and :mod:`hpc_fl.collectives.world`
-converts work to seconds.
+:mod:`hpc_fl.collectives.formulas` counts the work of each collective, and
+:mod:`hpc_fl.collectives.cluster_model` converts work to seconds.
 """
 
 import math
@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from math import prod
 from typing import Any, Final
 
+from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import ClusterModel, Work
 from hpc_fl.compression import Codec, LowRank
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.compression.specs import SPECS
@@ -80,7 +80,7 @@ def forecasts(world: ClusterModel, n: int, shapes: Shapes = ()) -> tuple[Forecas
     works = [(one, work_of(world, codec, n)) for one, codec in made if codec is not None]
     dense = works[0][1]
     return tuple(
-        Forecast(one, work, agreement(world) + world.seconds(work), _break_even(world, dense, work))
+        Forecast(one, work, handshake_seconds(world) + world.seconds(work), _break_even(world, dense, work))
         for one, work in works
     )
 
@@ -122,7 +122,7 @@ def _gbit(bandwidth: float) -> str:
     return "any" if math.isinf(bandwidth) else f"{8 * bandwidth / 1e9:.3g}"
 
 
-def agreement(world: ClusterModel) -> float:
+def handshake_seconds(world: ClusterModel) -> float:
     """Return the seconds of the two small allgathers of each call: the handshake and the NaN check."""
     return 2 * math.ceil(math.log2(world.ranks)) * world.link.latency
 

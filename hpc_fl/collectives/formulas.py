@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from hpc_fl.collectives.cluster_model import ClusterModel, Kernel, Work
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank import lowrank_bytes
-from hpc_fl.collectives.world import ClusterModel, Kernel, Work
 from hpc_fl.compression import Codec
-from hpc_fl.compression.indices import usual_bytes
+from hpc_fl.compression.indices import expected_index_bytes
 
 
 def dense_work(world: ClusterModel, n: int) -> Work:
@@ -46,7 +46,10 @@ def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
 def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     """Return the work of the cheapest exact sparse scheme, for uniformly random indices."""
     ranks, k, steps = world.ranks, codec.most(n), math.ceil(math.log2(world.ranks))
-    unions, whole = [union(k, n, 1 << step) for step in range(steps)], union(k, n, ranks)
+    unions, whole = (
+        [expected_union_size(k, n, 1 << step) for step in range(steps)],
+        expected_union_size(k, n, ranks),
+    )
 
     def add_seconds(chosen: float) -> float:
         # A sum that has become dense is added without indices.
@@ -63,13 +66,13 @@ def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     return min(works, key=world.network)
 
 
-def union(k: float, n: int, ranks: int) -> float:
+def expected_union_size(k: float, n: int, ranks: int) -> float:
     """Return the expected size of the union when each of ``ranks`` selects k of n elements at random."""
     return n * -math.expm1(ranks * math.log1p(-k / n)) if k < n else n
 
 
 def _chosen_bytes(k: float, n: int) -> float:
-    return min(4 * n, 4 * k + usual_bytes(k, n))
+    return min(4 * n, 4 * k + expected_index_bytes(k, n))
 
 
 def _linear(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:

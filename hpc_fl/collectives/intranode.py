@@ -145,7 +145,7 @@ def node_of(transport: Transport) -> Node:
     return Node(transport) if memory is None else SharedNode(transport, memory)
 
 
-class Common:
+class SharedBuffers:
     """An allreduce of buffers that already are in shared memory, so the inputs need not be copied.
 
     ::
@@ -175,14 +175,14 @@ class Common:
         self._transport.barrier()  # Other ranks read this rank's row until here.
 
 
-def make_common(transport: Transport, n: int) -> Common | None:
+def make_shared_buffers(transport: Transport, n: int) -> SharedBuffers | None:
     """Allocate a zeroed shared-memory buffer of n elements for each rank. Every rank must call this.
 
     Return None on all ranks if they span several machines or shared memory is short.
     """
     width = n // _LINE * _LINE + _LINE
     memory = open_shared(transport, 4 * width * transport.size)
-    return None if memory is None else Common(transport, memory.reshape(-1, width)[:, :n])
+    return None if memory is None else SharedBuffers(transport, memory.reshape(-1, width)[:, :n])
 
 
 def open_shared(transport: Transport, nbytes: int, folder: Path = _FOLDER) -> Floats | None:

@@ -21,8 +21,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import CollectiveCall, too_large
-from hpc_fl.collectives.compressed_sum import Summed, weigh
+from hpc_fl.collectives.compressed import CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.compressed_sum import Summed, scale_by_share
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.compression.arrays import as_array
@@ -65,7 +65,7 @@ class LowRankMean(Summed):
         left_out = self._not_finite(not takes_part or bool(left_sum.isfinite().all()), commit=False)
         enters = takes_part and rank not in left_out
         share = call.shares(left_out)[rank] if enters else 0.0
-        self._add(weigh(left_sum, share))
+        self._add(scale_by_share(left_sum, share))
         right_sum, rights = _bucket(_right(codec), codec, x)
         for block, left, right in zip(codec.blocks, lefts, rights, strict=True):
             if block.columns:
@@ -74,9 +74,9 @@ class LowRankMean(Summed):
         if self._residual is not None and enters:
             self._residual.commit()
             self._sent = lefts, [right.clone() for right in rights]
-        self._add(weigh(right_sum, share))
+        self._add(scale_by_share(right_sum, share))
         if not right_sum.isfinite().all():
-            raise too_large()
+            raise sum_overflow_error()
         for block, start, left, right in zip(codec.blocks, starts, lefts, rights, strict=True):
             if block.columns:
                 mm(left.t(), right, block.matrix(x, left.device))

@@ -47,7 +47,7 @@ class Link:
         return messages * self.latency + nbytes / self.bandwidth
 
 
-def others(transport: Transport) -> list[int]:
+def other_ranks(transport: Transport) -> list[int]:
     """Return the other ranks, starting with the next one so that not all ranks send to rank 0 first."""
     return [(transport.rank + step) % transport.size for step in range(1, transport.size)]
 
@@ -72,7 +72,7 @@ send_gossip = partial(send_payload, kind="gossip")
 
 
 @dataclass
-class Arrival:
+class PendingPayload:
     """A pending receive of a payload for ``n`` elements from the rank ``source``."""
 
     source: int

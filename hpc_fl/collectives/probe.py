@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.collectives.cluster_model import ClusterModel, Kernel
 from hpc_fl.collectives.cost import RANK, RATIO
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import ClusterModel, Kernel
-from hpc_fl.comm.measured import slowest
+from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec, Kept, LowRank, OneBit, TopK
 
@@ -77,7 +77,7 @@ def _time_ring_step(transport: Transport, nbytes: int, times: int = 1) -> float:
         receive = transport.irecv(into, (rank - 1) % size, _TAG, "no")
         transport.isend(out, (rank + 1) % size, _TAG).wait()
         receive.wait()
-    return slowest(transport, (time.perf_counter() - start) / times)
+    return max_over_ranks(transport, (time.perf_counter() - start) / times)
 
 
 def kernels(transport: Transport, codecs: Sequence[Codec] = ()) -> dict[str, Kernel]:
@@ -120,4 +120,4 @@ def _time(transport: Transport, work: Callable[[], object]) -> float:
         start = time.perf_counter()
         work()
         taken.append(time.perf_counter() - start)
-    return slowest(transport, min(taken))
+    return max_over_ranks(transport, min(taken))

@@ -144,11 +144,11 @@ def transport_of(comm: Ranks) -> Transport:
     if not is_communicator(comm):
         return with_staging(cast("Transport", comm))
     from hpc_fl.comm.mpi.transport import MpiTransport
-    from hpc_fl.comm.stall_detector import attend
+    from hpc_fl.comm.stall_detector import start_stall_detector
 
     communicator = cast("MPI.Comm", comm)
     if communicator.Get_size() > 1:
-        attend(communicator)
+        start_stall_detector(communicator)
     return MpiTransport(communicator)
 
 

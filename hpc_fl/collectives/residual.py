@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.compression import Codec, Kept, Payload
-from hpc_fl.compression.codec import faded, require_decay
+from hpc_fl.compression.codec import apply_decay, require_decay
 from hpc_fl.errors import CodecError
 from hpc_fl.multidevice import DeviceLayout, DeviceSpan, layout_of, place_like
 
@@ -88,7 +88,7 @@ class Residual:
         stored = self._stored(piece)
         before = {RESIDUAL: stored.of(now), **self._kept[piece][1]} if piece in self._kept else None
         payload, new = codec.encode_keeping(piece.of(x), before, stored.of(after))
-        new = faded(new, self.decay)
+        new = apply_decay(new, self.decay)
         self._new[piece] = codec, {name: tensor for name, tensor in new.items() if name != RESIDUAL}
         return payload
 

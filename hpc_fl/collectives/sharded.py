@@ -24,8 +24,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import CollectiveCall, too_large
-from hpc_fl.collectives.messages import Arrival, others, progress, send_payload, sent_by, wait_for
+from hpc_fl.collectives.compressed import CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.messages import PendingPayload, other_ranks, progress, send_payload, sent_by, wait_for
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.collectives.sharded_state import ShardedState
@@ -116,7 +116,9 @@ class Sharded(ShardedState):
         """Run phase 1 on all pieces at once. Return the excluded ranks and the sums of the own shard."""
         transport, rank = self._transport, self._transport.rank
         own, shard = self._shards.of[rank], self._shards.shard(rank).of(x)
-        arrivals = {source: [self._expect(source, piece) for piece in own] for source in others(transport)}
+        arrivals = {
+            source: [self._expect(source, piece) for piece in own] for source in other_ranks(transport)
+        }
         pieces = [
             piece for owned in self._shards.of for piece in owned if self.encodes_own or piece not in own
         ]
@@ -141,7 +143,7 @@ class Sharded(ShardedState):
 
     def _spread_batched(self, codec: Signed, x: Tensor, sums: Tensor) -> None:
         """Run phase 2 on all pieces at once."""
-        transport, shards, peers = self._transport, self._shards.of, others(self._transport)
+        transport, shards, peers = self._transport, self._shards.of, other_ranks(self._transport)
         arrivals = {piece: self._expect(owner, piece) for owner in peers for piece in shards[owner]}
         own = {piece: self._within(piece) for piece in shards[transport.rank]}
         if self._server is not None:
@@ -155,7 +157,7 @@ class Sharded(ShardedState):
         wait_for(sends)
         result = join([payloads[piece] for owned in shards for piece in owned])
         if result is None:
-            raise too_large()
+            raise sum_overflow_error()
         SignBatch.decode(result, x)
         self._commit_sums()
 
@@ -163,7 +165,9 @@ class Sharded(ShardedState):
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
         transport, rank = self._transport, self._transport.rank
         own, sums = self._shards.of[rank], self._allocate_sums(x)
-        expected = deque((piece, [self._expect(one, piece) for one in others(transport)]) for piece in own)
+        expected = deque(
+            (piece, [self._expect(one, piece) for one in other_ranks(transport)]) for piece in own
+        )
         found: dict[Piece, Found] = {}
 
         def add_up(piece: Piece, shares: Sequence[float]) -> None:
@@ -193,8 +197,8 @@ class Sharded(ShardedState):
         start = self._shards.start(self._transport.rank)
         return Piece(piece.start - start, piece.stop - start)
 
-    def _expect(self, source: int, piece: Piece) -> Arrival:
-        return Arrival.expect(self._transport, source, len(piece), self.codec.nbytes(len(piece)))
+    def _expect(self, source: int, piece: Piece) -> PendingPayload:
+        return PendingPayload.expect(self._transport, source, len(piece), self.codec.nbytes(len(piece)))
 
     def _scatter(
         self, x: Tensor, call: CollectiveCall, found: dict[Piece, Found], take: Callable[[], None]
@@ -247,7 +251,7 @@ class Sharded(ShardedState):
 
     def _spread(self, x: Tensor, sums: Tensor, call: CollectiveCall) -> None:
         """Encode and send the own sums, and decode the sums of all owners into ``x``."""
-        rank, peers = self._transport.rank, others(self._transport)
+        rank, peers = self._transport.rank, other_ranks(self._transport)
         turns = [(owner, piece) for owner, piece in self._shards.turns(rank + 1) if owner != rank]
         arrivals = deque((self._expect(owner, piece), piece) for owner, piece in turns)
         if self._server is not None:
@@ -276,5 +280,5 @@ class Sharded(ShardedState):
         finite = take(True) and finite
         wait_for(sends)
         if not finite:
-            raise too_large()
+            raise sum_overflow_error()
         self._commit_sums()

@@ -18,7 +18,7 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.backends import Array, download
-from hpc_fl.collectives.messages import Arrival, sent_by
+from hpc_fl.collectives.messages import PendingPayload, sent_by
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.arrays import HOST
@@ -103,7 +103,7 @@ def encode_pieces(
     return payloads
 
 
-def receive(codec: Signed, arrival: Arrival) -> Payload | None:
+def receive(codec: Signed, arrival: PendingPayload) -> Payload | None:
     """Wait for a message and validate it on the host. An empty message gives None.
 
     Raises:

@@ -15,7 +15,7 @@ from hpc_fl.collectives.compressed import CollectiveCall
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.sharded import Found, Sharded
 from hpc_fl.compression import Codec, Payload
-from hpc_fl.compression.arrays import HOST, brought
+from hpc_fl.compression.arrays import HOST, move_like
 
 
 class Vote(Sharded):
@@ -39,7 +39,7 @@ class Vote(Sharded):
                 ballots.append(payload)
         out.zero_()
         if ballots:
-            (rows,) = upload([np.stack([brought(ballot.parts[1], HOST) for ballot in ballots])], out.device)
+            (rows,) = upload([np.stack([move_like(ballot.parts[1], HOST) for ballot in ballots])], out.device)
             backend = backend_of(rows)
             winner = backend.empty(rows.shape[1], "uint8")
             backend.majority(rows, winner)

@@ -12,14 +12,14 @@ from hpc_fl.errors import TransportError
 
 T = TypeVar("T")
 
-NUMBERS: Final = "fiubc"
+NUMERIC_KINDS: Final = "fiubc"
 """The NumPy dtype kinds that can be sent."""
 REDUCIBLE: Final = frozenset(
     ["float32", "float64", *(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))]
 )
 
 
-UNLIKE: Final = "the two ranks must give buffers of one length and dtype"
+MISMATCH_HINT: Final = "the two ranks must give buffers of one length and dtype"
 
 
 class Operations(dict[str, T]):
@@ -33,7 +33,9 @@ class DeviceBufferError(TransportError):
     """A call needs host memory but got a device buffer. Nothing was sent, so it can be staged and retried."""
 
 
-def unusable(buf: object, why: str, kind: type[TransportError] = TransportError) -> TransportError:
+def unusable_buffer_error(
+    buf: object, why: str, kind: type[TransportError] = TransportError
+) -> TransportError:
     """Return the error for a buffer that cannot be sent, naming its type, dtype and shape."""
     details = [f"{k} {v}" for k in ("dtype", "shape") if (v := getattr(buf, k, None)) is not None]
     return kind(f"cannot exchange a {' '.join([type(buf).__name__, *details])}: {why}")
@@ -53,16 +55,20 @@ def is_device_buffer(buf: Any) -> bool:
 def not_host_memory(buf: Any) -> TransportError:
     """Return the error for anything that is not a NumPy array or a plain CPU tensor."""
     if is_device_buffer(buf):
-        return unusable(buf, "this call needs host memory; copy the buffer to the CPU", DeviceBufferError)
+        return unusable_buffer_error(
+            buf, "this call needs host memory; copy the buffer to the CPU", DeviceBufferError
+        )
     if is_tensor(buf):
-        return unusable(buf, f"it is on {buf.device}; pass a CPU or CUDA tensor")
-    return unusable(buf, "pass a numpy array or a torch tensor")
+        return unusable_buffer_error(buf, f"it is on {buf.device}; pass a CPU or CUDA tensor")
+    return unusable_buffer_error(buf, "pass a numpy array or a torch tensor")
 
 
 def check_reducible(buf: Buffer) -> None:
     """Raise TransportError unless allreduce takes the dtype of `buf`."""
     if dtype_name(buf) not in REDUCIBLE:
-        raise unusable(buf, "allreduce takes 32- and 64-bit floats and integers; convert it, e.g. to float32")
+        raise unusable_buffer_error(
+            buf, "allreduce takes 32- and 64-bit floats and integers; convert it, e.g. to float32"
+        )
 
 
 def is_tensor(buf: object) -> bool:
@@ -82,7 +88,9 @@ def check_length(what: str, received: int, expected: int, shorter: Shorter) -> N
     if received > expected or (
         received < expected and (shorter == "no" or (shorter == "empty" and received))
     ):
-        raise TransportError(f"{what}: a message of {received} bytes, a buffer of {expected}; {UNLIKE}")
+        raise TransportError(
+            f"{what}: a message of {received} bytes, a buffer of {expected}; {MISMATCH_HINT}"
+        )
 
 
 def _check_counts(counts: Counts, size: int, buf: Buffer, what: str) -> None:
@@ -163,16 +171,16 @@ def host_array(buf: Buffer, *, written: bool = False) -> npt.NDArray[Any]:
     if isinstance(buf, np.ndarray):
         flags = buf.flags
         if not flags.c_contiguous:
-            raise unusable(buf, "it is not C-contiguous; pass numpy.ascontiguousarray(x)")
+            raise unusable_buffer_error(buf, "it is not C-contiguous; pass numpy.ascontiguousarray(x)")
         if written and not flags.writeable:
-            raise unusable(buf, "it is read-only and would be written")
-        if buf.dtype.kind not in NUMBERS:
-            raise unusable(buf, "use arrays of numbers")
+            raise unusable_buffer_error(buf, "it is read-only and would be written")
+        if buf.dtype.kind not in NUMERIC_KINDS:
+            raise unusable_buffer_error(buf, "use arrays of numbers")
         return buf
     if not is_tensor(buf) or not buf.is_cpu or is_split(buf):
         raise not_host_memory(buf)
     if not buf.is_contiguous():
-        raise unusable(buf, "it is not contiguous; pass x.contiguous()")
+        raise unusable_buffer_error(buf, "it is not contiguous; pass x.contiguous()")
     torch = sys.modules["torch"]
     plain = buf.detach()
     if buf.dtype == torch.bfloat16:

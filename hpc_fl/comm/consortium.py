@@ -20,7 +20,7 @@ _MIN_KEY_BYTES: Final = 16
 _SIZE: Final = sha256().digest_size
 
 
-def prove(transport: Transport, path: Path | None) -> None:
+def verify_shared_key(transport: Transport, path: Path | None) -> None:
     """Verify that all ranks hold the same pre-shared key. Every rank must call this.
 
     Nothing is verified if no rank has a key file.

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.comm.buffers import unusable
+from hpc_fl.comm.buffers import unusable_buffer_error
 from hpc_fl.multidevice import MultiDeviceTensor, parts_of
 
 
@@ -14,7 +14,7 @@ def device_tensor(buffer: Any) -> Tensor:
     """Return a detached alias of a tensor or CuPy array. Raises TransportError if it is not contiguous."""
     tensor = buffer.detach() if isinstance(buffer, Tensor) else torch.utils.dlpack.from_dlpack(buffer)
     if not tensor.is_contiguous():
-        raise unusable(buffer, "it is not contiguous; pass x.contiguous()")
+        raise unusable_buffer_error(buffer, "it is not contiguous; pass x.contiguous()")
     return tensor
 
 

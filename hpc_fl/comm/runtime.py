@@ -56,7 +56,7 @@ def launched() -> Launch | None:
     return None
 
 
-HEARS_OF_DEATHS: Final = frozenset(("mpi",))
+FAULT_TOLERANT_TRANSPORTS: Final = frozenset(("mpi",))
 """The transports that report dead ranks under ULFM. With the others, mpirun must end the job."""
 
 _ULFM: Final = "OMPI_MCA_mpi_ft_enable"
@@ -103,7 +103,7 @@ def start(
     os.environ.update(open_mpi_defaults())
     from mpi4py import MPI
 
-    from hpc_fl.comm.stall_detector import attend
+    from hpc_fl.comm.stall_detector import start_stall_detector
 
     if launch is not None:
         sign_in(launch.rank)
@@ -116,7 +116,7 @@ def start(
     check_installed(transport)
     if world.Get_size() == 1:
         return TRANSPORTS[transport](world, timeout)
-    with attend(world).collective("start"):
+    with start_stall_detector(world).collective("start"):
         return TRANSPORTS[transport](world, timeout)
 
 

@@ -19,7 +19,7 @@ from hpc_fl.comm.transport import (
     Counts,
     Persistent,
     ReduceOp,
-    Repeated,
+    RepeatedAllreduce,
     Request,
     Shorter,
     Transport,
@@ -116,7 +116,7 @@ class StagedTransport:
         staged = Staged(self._unless_alone(buf))
         return _StagedRequest(self._inner.iallreduce(staged.read(), op), staged)
 
-    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
+    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> RepeatedAllreduce:
         staged = Staged(buf)
         inner = self._inner.repeated_allreduce(staged.host, op)
 
@@ -133,7 +133,7 @@ class StagedTransport:
             inner.wait()
             staged.write_back()
 
-        return Repeated(start, done, wait, inner.close)
+        return RepeatedAllreduce(start, done, wait, inner.close)
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         staged = Staged(self._unless_alone(buf))

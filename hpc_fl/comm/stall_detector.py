@@ -26,16 +26,16 @@ from mpi4py import MPI
 
 from hpc_fl.comm.guard import end_job, leave_job, thread_failed
 from hpc_fl.comm.mpi.transport import MpiTransport
-from hpc_fl.comm.transport import KNOWN, Calls
+from hpc_fl.comm.transport import CALLS_BY_GROUP, CallCounters
 from hpc_fl.errors import EXIT_FAILURE
-from hpc_fl.launch.liveness import named, sign_lost
+from hpc_fl.launch.liveness import format_ranks, report_dead_ranks
 from hpc_fl.telemetry.log import print_and_log
 
-GLANCE: Final = 1.0
+CHECK_INTERVAL: Final = 1.0
 """Seconds between two checks."""
-WAITS: Final = 5.0
+REPORT_AFTER: Final = 5.0
 """Seconds in one call after which a rank reports that it waits."""
-SAY_AFTER: Final = 30.0
+WARN_AFTER: Final = 30.0
 """Seconds of waiting before the first warning. The threshold doubles after each warning."""
 _REPORT_GRACE: Final = 2.0
 """Seconds within which all ranks that wait in the same call have reported it."""
@@ -78,7 +78,7 @@ class StallDetector:
         self._sent: list[MPI.Request] = []
         self._reports: dict[int, tuple[float, Wait | Ended]] = {}
         self._last_report = time.monotonic()
-        self._warn_after = SAY_AFTER
+        self._warn_after = WARN_AFTER
         sys.excepthook = self._uncaught
         threading.excepthook = lambda args: thread_failed(self.transport, args)
         self.thread = threading.Thread(target=self._watch, name="hpc_fl attendance", daemon=True)
@@ -91,7 +91,7 @@ class StallDetector:
 
     def _watch(self) -> None:
         listening, heard = self.transport.concurrent, None
-        while not self.over.wait(GLANCE):
+        while not self.over.wait(CHECK_INTERVAL):
             if os.getppid() != self._parent:
                 with suppress(OSError):  # the output pipe may have closed with the launcher
                     print_and_log(
@@ -101,7 +101,7 @@ class StallDetector:
                     )
                 os._exit(EXIT_FAILURE)
             if self.transport.concurrent and (dead := _dead_ranks(self.transport.comm)) != heard:
-                sign_lost(heard := dead or [])
+                report_dead_ranks(heard := dead or [])
             try:
                 if listening:
                     self._report()
@@ -112,7 +112,7 @@ class StallDetector:
         """Send this rank's state to rank 0 if it changed. On rank 0, also receive and check the reports."""
         comm, state = self.transport.comm, self._longest_wait()
         if self.ended:
-            state = {group: calls.collectives for group, calls in list(KNOWN.items())}
+            state = {group: calls.collectives for group, calls in list(CALLS_BY_GROUP.items())}
         if state != self._reported:
             self._reported = state
             self._sent = [request for request in self._sent if not request.Test()]
@@ -133,12 +133,12 @@ class StallDetector:
         now, line = time.monotonic(), _script_line()
         waits = [
             Wait(call, line, calls.group, calls.collectives, calls.others)
-            for calls in list(KNOWN.values())
+            for calls in list(CALLS_BY_GROUP.values())
             if (call := calls.under_way) is not None
         ]
         self._since = {wait: self._since.get(wait, now) for wait in waits}
         longest = min(waits, key=self._since.__getitem__, default=None)
-        return None if longest is None or now - self._since[longest] < WAITS else longest
+        return None if longest is None or now - self._since[longest] < REPORT_AFTER else longest
 
     def _check_reports(self) -> None:
         """End the job if a rank waits for one that has exited, and warn about long waits."""
@@ -155,17 +155,17 @@ class StallDetector:
             and now - self._reports[rank][0] > _REPORT_GRACE
         }
         # Point-to-point calls cannot be matched by count, so a deadlock in them takes longer to confirm.
-        stuck = len(self._reports) == self.transport.size and now - self._last_report > SAY_AFTER
+        stuck = len(self._reports) == self.transport.size and now - self._last_report > WARN_AFTER
         if missed or (ended and stuck):
-            gone = named(sorted(missed or ended))
+            gone = format_ranks(sorted(missed or ended))
             text = f"{gone} ended, but others wait for it: {_describe_waits(waits)}; the job was ended"
             end_job(self.transport, text, EXIT_FAILURE)
-        waited = WAITS + now - min(self._reports[rank][0] for rank in waits)
+        waited = REPORT_AFTER + now - min(self._reports[rank][0] for rank in waits)
         if waited >= self._warn_after:
             self._warn_after *= 2
             working = sorted(set(range(self.transport.size)) - set(self._reports))
-            others = [f"{named(working)} not yet there"] if working else []
-            others += [f"{named(sorted(ended))} ended"] if ended else []
+            others = [f"{format_ranks(working)} not yet there"] if working else []
+            others += [f"{format_ranks(sorted(ended))} ended"] if ended else []
             print_and_log(
                 __name__,
                 logging.WARNING,
@@ -190,7 +190,7 @@ def _describe_waits(waits: dict[int, Wait]) -> str:
     for rank, wait in sorted(waits.items()):
         where = f"{wait.call} ({wait.line}collective {wait.collectives} of its group)"
         places.setdefault(where, []).append(rank)
-    said = [f"{named(ranks)} in {where}" for where, ranks in places.items()]
+    said = [f"{format_ranks(ranks)} in {where}" for where, ranks in places.items()]
     return "; ".join(said[:_MAX_LISTED] + ["..."] * (len(said) > _MAX_LISTED))
 
 
@@ -207,7 +207,7 @@ def _script_line() -> str:
 _detectors: Final[list[StallDetector]] = []
 
 
-def attend(comm: MPI.Comm) -> Calls:
+def start_stall_detector(comm: MPI.Comm) -> CallCounters:
     """Start a stall detector for `comm` unless it has one. Every rank must call this.
 
     Returns the Calls in which the caller records calls that it makes on `comm` directly.

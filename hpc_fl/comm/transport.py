@@ -52,7 +52,7 @@ class Request(Protocol):
 
 
 @dataclass(frozen=True)
-class Several:
+class RequestGroup:
     """A Request that is complete when all of `requests` are. With no requests it is complete at once."""
 
     requests: Sequence[Request]
@@ -81,7 +81,7 @@ class Persistent(NamedTuple):
     """Frees the prepared requests. Call it once, before closing the transport."""
 
 
-class Repeated(NamedTuple):
+class RepeatedAllreduce(NamedTuple):
     """An allreduce that is prepared once and can be started and waited for any number of times."""
 
     start: Callable[[], None]
@@ -166,7 +166,7 @@ class Transport(Protocol):
     def iallreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Request:
         """Start an allreduce (collective)."""
 
-    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
+    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> RepeatedAllreduce:
         """Prepare repeated in-place allreduces of `buf`, which speeds up small ones (collective)."""
         in_flight: list[Request] = []
 
@@ -176,7 +176,9 @@ class Transport(Protocol):
         def wait() -> None:
             in_flight.pop().wait()
 
-        return Repeated(lambda: in_flight.append(self.iallreduce(buf, op)), done, wait, in_flight.clear)
+        return RepeatedAllreduce(
+            lambda: in_flight.append(self.iallreduce(buf, op)), done, wait, in_flight.clear
+        )
 
     def allgather(self, send: Buffer, recv: Buffer) -> None:
         """Concatenate `send` (n elements on every rank) of all ranks into `recv` (size * n) (collective)."""
@@ -240,10 +242,10 @@ def exchange(
     """Post all receives and sends, given as (buffer, rank) pairs, and wait until they are complete."""
     requests = [transport.irecv(buf, source, tag, shorter) for buf, source in receives]
     requests += [transport.isend(buf, dest, tag) for buf, dest in sends]
-    Several(requests).wait()
+    RequestGroup(requests).wait()
 
 
-class Calls:
+class CallCounters:
     """Counters of this rank's calls on one group, which the stall detector reads.
 
     `group` is an id that all members share. Transports update the fields inline around each call that may
@@ -260,7 +262,7 @@ class Calls:
         """The number of blocking calls and waits started."""
         self.under_way: str | None = None
         """The description of the call that is blocking now, if any."""
-        KNOWN[group] = self
+        CALLS_BY_GROUP[group] = self
 
     @contextmanager
     def collective(self, what: str) -> Iterator[None]:
@@ -273,11 +275,11 @@ class Calls:
             self.under_way = None
 
 
-KNOWN: Final[dict[str, Calls]] = {}
+CALLS_BY_GROUP: Final[dict[str, CallCounters]] = {}
 """The Calls of every group by id, including closed groups, in which other ranks may still be waiting."""
 
 
-def naps(longest: float = 50e-6) -> Iterator[float]:
+def backoff_delays(longest: float = 50e-6) -> Iterator[float]:
     """Yield sleep times for a polling loop: zeros, which release the GIL, then a backoff up to `longest`."""
     yield from [0.0] * _BUSY_POLLS
     delay = _FIRST_SLEEP
@@ -289,7 +291,7 @@ def naps(longest: float = 50e-6) -> Iterator[float]:
 def wait_until(done: Callable[[], bool], limit: float | None, what: str) -> None:
     """Poll `done` until it returns True. Raises TransportTimeout, naming `what`, after `limit` seconds."""
     end = inf if limit is None else time.monotonic() + limit
-    for delay in naps():
+    for delay in backoff_delays():
         if done():
             return
         if time.monotonic() > end:

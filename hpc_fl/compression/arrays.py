@@ -75,13 +75,16 @@ def as_tensor(array: Array) -> Tensor:
     return tensor
 
 
-def together(array: Array, other: Array, what: str) -> None:
+def require_same_device(array: Array, other: Array, what: str) -> None:
     """Raise :class:`CodecError` unless both arrays are on the same device. ``what`` names ``other``."""
-    if place(array) != place(other):
-        raise CodecError(f"{what}: on {place(other)}, the buffer is on {place(array)}; move one of them")
+    if describe_location(array) != describe_location(other):
+        raise CodecError(
+            f"{what}: on {describe_location(other)}, the buffer is on {describe_location(array)}; "
+            "move one of them"
+        )
 
 
-def place(array: Array) -> str:
+def describe_location(array: Array) -> str:
     """Describe the location of an array: ``cpu``, ``cuda:0``, or the device and range of each span."""
     if isinstance(array, np.ndarray):
         return "cpu"
@@ -95,7 +98,7 @@ def module_of(array: Array) -> Any:
     return np if isinstance(array, (np.ndarray, TensorArray)) else import_cupy()
 
 
-def brought(part: Array, like: Array) -> Array:
+def move_like(part: Array, like: Array) -> Array:
     """Return ``part`` aligned and in the memory that holds the payloads of ``like``, copying it if needed."""
     if isinstance(part, TensorArray):
         part = part.get()
@@ -103,17 +106,17 @@ def brought(part: Array, like: Array) -> Array:
         if not isinstance(part, np.ndarray):
             return download([part])[0]
         return part if part.flags.aligned else part.copy()
-    return part if place(part) == place(like) else upload(download([part]), like)[0]
+    return part if describe_location(part) == describe_location(like) else upload(download([part]), like)[0]
 
 
-def all_brought(parts: Sequence[Array], like: Array) -> list[Array]:
-    """Apply :func:`brought` to several arrays, with one upload or one wait for all of them."""
+def move_all_like(parts: Sequence[Array], like: Array) -> list[Array]:
+    """Apply :func:`move_like` to several arrays, with one upload or one wait for all of them."""
     on_host = all(isinstance(part, np.ndarray) for part in parts)
     if module_of(like) is np:
         parts = parts if on_host else download(parts)
     elif on_host:
         return upload(parts, like)
-    return [brought(part, like) for part in parts]
+    return [move_like(part, like) for part in parts]
 
 
 def set_elements(tensor: Tensor, indices: Array, values: Tensor | int) -> None:

@@ -11,15 +11,15 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self, get_args
 
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.compression.arrays import all_brought, brought
+from hpc_fl.compression.arrays import move_all_like, move_like
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.floats import BF16, FP16
-from hpc_fl.compression.indices import most_bytes, read_indices, write_indices
+from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.qsgd import QSGD
 from hpc_fl.compression.reading import Reading, require, require_values, validation_site
 from hpc_fl.compression.signs import OneBit, SignSGD
-from hpc_fl.compression.sparse import Sparse, Threshold, TopK, reading_of
+from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_reading
 from hpc_fl.compression.specs import ChainSpec, TernarySpec
 from hpc_fl.errors import CodecError, WireError
 
@@ -49,7 +49,7 @@ class Chained(Codec):
     def nbytes(self, n: int) -> int:
         first, second = self.pair()
         k = first.most(n)
-        return second.nbytes(k) + most_bytes(k, n)
+        return second.nbytes(k) + max_index_bytes(k, n)
 
     @property
     def keeps(self) -> tuple[str, ...]:
@@ -77,11 +77,11 @@ class Chained(Codec):
             raise WireError(f"chained payload with values of codec {codec}; possible are {known}")
         *parts, part = payload.parts
         site = validation_site(payload, like)
-        indices = read_indices(coding, brought(part, site), k, payload)
+        indices = read_indices(coding, move_like(part, site), k, payload)
         values = backend_of(site).empty(k, "float32")
         cls.inside[codec].read(Payload(codec, k, tuple(parts), tuple(meta)), values).into(values)
         require_values(values, payload)
-        return reading_of(*all_brought([indices, values], like))
+        return sparse_reading(*move_all_like([indices, values], like))
 
 
 @dataclass(frozen=True)

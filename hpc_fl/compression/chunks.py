@@ -7,12 +7,12 @@ sent as Rice codes of their gaps, which take 7.5 bits each for 64 random indices
 from dataclasses import dataclass
 
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.backends.chunks import code_bytes, low_bits, sent
-from hpc_fl.compression.arrays import all_brought
+from hpc_fl.backends.chunks import code_bytes, low_bits, selected_count
+from hpc_fl.compression.arrays import move_all_like
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_scales, validation_site
-from hpc_fl.compression.sparse import reading_of
+from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
+from hpc_fl.compression.sparse import sparse_reading
 from hpc_fl.compression.specs import ChunksSpec
 from hpc_fl.errors import CodecError, WireError
 
@@ -48,13 +48,13 @@ class Chunks(ChunksSpec, Codec):
         """Return an upper bound on the bytes of the unary codes, reached with one large gap per chunk."""
         low = low_bits(self.size, self.keep)
         zeros = n // self.size * (self.size >> low) + (n % self.size >> low)
-        return -(-(sent(n, self.size, self.keep) + zeros) // 8)
+        return -(-(selected_count(n, self.size, self.keep) + zeros) // 8)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         backend, n, form = backend_of(inputs.g), inputs.g.size, (self.size, self.keep, self.bits)
         codes, steps = (
             backend.empty(code_bytes(n, *form), "uint8"),
-            backend.empty(sent(n, *form[:2]), "int32"),
+            backend.empty(selected_count(n, *form[:2]), "int32"),
         )
         scales = backend.empty(-(-n // self.size), "float32")
         backend.add_chunks(inputs.g, inputs.e, inputs.c, *form, codes, scales, steps)
@@ -74,10 +74,10 @@ class Chunks(ChunksSpec, Codec):
         site = validation_site(payload, like)
         n, form, backend = payload.n, (codec.size, codec.keep, codec.bits), backend_of(site)
         layout = ("float32", -(-n // codec.size)), ("uint8", code_bytes(n, *form)), ("uint8", None)
-        scales, codes, unary = parts_of(payload, site, *layout)
+        scales, codes, unary = validated_parts(payload, site, *layout)
         require(unary.size <= codec._most_unary(n), payload, "its unary codes are too long")
         require_scales(scales, payload)
-        k = sent(n, codec.size, codec.keep)
+        k = selected_count(n, codec.size, codec.keep)
         ones, indices = backend.empty(k, "int32"), backend.empty(k, "int32")
         values = backend.empty(k, "float32")
         backend.decode_mask(unary, 8 * unary.size, ones)
@@ -85,4 +85,4 @@ class Chunks(ChunksSpec, Codec):
         backend.decode_chunks(codes, scales, ones, n, *form, indices, values)
         backend.check()
         nonzero = values != 0
-        return reading_of(*all_brought([indices[nonzero], values[nonzero]], like))
+        return sparse_reading(*move_all_like([indices[nonzero], values[nonzero]], like))

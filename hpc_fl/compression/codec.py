@@ -10,7 +10,14 @@ import torch
 from torch import Tensor
 
 from hpc_fl.backends import Array, on_device
-from hpc_fl.compression.arrays import all_finite, as_array, as_output, as_tensor, brought, together
+from hpc_fl.compression.arrays import (
+    all_finite,
+    as_array,
+    as_output,
+    as_tensor,
+    move_like,
+    require_same_device,
+)
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, output_of, require_id
 from hpc_fl.compression.specs import Spec
@@ -180,19 +187,19 @@ def inputs_of(x: Buffer, kept: Kept | None, spare: Tensor, names: tuple[str, ...
         raise CodecError(f"spare: {type(spare).__name__} given, a torch tensor expected")
     g = as_array(x, "update")
     c = as_output(spare, g.size, "spare")
-    together(g, c, "spare")
+    require_same_device(g, c, "spare")
     if kept and not {"residual"} <= set(kept) <= set(names):
         raise CodecError(
             f"the error-feedback state is from another codec: it holds {sorted(kept)}, "
             f"but this codec uses {sorted(names)}"
         )
     arrays = {name: as_array(tensor, name) for name, tensor in (kept or {}).items()}
-    arrays = {name: array if name == "residual" else brought(array, g) for name, array in arrays.items()}
+    arrays = {name: array if name == "residual" else move_like(array, g) for name, array in arrays.items()}
     e = arrays.get("residual")
     if kept and e is not None:
         if e.size != g.size:
             raise CodecError(f"residual: {e.size} elements, the update has {g.size}")
-        together(g, e, "residual")
+        require_same_device(g, e, "residual")
         if g.size and parts_of(spare)[0].data_ptr() == parts_of(kept["residual"])[0].data_ptr():
             raise CodecError(
                 "spare: shares the memory of the residual, which must not be overwritten; pass another buffer"
@@ -206,14 +213,14 @@ def require_decay(decay: float) -> None:
         raise CodecError(f"error feedback: decay = {decay} given; above 0 and at most 1 expected")
 
 
-def faded(kept: Kept, decay: float) -> Kept:
+def apply_decay(kept: Kept, decay: float) -> Kept:
     """Return ``kept`` times ``decay``. The residual, which no payload shares, is scaled in place."""
     if decay == 1:
         return kept
     return {name: one.mul_(decay) if name == "residual" else one * decay for name, one in kept.items()}
 
 
-def keep_rest(inputs: Inputs, codec: Codec, encode: Callable[[Array], Payload]) -> Payload:
+def encode_with_residual(inputs: Inputs, codec: Codec, encode: Callable[[Array], Payload]) -> Payload:
     """Encode g + e with ``encode`` and write the residual to c, for codecs without a fused kernel."""
     if inputs.c is None:
         require_finite(inputs.g)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from hpc_fl.backends import on_device
 from hpc_fl.compression.arrays import as_array, as_tensor, set_elements
-from hpc_fl.compression.codec import Codec, Kept, faded, require_decay
+from hpc_fl.compression.codec import Codec, Kept, apply_decay, require_decay
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.payload import Payload
 from hpc_fl.errors import CodecError
@@ -97,7 +97,7 @@ class ErrorFeedback:
             raise
         self._recycle(None if "residual" in new else spare)
         self._replaced = party_id, stored
-        new = faded(new, self._decay)
+        new = apply_decay(new, self._decay)
         self._kept[party_id] = new if new_velocity is None else {**new, _MOMENTUM: new_velocity}
         return payload
 

@@ -14,10 +14,18 @@ from torch import Tensor
 
 from hpc_fl.backends import Array
 from hpc_fl.backends.tensor_array import spans_of
-from hpc_fl.compression.arrays import CHUNK, as_array, as_tensor, brought, chunks, module_of
-from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, inputs_of, keep_rest, require_finite
+from hpc_fl.compression.arrays import CHUNK, as_array, as_tensor, chunks, module_of, move_like
+from hpc_fl.compression.codec import (
+    Buffer,
+    Codec,
+    Inputs,
+    Kept,
+    encode_with_residual,
+    inputs_of,
+    require_finite,
+)
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
+from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
 from hpc_fl.compression.specs import Bf16Spec, Fp16Spec, IdentitySpec
 
 _DEVICE_CHUNK: Final = 1 << 22
@@ -80,7 +88,7 @@ class Identity(IdentitySpec, Codec):
     def encode(self, x: Buffer) -> Payload:
         g = as_array(x, "update")
         require_finite(g)
-        return Payload(self.id, g.size, (brought(g, g),))
+        return Payload(self.id, g.size, (move_like(g, g),))
 
     def encode_keeping(self, x: Buffer, kept: Kept | None, spare: Tensor) -> tuple[Payload, Kept]:
         return self.encode(inputs_of(x, kept, spare, ()).g), {}
@@ -88,7 +96,7 @@ class Identity(IdentitySpec, Codec):
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
         require(not payload.meta, payload, "an identity payload has no meta")
-        (values,) = parts_of(payload, validation_site(payload, like), ("float32", payload.n))
+        (values,) = validated_parts(payload, validation_site(payload, like), ("float32", payload.n))
         require_values(values, payload)
         if not isinstance(like, np.ndarray):
             return _device_reading(values, as_tensor)
@@ -120,7 +128,7 @@ class Half(Codec):
         return 2 * n
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        return keep_rest(inputs, self, self._payload), {}
+        return encode_with_residual(inputs, self, self._payload), {}
 
     def _payload(self, g: Array) -> Payload:
         narrow = module_of(g).empty(g.size, self.part)
@@ -133,7 +141,7 @@ class Half(Codec):
     @classmethod
     def read(cls, payload: Payload, like: Array) -> Reading:
         require(not payload.meta, payload, "16-bit floats have no meta")
-        (narrow,) = parts_of(payload, validation_site(payload, like), (cls.part, payload.n))
+        (narrow,) = validated_parts(payload, validation_site(payload, like), (cls.part, payload.n))
         bits, exponent = narrow.view("uint16"), np.uint16(cls.exponent)
         pieces = chunks(payload.n, CHUNK if isinstance(bits, np.ndarray) else _DEVICE_CHUNK)
         finite = not any((bits[piece] & exponent == exponent).any() for piece in pieces)

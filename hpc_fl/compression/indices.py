@@ -45,7 +45,7 @@ def write_indices(indices: Array, n: int) -> tuple[int, Array]:
     return PLAIN, indices
 
 
-def most_bytes(k: int, n: int) -> int:
+def max_index_bytes(k: int, n: int) -> int:
     """Return an upper bound on the bytes that :func:`write_indices` needs for k of n indices."""
     rest, gaps = n - k, k
     for step in _STEPS:
@@ -54,7 +54,7 @@ def most_bytes(k: int, n: int) -> int:
     return min(4 * k, -(-n // 8), gaps)
 
 
-def usual_bytes(k: float, n: int) -> float:
+def expected_index_bytes(k: float, n: int) -> float:
     """Return the expected bytes that :func:`write_indices` needs for k uniformly random indices below n."""
     if not 0 < k < n:
         return 0.0

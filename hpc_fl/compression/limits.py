@@ -24,7 +24,7 @@ _BOUNDS: Final[dict[str, tuple[Holds, str]]] = {
 }
 
 
-class Limited:
+class ValidatedOptions:
     """A dataclass that raises :class:`CodecError` for an option outside the limits of its annotation."""
 
     name: ClassVar[str]
@@ -52,7 +52,7 @@ class Limited:
 
 
 @dataclass(frozen=True)
-class WarmUp(Limited):
+class WarmUp(ValidatedOptions):
     """A sparsity warm-up that lowers the ratio exponentially from ``start`` over ``rounds`` rounds.
 
     Lin, Han, Mao, Wang, Dally: Deep Gradient Compression, ICLR 2018.

@@ -16,11 +16,11 @@ from torch import Tensor
 
 from hpc_fl import rng
 from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import as_array, as_tensor, brought
-from hpc_fl.compression.codec import Codec, Inputs, Kept, keep_rest
+from hpc_fl.compression.arrays import as_array, as_tensor, move_like
+from hpc_fl.compression.codec import Codec, Inputs, Kept, encode_with_residual
 from hpc_fl.compression.limits import MAX_META
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
+from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.compression.tiles import Matrix, addmm, as_matrix, mm
 from hpc_fl.errors import CodecError, NotFiniteError
@@ -123,7 +123,7 @@ class LowRank(LowRankSpec, Codec):
             if old.size != start.numel():
                 raise CodecError(f"factors: {old.size} floats kept, this codec has {start.numel()}")
             start.copy_(as_tensor(old))
-        return keep_rest(inputs, self, lambda g: self._factorise(g, start)), {"factors": start}
+        return encode_with_residual(inputs, self, lambda g: self._factorise(g, start)), {"factors": start}
 
     def _factorise(self, g: Array, factors: Tensor) -> Payload:
         """Return the payload of ``g``, starting from ``factors`` and overwriting them for the next round."""
@@ -140,7 +140,7 @@ class LowRank(LowRankSpec, Codec):
             _iterate(block.matrix(flat, sent.device), start, *_factors(piece, block, r))
             place += size
         meta = (self.rank, *(size for block in self.blocks for size in (block.rows, block.columns)))
-        payload = Payload(self.id, g.size, (brought(as_array(sent), g),), meta)
+        payload = Payload(self.id, g.size, (move_like(as_array(sent), g),), meta)
         if not _representable(sent, self.blocks, self.rank):
             raise NotFiniteError("the update is too close to the limit of float32 for its factors")
         return payload
@@ -191,7 +191,7 @@ class LowRank(LowRankSpec, Codec):
         require(valid, payload, "rank, then rows and columns of each block expected as meta")
         blocks = tuple(_blocks_of(sizes))
         require(sum(block.size for block in blocks) == payload.n, payload, "blocks do not make up the buffer")
-        (part,) = parts_of(
+        (part,) = validated_parts(
             payload, validation_site(payload, like), ("float32", sum(block.sent(rank) for block in blocks))
         )
         require_values(part, payload)

@@ -11,10 +11,10 @@ import numpy as np
 
 from hpc_fl import rng
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.compression.arrays import all_brought, all_finite
+from hpc_fl.compression.arrays import all_finite, move_all_like
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_scales, validation_site
+from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
 from hpc_fl.compression.specs import QsgdSpec
 from hpc_fl.errors import NotFiniteError
 
@@ -67,10 +67,12 @@ class QSGD(QsgdSpec, Codec):
         require(width in _WIDTHS, payload, f"a width of {width} bits")
         require(0 < block < 2**31 and block % 8 == 0, payload, f"a block of {block} elements")
         n, site = payload.n, validation_site(payload, like)
-        scales, codes = parts_of(payload, site, ("float32", -(-n // block)), ("uint8", -(-n // 8) * width))
+        scales, codes = validated_parts(
+            payload, site, ("float32", -(-n // block)), ("uint8", -(-n // 8) * width)
+        )
         require_scales(scales, payload)
         require(_representable(scales, width), payload, "a scale is too large")
-        scales, codes = all_brought([scales, codes], like)
+        scales, codes = move_all_like([scales, codes], like)
 
         def add(weight: float, out: Array) -> None:
             backend_of(out).add_dequantized(codes, scales, width, block, weight, out)

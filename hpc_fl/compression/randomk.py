@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 
 from hpc_fl import rng
 from hpc_fl.backends import Array, on_device
-from hpc_fl.compression.arrays import all_brought, brought
-from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, keep_rest, require_finite
+from hpc_fl.compression.arrays import move_all_like, move_like
+from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, encode_with_residual, require_finite
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
-from hpc_fl.compression.sparse import reading_of
+from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
+from hpc_fl.compression.sparse import sparse_reading
 from hpc_fl.compression.specs import RandomKSpec
 
 _STREAM: Final = 0x524E444B
@@ -71,24 +71,24 @@ class RandomK(RandomKSpec, Codec):
         return payload
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        return keep_rest(inputs, self, self._payload), {}
+        return encode_with_residual(inputs, self, self._payload), {}
 
     def _payload(self, g: Array) -> Payload:
         k, key = self.amount(g.size), rng.key(self.seed, _STREAM, self.round_)
-        return Payload(self.id, g.size, (g[brought(chosen(key, g.size, k), g)],), (k, key))
+        return Payload(self.id, g.size, (g[move_like(random_indices(key, g.size, k), g)],), (k, key))
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
         require(len(payload.meta) == 2, payload, "k and the key of the choice expected as meta")
         k, key = payload.meta
         require(k <= payload.n < 2**31, payload, f"{k} elements chosen")
-        (values,) = parts_of(payload, validation_site(payload, like), ("float32", k))
+        (values,) = validated_parts(payload, validation_site(payload, like), ("float32", k))
         require_values(values, payload)
-        return reading_of(*all_brought([chosen(key, payload.n, k), values], like))
+        return sparse_reading(*move_all_like([random_indices(key, payload.n, k), values], like))
 
 
 @lru_cache(maxsize=4)
-def chosen(key: int, n: int, k: int) -> NDArray[np.int32]:
+def random_indices(key: int, n: int, k: int) -> NDArray[np.int32]:
     """Return k distinct pseudo-random indices below n in ascending order, using O(k) memory.
 
     The result is cached for the payloads of one round. The indices are the images of 0..k-1 under a

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import HOST, all_brought, all_finite, as_array, as_output
+from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_output, move_all_like
 from hpc_fl.compression.payload import Payload
 from hpc_fl.errors import WireError
 
@@ -54,7 +54,7 @@ def validation_site(payload: Payload, like: Array) -> Array:
     return HOST if payload.parts and isinstance(payload.parts[0], np.ndarray) else like
 
 
-def parts_of(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> tuple[Array, ...]:
+def validated_parts(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> tuple[Array, ...]:
     """Check the (dtype, size or None) of each part, and return the parts on the device of ``like``."""
     found = [(str(part.dtype), part.size) for part in payload.parts]
     fits = len(found) == len(layout) and all(
@@ -66,7 +66,7 @@ def parts_of(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> 
             f"payload of codec {payload.codec} with n = {payload.n} and meta {payload.meta[:8]} has parts "
             f"{found}, expected {list(layout)}"
         )
-    return tuple(all_brought(payload.parts, like))
+    return tuple(move_all_like(payload.parts, like))
 
 
 def require(sound: bool, payload: Payload, what: str) -> None:

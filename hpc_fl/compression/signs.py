@@ -20,11 +20,11 @@ from torch import Tensor
 
 from hpc_fl.backends import Array, backend_of
 from hpc_fl.backends.multidevice import overlapping_segments
-from hpc_fl.compression.arrays import all_brought, as_array, as_tensor, brought, chunks, module_of
+from hpc_fl.compression.arrays import as_array, as_tensor, chunks, module_of, move_all_like, move_like
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_scales, validation_site
+from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
 from hpc_fl.compression.specs import OneBitSpec, SignSgdSpec
 from hpc_fl.errors import CodecError
 
@@ -51,7 +51,7 @@ class Signed(Codec):
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         g, layout = inputs.g, self.layout(inputs.g.size)
-        backend, bounds = backend_of(g), brought(self.bounds(g.size), g)
+        backend, bounds = backend_of(g), move_like(self.bounds(g.size), g)
         scales, bits = backend.empty(bounds.size - 1, "float32"), backend.empty(-(-g.size // 8), "uint8")
         before = inputs.kept.get("scales")
         if before is None and inputs.e is not None:  # e is a formed residual or another plain term.
@@ -64,7 +64,7 @@ class Signed(Codec):
         if "scales" not in kept:
             return  # The residual is already materialised.
         c, scales = as_array(kept["residual"]), as_array(kept["scales"])
-        backend_of(c).sign_residual(c, brought(self.bounds(c.size), c), brought(scales, c), c)
+        backend_of(c).sign_residual(c, move_like(self.bounds(c.size), c), move_like(scales, c), c)
         kept["scales"].zero_()
 
     @staticmethod
@@ -74,7 +74,9 @@ class Signed(Codec):
         by_length = len(layout) > 1 and layout[0] == 0 and sum(layout[1:]) == n
         require(by_block or by_length, payload, f"the segments {layout[:8]} do not make up the buffer")
         site = validation_site(payload, like)
-        scales, bits = parts_of(payload, site, ("float32", segments_in(layout, n)), ("uint8", -(-n // 8)))
+        scales, bits = validated_parts(
+            payload, site, ("float32", segments_in(layout, n)), ("uint8", -(-n // 8))
+        )
         require_scales(scales, payload)
         return sign_reading(bounds_of(layout, n), scales, bits, like)
 
@@ -88,7 +90,7 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
         bits: The packed sign bits, on any device.
         like: An array on the devices of the buffers that the Reading writes to.
     """
-    bounds, scales, bits = all_brought([host_bounds, scales, bits], like)
+    bounds, scales, bits = move_all_like([host_bounds, scales, bits], like)
     single_segments: dict[int, Array] = {}
 
     def add(weight: float, out: Array) -> None:
@@ -104,10 +106,10 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
         if scales.size == 1:
             local = single_segments.get(out.size)
             if local is None:
-                local = single_segments[out.size] = brought(np.array([0, out.size], np.int64), like)
+                local = single_segments[out.size] = move_like(np.array([0, out.size], np.int64), like)
         else:
             segments, local = overlapping_segments(host_bounds, start, stop)
-            local = brought(local, like)
+            local = move_like(local, like)
         backend_of(out).add_signs(bits[start // 8 : -(-stop // 8)], local, scales[segments], weight, out)
 
     in_chunks = scales.size == 1 and isinstance(like, np.ndarray)

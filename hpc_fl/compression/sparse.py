@@ -12,12 +12,12 @@ from typing import Self
 from torch import Tensor
 
 from hpc_fl.backends import Array, backend_of
-from hpc_fl.compression.arrays import all_brought, as_array, as_tensor, brought
+from hpc_fl.compression.arrays import as_array, as_tensor, move_all_like, move_like
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
-from hpc_fl.compression.indices import most_bytes, read_indices, write_indices
+from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
-from hpc_fl.compression.reading import Reading, parts_of, require, require_values, validation_site
+from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
 from hpc_fl.compression.specs import ThresholdSpec, TopKSpec
 from hpc_fl.errors import CodecError
 
@@ -43,7 +43,7 @@ class Sparse(Codec):
 
     def nbytes(self, n: int) -> int:
         k = self.most(n)
-        return 4 * k + most_bytes(k, n)
+        return 4 * k + max_index_bytes(k, n)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         indices, values, extra = self.select(inputs)
@@ -51,7 +51,7 @@ class Sparse(Codec):
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
-        return reading_of(*sparse_parts(payload, like))
+        return sparse_reading(*sparse_parts(payload, like))
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ class TopK(TopKSpec, Sparse):
 
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
         g = as_array(x, "update")
-        known = {name: brought(as_array(hint, name), g) for name, hint in hints.items()}
+        known = {name: move_like(as_array(hint, name), g) for name, hint in hints.items()}
         payload, found = self._encode_on_device(Inputs(g, as_array(e, "second term"), kept=known))
         hints |= found
         return payload
@@ -156,14 +156,14 @@ def sparse_parts(payload: Payload, like: Array) -> tuple[Array, Array]:
     )
     k, coding = payload.meta
     site = validation_site(payload, like)
-    values, part = parts_of(payload, site, ("float32", k), (str(payload.parts[1].dtype), None))
+    values, part = validated_parts(payload, site, ("float32", k), (str(payload.parts[1].dtype), None))
     indices = read_indices(coding, part, k, payload)
     require_values(values, payload)
-    indices, values = all_brought([indices, values], like)
+    indices, values = move_all_like([indices, values], like)
     return indices, values
 
 
-def reading_of(indices: Array, values: Array) -> Reading:
+def sparse_reading(indices: Array, values: Array) -> Reading:
     """Wrap validated indices and values in a Reading that scatter-adds them into an output buffer."""
 
     def add(weight: float, out: Array) -> None:

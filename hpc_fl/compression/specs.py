@@ -11,9 +11,9 @@ from typing import Annotated, Any, ClassVar, Final
 
 from pydantic import Field
 
-from hpc_fl.compression.limits import MAX_META, Limited, WarmUp
+from hpc_fl.compression.limits import MAX_META, ValidatedOptions, WarmUp
 from hpc_fl.errors import CodecError
-from hpc_fl.limits import Count, NotNegative, Positive, Share, Whole
+from hpc_fl.limits import Count, NonNegativeInt, NotNegative, Positive, Share
 
 GRAIN: Final = 8
 """The number of elements whose codes fill whole bytes at any bit width."""
@@ -22,7 +22,7 @@ Segments = tuple[int, ...]
 
 
 @dataclass(frozen=True)
-class Spec(Limited):
+class Spec(ValidatedOptions):
     """The base class of a codec's options and properties.
 
     Attributes:
@@ -138,7 +138,7 @@ class SparsitySpec(Spec):
     """The options of a sparsifier that sends either a ``ratio`` of the elements or ``k`` of them."""
 
     ratio: Share | None = None
-    k: Whole | None = None
+    k: NonNegativeInt | None = None
 
     selects = lossy = True
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field
 
 from hpc_fl.config.section import Custom, Named, one_of
-from hpc_fl.limits import Count, Positive, Whole
+from hpc_fl.limits import Count, NonNegativeInt, Positive
 
 
 class Robust(Named):
@@ -47,7 +47,7 @@ class TrimmedMeanSection(Robust):
 class Counting(Robust):
     """A rule that assumes at most ``attackers`` Byzantine parties."""
 
-    attackers: Whole = 1
+    attackers: NonNegativeInt = 1
 
     def most_attackers(self, updates: int) -> int:
         """Return the largest f for which a round of ``updates`` updates has 2f + 3 buckets, or else 0."""

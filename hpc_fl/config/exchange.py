@@ -76,7 +76,7 @@ class _Regular(Named):
     degree: Count = 4
 
 
-class Base(Named):
+class BaseGraphSection(Named):
     """The Base-(k+1) graph: at most ``degree`` neighbours a round, and exact consensus in a few rounds."""
 
     name: Literal["base"] = "base"
@@ -129,7 +129,7 @@ else:
             "one_peer_hypercube",
             "One neighbour per round, whose id differs in bit 0, then 1, ... It needs 2^d parties.",
         ),
-        Base,
+        BaseGraphSection,
         Named.plain("random_matching", "Random pairs, drawn again in every round."),
         _Rectangle.plain("grid", "A rectangle; ``rows`` null: the most square one."),
         _Rectangle.plain("torus", "A rectangle whose opposite sides touch; ``rows`` as for grid."),

@@ -15,7 +15,7 @@ from hpc_fl.config.numbers import read_value
 from hpc_fl.config.run import Config
 from hpc_fl.config.section import expand, name_of
 from hpc_fl.config.stored import upgrade_config
-from hpc_fl.config.torch_names import nearest
+from hpc_fl.config.torch_names import did_you_mean
 from hpc_fl.errors import ConfigError
 
 Made = TypeVar("Made", bound=BaseModel)
@@ -46,10 +46,10 @@ def load_config(path: Path | None = None, overrides: Sequence[str] = ()) -> Conf
         config = load_config(overrides=["strategy=fedadam", "training.optimizer.lr=0.05"])
         ```
     """
-    return change({} if path is None else upgrade_config(read_yaml(path), path), overrides)
+    return apply_overrides({} if path is None else upgrade_config(read_yaml(path), path), overrides)
 
 
-def change(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
+def apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> Config:
     """Apply ``key.sub=value`` overrides to ``tree`` in place, and validate it as :func:`load_config` does."""
     for override in overrides:
         key, sign, value = override.partition("=")
@@ -161,11 +161,14 @@ def _explain_one(item: Any, root: type[BaseModel]) -> str:
     (path, section), kind = _locate_key(item["loc"], root), item["type"]
     if kind == "extra_forbidden":
         known = list(section.model_fields)
-        return f"{path}: unknown key; allowed here: {', '.join(known)}{nearest(str(item['loc'][-1]), known)}"
+        hint = did_you_mean(str(item["loc"][-1]), known)
+        return f"{path}: unknown key; allowed here: {', '.join(known)}{hint}"
     if kind in ("union_tag_invalid", "union_tag_not_found"):
         given = item["input"].get("name") if isinstance(item["input"], dict) else item["input"]
         known = [tag.strip("'") for tag in item["ctx"]["expected_tags"].split(", ") if tag != "'custom'"]
-        return f"{path}.name: got {given!r}, expected one of {', '.join(known)}{nearest(str(given), known)}"
+        return (
+            f"{path}.name: got {given!r}, expected one of {', '.join(known)}{did_you_mean(str(given), known)}"
+        )
     if kind == "missing":
         return f"{path}: missing; this key is needed"
     message = str(item["msg"]).removeprefix("Value error, ")

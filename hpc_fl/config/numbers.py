@@ -14,7 +14,7 @@ from pydantic import AfterValidator, BeforeValidator
 _EXPONENT: Final = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+\Z")
 
 
-class Written(float):
+class NumberWithText(float):
     """A float that remembers its source ``text``, because a run or column name may look like a number."""
 
     text: str
@@ -24,8 +24,8 @@ class _Loader(yaml.SafeLoader):
     pass
 
 
-def _construct_number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> Written:
-    number = Written(node.value)
+def _construct_number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> NumberWithText:
+    number = NumberWithText(node.value)
     number.text = node.value
     return number
 
@@ -44,10 +44,12 @@ def _to_plain_floats(value: Any) -> Any:
         return {key: _to_plain_floats(inner) for key, inner in value.items()}
     if isinstance(value, list):
         return [_to_plain_floats(inner) for inner in value]
-    return float(value) if isinstance(value, Written) else value
+    return float(value) if isinstance(value, NumberWithText) else value
 
 
-Text = Annotated[str, BeforeValidator(lambda value: value.text if isinstance(value, Written) else value)]
+Text = Annotated[
+    str, BeforeValidator(lambda value: value.text if isinstance(value, NumberWithText) else value)
+]
 """A string field that also accepts text that looks like a number, such as ``1e5``."""
-Free = Annotated[Any, AfterValidator(_to_plain_floats)]
+AnyValue = Annotated[Any, AfterValidator(_to_plain_floats)]
 """A field of any type, for the arguments of a user's function or of a torch class."""

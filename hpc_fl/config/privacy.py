@@ -61,7 +61,7 @@ class NoiseSection(Named):
     where: Literal["local", "distributed", "central"] = "local"
 
 
-class PrivateSteps(Section):
+class DpSgdSection(Section):
     """DP-SGD, which protects single samples: every local step clips each sample's gradient to ``norm`` and
     adds Gaussian noise of ``multiplier`` times ``norm`` to the sum. Without ``multiplier``, the noise is
     calibrated from ``privacy.epsilon``. ``sampling`` is shuffle (the batches of ordinary training) or poisson

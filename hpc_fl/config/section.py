@@ -15,7 +15,7 @@ from pydantic import (
     create_model,
 )
 
-from hpc_fl.config.numbers import Free
+from hpc_fl.config.numbers import AnyValue
 
 _FUNCTION: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
 
@@ -66,7 +66,7 @@ class Custom(Named):
     """A component from the user's own code: ``name: package.module:function``, called with ``args``."""
 
     name: FunctionName
-    args: dict[str, Free] = {}
+    args: dict[str, AnyValue] = {}
 
 
 def one_of(default: str, *sections: type[Named]) -> Any:

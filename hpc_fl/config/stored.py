@@ -18,7 +18,7 @@ from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignor
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.schema import RunSchema
-from hpc_fl.migrations import FORMAT, config_of_today
+from hpc_fl.migrations import FORMAT, migrate_config
 
 _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT: Final = 3
 
@@ -36,7 +36,7 @@ def upgrade_config(tree: Mapping[str, Any], source: object = "format", since: in
     Raises:
         ConfigError: If the format is newer than this release.
     """
-    upgraded = config_of_today(tree, source, since)
+    upgraded = migrate_config(tree, source, since)
     if tree.get("format", since) > _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT:
         return upgraded
     try:

@@ -9,7 +9,7 @@ from pydantic import create_model
 
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, one_of
-from hpc_fl.strategies.specs import SPECS, MixedSpec, StrategySpec
+from hpc_fl.strategies.specs import SPECS, GossipSpec, StrategySpec
 
 
 class StrategySection(Named):
@@ -34,7 +34,7 @@ def _section(kind: type[StrategySpec]) -> Any:
 
 SECTIONS: Final[dict[str, Any]] = {name: _section(kind) for name, kind in SPECS.items()}
 FedAvg: Final[Any] = SECTIONS["fedavg"]
-DECENTRALISED: Final = tuple(name for name, kind in SPECS.items() if issubclass(kind, MixedSpec))
+DECENTRALISED: Final = tuple(name for name, kind in SPECS.items() if issubclass(kind, GossipSpec))
 
 if TYPE_CHECKING:
     Strategy = StrategySection

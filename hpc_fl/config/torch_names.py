@@ -39,17 +39,17 @@ def check_options(module: str, name: str, options: Mapping[str, Any]) -> None:
         return  # one file read instead of thirteen
     known = _optimizers() if module == "torch.optim" else _schedules()
     if name not in known:
-        raise ValueError(f"name {name!r} is not one of {', '.join(sorted(known))}{nearest(name, known)}")
+        raise ValueError(f"name {name!r} is not one of {', '.join(sorted(known))}{did_you_mean(name, known)}")
     arguments = known[name]
     for option in options:
         if option not in arguments:
             raise ValueError(
                 f"{name} has no argument {option!r}; it has {', '.join(arguments)}"
-                + nearest(option, arguments)
+                + did_you_mean(option, arguments)
             )
 
 
-def nearest(name: str, known: Iterable[str]) -> str:
+def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return the hint ``; did you mean 'x'?`` for the closest known name, or "" if none is close."""
     folded = {k.casefold(): k for k in known}
     match = difflib.get_close_matches(name.casefold(), list(folded), 1, 0.6)

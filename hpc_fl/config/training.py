@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, ConfigDict, Field, model_validator
 
-from hpc_fl.config.numbers import Free
-from hpc_fl.config.privacy import PrivateSteps
+from hpc_fl.config.numbers import AnyValue
+from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
 from hpc_fl.config.torch_names import check_options
 from hpc_fl.limits import Count, Fraction, Positive, Share
@@ -78,7 +78,7 @@ class _OfTorch(Named):
 
     model_config = ConfigDict(frozen=True, extra="allow", allow_inf_nan=False)
     module: ClassVar[str]
-    __pydantic_extra__: dict[str, Free]
+    __pydantic_extra__: dict[str, AnyValue]
 
     name: str
 
@@ -188,7 +188,7 @@ class Training(Section):
     solver: Solver | None = None
     accumulate: Count = 1
     autocast: Literal["bfloat16"] | None = None
-    dp: PrivateSteps | None = None
+    dp: DpSgdSection | None = None
     balance_classes: bool = False
 
     @property

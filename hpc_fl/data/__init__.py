@@ -9,48 +9,49 @@ from hpc_fl.data.augment import Augmentation
 from hpc_fl.data.embedded import breast_cancer, digits
 from hpc_fl.data.files import files, npz, unlabelled
 from hpc_fl.data.images import cifar10, mnist
-from hpc_fl.data.linked import LinkedTable
 from hpc_fl.data.local import (
     LocalData,
     LocalParty,
     as_dataset,
     as_local,
     check_columns,
-    coded_apart,
+    label_offset_warnings,
     labels_of,
     notes_of,
 )
 from hpc_fl.data.parties import PartyStore, place
 from hpc_fl.data.partition import Partition
-from hpc_fl.data.prepare import Unprepared, together
+from hpc_fl.data.prepare import RawSiteTables, fit_preprocessing
 from hpc_fl.data.preprocessing import Preprocessor
 from hpc_fl.data.source import ArraySource, ConcatSource, Dataset, Source
 from hpc_fl.data.synthetic import synthetic
 from hpc_fl.data.text import text
+from hpc_fl.data.vertical_table import VerticalTable
 
 __all__ = [
     "ArraySource",
     "Augmentation",
     "ConcatSource",
     "Dataset",
-    "LinkedTable",
     "LocalData",
     "LocalParty",
     "Partition",
     "PartyStore",
     "Preprocessor",
+    "RawSiteTables",
     "Source",
-    "Unprepared",
+    "VerticalTable",
     "as_dataset",
     "as_local",
     "breast_cancer",
     "check_columns",
     "cifar10",
-    "coded_apart",
     "digits",
     "files",
+    "fit_preprocessing",
     "from_arrays",
     "function",
+    "label_offset_warnings",
     "labels_of",
     "mnist",
     "notes_of",
@@ -59,6 +60,5 @@ __all__ = [
     "place",
     "synthetic",
     "text",
-    "together",
     "unlabelled",
 ]

@@ -7,8 +7,8 @@ from typing import Any, Final, Self
 
 import numpy as np
 
-from hpc_fl.data.tables.names import plain
-from hpc_fl.data.tables.raw import Kind, Order, RawColumn
+from hpc_fl.data.tables.names import normalise_name
+from hpc_fl.data.tables.raw import DateOrder, Kind, RawColumn
 from hpc_fl.errors import DataError
 
 _MIN_FREE_TEXT_VALUES: Final = 5
@@ -39,7 +39,7 @@ class ColumnSummary:
     codes: bool = True
     gaps: bool = False
     others: bool = False
-    order: Order = ""
+    order: DateOrder = ""
     missing: tuple[str, ...] = ()
     target: bool = False
 
@@ -89,7 +89,7 @@ class ColumnSummary:
         return replace(
             self,
             kinds=tuple(sorted({*self.kinds, *other.kinds})),
-            words=tuple({plain(word): word for word in (*other.words, *self.words)}.values()),
+            words=tuple({normalise_name(word): word for word in (*other.words, *self.words)}.values()),
             codes=self.codes and other.codes,
             gaps=self.gaps or other.gaps,
             others=self.others or other.others,

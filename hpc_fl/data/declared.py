@@ -14,12 +14,12 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.data.preprocessing import Feature, Preprocessor, Task, meaning
+from hpc_fl.data.preprocessing import Feature, Preprocessor, Task, category_normaliser
 from hpc_fl.data.source import ArraySource
-from hpc_fl.data.tables.names import ALL, plain
-from hpc_fl.data.tables.opening import open_table
-from hpc_fl.data.tables.raw import Known, RawColumn, RawTable
+from hpc_fl.data.tables.names import ALL, normalise_name
+from hpc_fl.data.tables.raw import KnownType, RawColumn, RawTable
 from hpc_fl.data.tables.type_inference import parse_cell
+from hpc_fl.data.tables.typed import open_table
 from hpc_fl.errors import DataError, few
 
 Ranges = Mapping[str, tuple[float | date, float | date]]
@@ -31,7 +31,7 @@ _EPOCH: Final = date(1970, 1, 1)
 _log = logging.getLogger(__name__)
 
 
-def declared_recipe(
+def declared_preprocessor(
     ranges: Ranges, categories: Categories, targets: Sequence[str], features: Sequence[str], task: Task
 ) -> Preprocessor:
     """Build the preprocessing that a declaration describes, without reading any data.
@@ -51,20 +51,22 @@ def declared_recipe(
         *(_scaled_feature(name, *bounds) for name, bounds in ranges.items()),
         *(_categorical_feature(name, words) for name, words in categories.items()),
     ]
-    declared = {plain(column.name): column for column in columns}
-    if twice := [column.name for column in columns if declared[plain(column.name)] is not column]:
+    declared = {normalise_name(column.name): column for column in columns}
+    if twice := [column.name for column in columns if declared[normalise_name(column.name)] is not column]:
         raise DataError(f"data.ranges, data.categories: {twice[0]!r} is declared twice; declare it once")
     if not features or tuple(features) == ALL:
-        features = sorted(declared.keys() - set(map(plain, targets)))
-    if missing := [repr(name) for name in features if plain(name) not in declared]:
+        features = sorted(declared.keys() - set(map(normalise_name, targets)))
+    if missing := [repr(name) for name in features if normalise_name(name) not in declared]:
         raise DataError(f"data.features: {few(missing)} must be declared in data.ranges or data.categories")
     if not features:
         raise DataError(
             "data.ranges, data.categories: only the target is declared; declare every feature too, or, for "
             "a table of numbers that needs no scaling, give only data.classes"
         )
-    first, *more = (_target_feature(declared.get(plain(name)), name, task, len(targets)) for name in targets)
-    chosen = tuple(declared[plain(name)] for name in features)
+    first, *more = (
+        _target_feature(declared.get(normalise_name(name)), name, task, len(targets)) for name in targets
+    )
+    chosen = tuple(declared[normalise_name(name)] for name in features)
     return Preprocessor(chosen, first, task, more=tuple(more), declared=True)
 
 
@@ -78,7 +80,7 @@ def read_declared(path: Path, recipe: Preprocessor, decimal: str | None) -> Arra
     """
     described = (*recipe.features, *recipe.more, recipe.target)
     names = [one.name for one in described]
-    as_text = dict.fromkeys(names, Known("text"))
+    as_text = dict.fromkeys(names, KnownType("text"))
     table = open_table(path, names[-1], names[:-1], decimal or ".", as_text, blank_rows=True)
     *columns, target = (
         _parse_column(path, one, column, decimal or ".")
@@ -90,7 +92,9 @@ def read_declared(path: Path, recipe: Preprocessor, decimal: str | None) -> Arra
         raise DataError(f"{path} has no row with a value of {recipe.target.name!r}")
     if not labelled.all():
         _log.warning("%s: %d rows without a target are not used", path, (~labelled).sum())
-    if unused := [name for name in table.names if name and plain(name) not in map(plain, names)]:
+    if unused := [
+        name for name in table.names if name and normalise_name(name) not in map(normalise_name, names)
+    ]:
         _log.info("%s: columns %s are not declared as features, and are not used", path, few(unused))
     x = recipe.x(RawTable(tuple(column.rows(labelled) for column in features), target))
     try:
@@ -110,7 +114,7 @@ def _scaled_feature(name: str, low: float | date, high: float | date) -> Feature
 
 
 def _categorical_feature(name: str, words: Sequence[str]) -> Feature:
-    if not words or len(set(map(meaning(words), words))) < len(words):
+    if not words or len(set(map(category_normaliser(words), words))) < len(words):
         raise DataError(f"data.categories.{name}: got {list(words)}, expected values that all differ")
     return Feature(name, "text", words=tuple(words))
 

@@ -18,16 +18,16 @@ from zlib import error as ZlibError  # noqa: N812 - it is an exception
 import numpy as np
 
 from hpc_fl.data.arrays import from_arrays
-from hpc_fl.data.declared import Categories, Ranges, declared_recipe, read_declared
-from hpc_fl.data.linked import LinkedTable
+from hpc_fl.data.declared import Categories, Ranges, declared_preprocessor, read_declared
 from hpc_fl.data.local import LocalData, LocalParty, check_columns
-from hpc_fl.data.prepare import Unprepared
+from hpc_fl.data.prepare import RawSiteTables
 from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.source import Array, ArraySource, ConcatSource, Dataset, Source
 from hpc_fl.data.split import PROVENANCE, SplitRule, split_rows
 from hpc_fl.data.tables import RawTable, Table, read_delimited, read_parquet
 from hpc_fl.data.tables.names import ALL
-from hpc_fl.data.tables.opening import TEXT, open_targets
+from hpc_fl.data.tables.typed import TEXT, open_targets
+from hpc_fl.data.vertical_table import VerticalTable
 from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.2
@@ -77,7 +77,7 @@ def files(
             are several targets. "none" uses the numbers as they are.
         least: The number of a site's rows that must have a category before other sites learn of it.
         id: The column by which sites with different columns match their rows (see
-            :class:`hpc_fl.data.linked.LinkedTable`).
+            :class:`hpc_fl.data.vertical_table.VerticalTable`).
         classes: The number of classes of a table of numbers. By default the largest label plus one.
         ranges: Public ranges of numbers and dates. With ``ranges`` or ``categories``, the declaration
             replaces the fitted preprocessing (see :mod:`hpc_fl.data.declared`).
@@ -97,10 +97,10 @@ def files(
             raise DataError(
                 "data.ranges, data.categories: they cannot be combined with data.id or data.classes"
             )
-        recipe = declared_recipe(ranges or {}, categories or {}, targets, features, task)
+        recipe = declared_preprocessor(ranges or {}, categories or {}, targets, features, task)
     if train is None:
         return LocalData(site or "files", recipe=recipe)
-    own, shared = matching(train, test)
+    own, shared = matching_files(train, test)
     share = (0.0 if shared else _HOLDOUT) if holdout is None else holdout
     chosen = _Files(own, shared, site, share, split, grows)
     if recipe is not None:
@@ -117,10 +117,12 @@ def files(
         if len(own) > 1 or shared:
             raise DataError("data.id: expected one file as data.train, and none as data.test")
         name = _party_name(own[0], own, site)
-        read = partial(LinkedTable.read, name, own[0], id, target, features, decimal, task=task, least=least)
+        read = partial(
+            VerticalTable.read, name, own[0], id, target, features, decimal, task=task, least=least
+        )
         return LocalData(name, unprepared=lambda: read(share=share), waits=True)
 
-    def unprepared() -> Unprepared:
+    def unprepared() -> RawSiteTables:
         if classes is not None:
             raise DataError("data.classes is for tables of numbers, and another site's table holds more")
         tables = {path: open_targets(path, targets, features, decimal) for path in chosen.paths}
@@ -129,7 +131,7 @@ def files(
         )
         parties = {_party_name(path, own, site): tables[path] for path in own}
         for_all = [tables[path] for path in shared]
-        return Unprepared(site or "files", parties, for_all, task, share, least, tuple(notes), split=split)
+        return RawSiteTables(site or "files", parties, for_all, task, share, least, tuple(notes), split=split)
 
     waiting = LocalData(site or "files", unprepared=unprepared, waits=True)
     if (prepare == "auto" and not grows) or len(targets) > 1:
@@ -243,7 +245,7 @@ def _scale_warnings(tables: Iterable[Table]) -> Iterator[str]:
         )
 
 
-def matching(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
+def matching_files(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
     """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
     own, shared = _glob("train", train), [] if test is None else _glob("test", test)
     if both := set(own) & set(shared):

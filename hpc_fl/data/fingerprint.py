@@ -14,10 +14,10 @@ _SAMPLES: Final = 8
 _ROUNDING: Final = 1e-4
 """The relative tolerance of comparisons, because machines may round differently when standardising."""
 
-Facts = Mapping[str, Any]
+Fingerprint = Mapping[str, Any]
 
 
-def fingerprint(dataset: Dataset, *, private: bool = False) -> Facts:
+def fingerprint(dataset: Dataset, *, private: bool = False) -> Fingerprint:
     """Return JSON metadata on which two copies of a data set agree.
 
     This reads the labels, which a partition needs anyway, and a few rows, so it is cheap at any size.
@@ -38,7 +38,7 @@ def fingerprint(dataset: Dataset, *, private: bool = False) -> Facts:
     return {**sizes, **content(dataset.train, "training"), **content(dataset.test, "held-out")}
 
 
-def layout(source: Source) -> Facts:
+def layout(source: Source) -> Fingerprint:
     """Return the shapes, dtypes and vocabulary that all samples must share to train one model."""
     x, y = source.rows(np.empty(0, np.int64))
     return {
@@ -50,7 +50,7 @@ def layout(source: Source) -> Facts:
     }
 
 
-def content(source: Source, which: str) -> Facts:
+def content(source: Source, which: str) -> Fingerprint:
     """Return label and group checksums and a few rows' mean squares, keyed by the split ``which``."""
     x, y = _some_rows(source)
     return {
@@ -66,7 +66,7 @@ def digest(source: Source) -> str:
     return blake2b(b"".join(part.tobytes() for part in _some_rows(source)), digest_size=16).hexdigest()
 
 
-def disagreement(facts: Mapping[str, Facts]) -> str:
+def disagreement(facts: Mapping[str, Fingerprint]) -> str:
     """Describe the first entry on which the fingerprints differ, or return "" if all agree.
 
     ``facts`` maps each owner, such as "rank 3", to its fingerprint. All fingerprints have the same keys.

@@ -9,7 +9,7 @@ import numpy as np
 from hpc_fl.data.preprocessing import Preprocessor
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.data.source import ConcatSource, Dataset, Source
-from hpc_fl.data.tables.names import plain
+from hpc_fl.data.tables.names import normalise_name
 from hpc_fl.errors import DataError, few
 
 
@@ -56,7 +56,7 @@ class LocalData:
     provenance: Provenance = AS_GIVEN
 
 
-def at_hand(made: LocalData) -> LocalData:
+def with_parties_loaded(made: LocalData) -> LocalData:
     """Return the data with their parties loaded, fitting any pending preprocessing on this site alone."""
     if not made.waits or made.unprepared is None:
         return made
@@ -75,7 +75,7 @@ def as_local(made: Dataset | LocalData) -> LocalData:
         The data by party.
     """
     if isinstance(made, LocalData):
-        return at_hand(made)
+        return with_parties_loaded(made)
     party = LocalParty(made.train, made.test)
     return LocalData(
         made.name, {made.name: party}, made.classes, notes=made.notes, provenance=made.provenance
@@ -96,7 +96,7 @@ def as_dataset(made: Dataset | LocalData) -> Dataset:
     """
     if isinstance(made, Dataset):
         return made
-    made = at_hand(made)
+    made = with_parties_loaded(made)
     check_columns({name: party.columns for name, party in made.parties.items()})
     parties = made.parties.values()
     held_out = [party.held_out for party in parties if party.held_out is not None]
@@ -120,7 +120,7 @@ def check_columns(columns: Mapping[str, Sequence[str]]) -> None:
     """
     first, wanted = next(iter(columns.items()), ("", ()))
     for name, found in columns.items():
-        if [*map(plain, found)] != [*map(plain, wanted)]:
+        if [*map(normalise_name, found)] != [*map(normalise_name, wanted)]:
             missing, more = (_names_not_in(wanted, found), _names_not_in(found, wanted))
             what = " and ".join(
                 filter(None, (missing and f"lacks {missing}", more and f"has {more} besides"))
@@ -133,16 +133,18 @@ def check_columns(columns: Mapping[str, Sequence[str]]) -> None:
 
 def _names_not_in(names: Sequence[str], others: Sequence[str]) -> str:
     """List the ``names`` that are not in ``others``, as text for a message."""
-    known = set(map(plain, others))
-    return few(sorted({name for name in names if plain(name) not in known}), 4)
+    known = set(map(normalise_name, others))
+    return few(sorted({name for name in names if normalise_name(name) not in known}), 4)
 
 
 def notes_of(made: Dataset | LocalData) -> tuple[str, ...]:
     """Return the remarks on how the data were read, and warnings about suspicious values."""
     if isinstance(made, Dataset):
         return made.notes
-    made = at_hand(made)
-    return made.notes + coded_apart({name: labels_of(party) for name, party in made.parties.items()})
+    made = with_parties_loaded(made)
+    return made.notes + label_offset_warnings(
+        {name: labels_of(party) for name, party in made.parties.items()}
+    )
 
 
 def labels_of(party: LocalParty) -> list[int]:
@@ -150,7 +152,7 @@ def labels_of(party: LocalParty) -> list[int]:
     return [] if party.train.labels is None else np.unique(party.train.labels).tolist()
 
 
-def coded_apart(labels: Mapping[str, Sequence[int]]) -> tuple[str, ...]:
+def label_offset_warnings(labels: Mapping[str, Sequence[int]]) -> tuple[str, ...]:
     """Detect parties that number the same classes from 0 while others number them from 1.
 
     Args:

@@ -12,7 +12,7 @@ from math import prod
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.data.rows import Dealt, Rows, Sampled
+from hpc_fl.data.rows import Rows, SampledRows, SlicedRows
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.errors import DataError
 
@@ -72,7 +72,7 @@ def sample(source: Source, parties: int, *, rng: np.random.Generator, size: int)
     _check_parties(parties)
     if size < 1:
         raise DataError(f"size={size}: a party draws at least 1 sample")
-    return Partition(Sampled(int(rng.integers(2**63)), len(source), np.full(parties, size)))
+    return Partition(SampledRows(int(rng.integers(2**63)), len(source), np.full(parties, size)))
 
 
 def dirichlet(
@@ -165,7 +165,7 @@ def quantity(
     _check_enough_samples(source, parties, min_samples)
     weights = _quantity_weights(parties, rng, alpha, exponent)
     sizes = min_samples + apportion(weights, len(source) - parties * min_samples)
-    return Partition(Dealt.of(rng.permutation(len(source)), sizes))
+    return Partition(SlicedRows.of(rng.permutation(len(source)), sizes))
 
 
 def natural(source: Source, parties: int, *, rng: np.random.Generator) -> Partition:
@@ -204,7 +204,7 @@ def natural(source: Source, parties: int, *, rng: np.random.Generator) -> Partit
     _, first, numbered = np.unique(owner, return_index=True, return_inverse=True)
     renamed = np.argsort(np.argsort(first))[numbered]
     owner = renamed[member]
-    return Partition(Dealt.of(np.argsort(owner, kind="stable"), np.bincount(owner, minlength=parties)))
+    return Partition(SlicedRows.of(np.argsort(owner, kind="stable"), np.bincount(owner, minlength=parties)))
 
 
 def features(source: Source, parties: int, *, rng: np.random.Generator) -> Partition:
@@ -227,7 +227,7 @@ def features(source: Source, parties: int, *, rng: np.random.Generator) -> Parti
     if width < parties:
         raise DataError(f"{parties} parties, but a sample has {width} features: use at most {width} parties")
     everything = np.arange(len(source)), np.zeros(parties, np.int64), np.full(parties, len(source))
-    return Partition(Dealt(*everything), _split_evenly(rng.permutation(width), parties))
+    return Partition(SlicedRows(*everything), _split_evenly(rng.permutation(width), parties))
 
 
 vertical = features
@@ -265,12 +265,12 @@ def stratified_split(labels: Int64Array, holdout: int) -> tuple[Int64Array, Int6
 
 
 def _partition(rows: list[Int64Array]) -> Partition:
-    return Partition(Dealt.of(np.concatenate(rows), np.array([len(party) for party in rows])))
+    return Partition(SlicedRows.of(np.concatenate(rows), np.array([len(party) for party in rows])))
 
 
 def _split_evenly(order: Int64Array, parties: int) -> Rows:
     """Split ``order`` into parts whose sizes differ by at most one, with the larger parts first."""
-    return Dealt.of(order, len(order) // parties + (np.arange(parties) < len(order) % parties))
+    return SlicedRows.of(order, len(order) // parties + (np.arange(parties) < len(order) % parties))
 
 
 def _top_up(rows: list[Int64Array], least: int) -> list[Int64Array]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from hpc_fl.data.partition import Partition
-from hpc_fl.data.rows import Dealt
+from hpc_fl.data.rows import SlicedRows
 from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.data.split import content_draws, held_out_count, position_draws
 
@@ -74,4 +74,4 @@ def _flattened(partition: Partition) -> tuple[Int64Array, Int64Array]:
 
 
 def _selected(like: Partition, rows: Int64Array, parties: Int64Array) -> Partition:
-    return replace(like, rows=Dealt.of(rows, np.bincount(parties, minlength=like.parties)))
+    return replace(like, rows=SlicedRows.of(rows, np.bincount(parties, minlength=like.parties)))

@@ -17,17 +17,17 @@ from numpy.typing import NDArray
 from hpc_fl.data.column_summary import ColumnSummary
 from hpc_fl.data.local import LocalData, LocalParty
 from hpc_fl.data.partition import stratified_split
-from hpc_fl.data.preprocessing import Feature, Preprocessor, Task, meaning, order_of
+from hpc_fl.data.preprocessing import Feature, Preprocessor, Task, category_normaliser, sorted_categories
 from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.source import ArraySource, ConcatSource, Source
 from hpc_fl.data.split import SplitRule, held_out_count
-from hpc_fl.data.tables.names import plain
+from hpc_fl.data.tables.names import normalise_name
 from hpc_fl.data.tables.raw import RawTable
 from hpc_fl.errors import DataError, few
 
-Tell = Callable[[dict[str, Any]], Iterable[dict[str, Any]]]
+GatherJson = Callable[[dict[str, Any]], Iterable[dict[str, Any]]]
 """An allgather of one JSON dictionary per site."""
-SumUp = Callable[[NDArray[np.float64]], NDArray[np.float64]]
+SumOverSites = Callable[[NDArray[np.float64]], NDArray[np.float64]]
 """An allreduce that sums an array over all sites."""
 _MIN_ROWS: Final = 5
 """The minimum number of values on each side for comparing a table's mean with the other tables' mean."""
@@ -62,7 +62,7 @@ def _split_table(table: RawTable, share: float, *, stratified: bool) -> tuple[An
 
 
 @dataclass(frozen=True)
-class Unprepared:
+class RawSiteTables:
     """A site's tables before the sites have fitted their preprocessing together.
 
     Attributes:
@@ -108,7 +108,7 @@ class Unprepared:
 
         return {party: [*summaries(party, table)] for party, table in self.tables.items()}
 
-    def with_words(self, names: Collection[str]) -> Unprepared:
+    def with_words(self, names: Collection[str]) -> RawSiteTables:
         """Return a copy whose tables are read again with the columns ``names`` as text."""
 
         def reread(table: RawTable) -> RawTable:
@@ -121,8 +121,8 @@ class Unprepared:
         """Compute :meth:`sums` for one party's training rows."""
         table, described = self.tables[party], (*recipe.features, *recipe.targets)
         sums = np.zeros((len(described), 2))
-        by_name = {plain(column.name): column for column in table.features}
-        columns = [*(by_name[plain(one.name)] for one in recipe.features), *table.targets]
+        by_name = {normalise_name(column.name): column for column in table.features}
+        columns = [*(by_name[normalise_name(one.name)] for one in recipe.features), *table.targets]
         for index, (one, column) in enumerate(zip(described, columns, strict=True)):
             if one.kind != "text" and column.kind != "text":
                 values = column.values[self.sides[party][0]]
@@ -182,10 +182,12 @@ class Unprepared:
 
     def alone(self) -> tuple[LocalData, Preprocessor]:
         """Fit and apply the preprocessing on this site's tables alone, without communication."""
-        return together(self, lambda own: [own], lambda sums: sums)
+        return fit_preprocessing(self, lambda own: [own], lambda sums: sums)
 
 
-def together(tables: Unprepared, tell: Tell, sum_up: SumUp) -> tuple[LocalData, Preprocessor]:
+def fit_preprocessing(
+    tables: RawSiteTables, tell: GatherJson, sum_up: SumOverSites
+) -> tuple[LocalData, Preprocessor]:
     """Fit one preprocessing across all sites, and apply it to this site's tables.
 
     Every site must call this. Each derives the same preprocessing from the shared summaries and sums.
@@ -202,7 +204,7 @@ def together(tables: Unprepared, tell: Tell, sum_up: SumUp) -> tuple[LocalData, 
         DataError: If the sites' columns are incompatible, or no usable feature remains.
     """
     summaries, warnings = _gather_summaries(tables, tell)
-    if text_columns := [plain(one.name) for one in summaries if one.as_words]:
+    if text_columns := [normalise_name(one.name) for one in summaries if one.as_words]:
         tables = tables.with_words(text_columns)
         summaries, warnings = _gather_summaries(tables, tell)
     recipe = _fit(summaries, tables, sum_up)
@@ -229,7 +231,7 @@ def _leakage_warnings(party: str, train: Source, recipe: Preprocessor) -> Iterab
             )
 
 
-def _gather_summaries(tables: Unprepared, tell: Tell) -> tuple[list[ColumnSummary], list[str]]:
+def _gather_summaries(tables: RawSiteTables, tell: GatherJson) -> tuple[list[ColumnSummary], list[str]]:
     """Gather all sites' column summaries, and return them merged per column (targets first) with warnings."""
     own = {party: [asdict(one) for one in of] for party, of in tables.describe().items()}
     sites = [*tell(own)]
@@ -240,7 +242,7 @@ def _gather_summaries(tables: Unprepared, tell: Tell) -> tuple[list[ColumnSummar
     for site_index, party in parties:
         for number, tree in enumerate(sites[site_index][party]):
             one = ColumnSummary.loads(tree)
-            key = f"target {number}" if one.target else f"column {plain(one.name)}"
+            key = f"target {number}" if one.target else f"column {normalise_name(one.name)}"
             columns.setdefault(key, {})[site_index, party] = one
     summaries = [
         replace(
@@ -260,7 +262,7 @@ def _gather_summaries(tables: Unprepared, tell: Tell) -> tuple[list[ColumnSummar
 
 def _category_warnings(tables: Sequence[ColumnSummary]) -> Iterable[str]:
     """Yield a warning if two tables each have categories that the other lacks, which may be synonyms."""
-    normalise = meaning([word for one in tables for word in one.words])
+    normalise = category_normaliser([word for one in tables for word in one.words])
     used = [{normalise(word) for word in one.words} for one in tables]
     unshared = {word for one in used for word in one if not all(word in other for other in used)}
     if any(one - other and other - one for one in used for other in used):
@@ -270,7 +272,7 @@ def _category_warnings(tables: Sequence[ColumnSummary]) -> Iterable[str]:
         )
 
 
-def _fit(summaries: Sequence[ColumnSummary], tables: Unprepared, sum_up: SumUp) -> Preprocessor:
+def _fit(summaries: Sequence[ColumnSummary], tables: RawSiteTables, sum_up: SumOverSites) -> Preprocessor:
     """Select the usable columns, and fit their means and standard deviations with two sums over all sites."""
     targets, features = ([one for one in summaries if one.target is which] for which in (True, False))
     remarks = []
@@ -309,13 +311,17 @@ def _fit(summaries: Sequence[ColumnSummary], tables: Unprepared, sum_up: SumUp) 
 
 def _feature(summary: ColumnSummary) -> Feature:
     return Feature(
-        summary.name, summary.kinds[0], gaps=summary.gaps, words=order_of(summary.words), order=summary.order
+        summary.name,
+        summary.kinds[0],
+        gaps=summary.gaps,
+        words=sorted_categories(summary.words),
+        order=summary.order,
     )
 
 
 def _target(summary: ColumnSummary, task: Task, *, alone: bool) -> Feature:
     if task == "classification":
-        words = order_of(summary.words)
+        words = sorted_categories(summary.words)
         if len(words) < 2:
             raise DataError(f"target {summary.name!r} has the same value in every row: {few(words)}")
         if len(words) > 2 and not alone:

@@ -10,8 +10,8 @@ from typing import Any, Final, Literal, Self
 import numpy as np
 
 from hpc_fl.data.source import Array
-from hpc_fl.data.tables.names import plain
-from hpc_fl.data.tables.raw import Kind, Known, Order, RawColumn, RawTable
+from hpc_fl.data.tables.names import normalise_name
+from hpc_fl.data.tables.raw import DateOrder, Kind, KnownType, RawColumn, RawTable
 from hpc_fl.errors import DataError, few
 
 _OUTLIER_STDS: Final = 5.0
@@ -23,13 +23,13 @@ _YES: Final = frozenset(
 _NO: Final = frozenset(["no", "nein", "non", "nee", "falso", "falsch", "faux", "false", "n", "0"])
 
 
-def answers(words: Iterable[str]) -> bool:
+def are_yes_no(words: Iterable[str]) -> bool:
     """Return whether the categories are yes/no answers, in any of the supported languages.
 
     Spelled-out answers may occur with other categories, such as "unknown". Two different letters for yes do
     not count, except "y" and "j".
     """
-    normalised = {plain(word) for word in words}
+    normalised = {normalise_name(word) for word in words}
     letters = {word for word in normalised & _YES if len(word) == 1 and word.isalpha()}
     if normalised <= _YES | _NO:
         both = normalised & _YES and normalised & _NO and normalised != {"0", "1"}
@@ -38,13 +38,19 @@ def answers(words: Iterable[str]) -> bool:
     return bool(written & _YES and written & _NO) and not any(len(word) == 1 for word in normalised)
 
 
-def meaning(words: Iterable[str]) -> Callable[[str], str]:
+def category_normaliser(words: Iterable[str]) -> Callable[[str], str]:
     """Return the function that normalises these categories for comparison, translating yes/no answers."""
-    return _answer if answers(words) else plain
+    return _answer if are_yes_no(words) else normalise_name
 
 
 def _answer(word: str) -> str:
-    return "yes" if plain(word) in _YES else "no" if plain(word) in _NO else plain(word)
+    return (
+        "yes"
+        if normalise_name(word) in _YES
+        else "no"
+        if normalise_name(word) in _NO
+        else normalise_name(word)
+    )
 
 
 @dataclass(frozen=True)
@@ -70,13 +76,13 @@ class Feature:
     gaps: bool = False
     words: tuple[str, ...] = ()
     count: int = 0
-    order: Order = ""
+    order: DateOrder = ""
     bounds: tuple[float, float] | None = None
 
     @property
-    def known(self) -> Known:
+    def known(self) -> KnownType:
         """The type and date order with which to read this column from a new table."""
-        return Known(self.kind, self.order)
+        return KnownType(self.kind, self.order)
 
     @property
     def columns(self) -> list[str]:
@@ -100,7 +106,7 @@ class Feature:
 
     def codes(self, raw: RawColumn) -> Array:
         """Return each cell's index in ``words``, or -1 for an unknown or missing value."""
-        raw, normalise = raw.as_text(), meaning(self.words)
+        raw, normalise = raw.as_text(), category_normaliser(self.words)
         known = {normalise(word): index for index, word in enumerate(self.words)}
         indices = np.array([*(known.get(normalise(word), -1) for word in raw.words), -1])
         found: Array = indices[raw.values.astype(np.int64)]
@@ -150,21 +156,21 @@ class Preprocessor:
         Raises:
             DataError: If a column is missing or has another type.
         """
-        by_name = {plain(column.name): column for column in table.features}
+        by_name = {normalise_name(column.name): column for column in table.features}
         self._require_columns(by_name)
-        return np.concatenate([one.of(by_name[plain(one.name)]) for one in self.features], 1)
+        return np.concatenate([one.of(by_name[normalise_name(one.name)]) for one in self.features], 1)
 
     def _require_columns(self, by_name: Mapping[str, RawColumn]) -> None:
-        if missing := [one.name for one in self.features if plain(one.name) not in by_name]:
+        if missing := [one.name for one in self.features if normalise_name(one.name) not in by_name]:
             names = few([column.name for column in by_name.values()])
             raise DataError(f"no column {missing[0]!r}, or it is empty; there are {names}")
 
     def strange(self, table: RawTable) -> Iterator[str]:
         """Yield warnings about a new table: empty columns, unknown categories and outlying medians."""
-        by_name = {plain(column.name): column for column in table.features}
+        by_name = {normalise_name(column.name): column for column in table.features}
         self._require_columns(by_name)
         for feature in self.features:
-            column = by_name[plain(feature.name)]
+            column = by_name[normalise_name(feature.name)]
             filled = ~column.gaps
             if not filled.any():
                 yield f"warning: {feature.name!r} is empty in every row, and counts as unknown"
@@ -227,13 +233,13 @@ def _feature_from_json(tree: dict[str, Any]) -> Feature:
     return Feature(**tree | {"words": tuple(tree["words"]), "bounds": bounds and tuple(bounds)})
 
 
-def order_of(words: Sequence[str]) -> tuple[str, ...]:
+def sorted_categories(words: Sequence[str]) -> tuple[str, ...]:
     """Deduplicate and sort categories, identically at every site.
 
     Numbers come first by value, then "no" before "yes", then other text alphabetically. Yes/no answers in
     several languages are merged.
     """
-    normalise, spellings = meaning(words), dict[str, list[str]]()
+    normalise, spellings = category_normaliser(words), dict[str, list[str]]()
     for word in words:
         spellings.setdefault(normalise(word), []).append(word)
     answered = normalise is _answer

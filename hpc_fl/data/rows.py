@@ -35,7 +35,7 @@ class Rows(Sequence[Int64Array], ABC):
 
 
 @dataclass(frozen=True, eq=False)
-class Dealt(Rows):
+class SlicedRows(Rows):
     """Party i holds ``sizes[i]`` entries of ``order`` from ``starts[i]`` on."""
 
     order: Int64Array
@@ -53,7 +53,7 @@ class Dealt(Rows):
 
 
 @dataclass(frozen=True, eq=False)
-class Sampled(Rows):
+class SampledRows(Rows):
     """Rows drawn with replacement from ``range(samples)``, determined by ``key`` and the party's id."""
 
     key: int

@@ -17,11 +17,11 @@ from typing import IO, Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.data.files import matching
+from hpc_fl.data.files import matching_files
 from hpc_fl.data.provenance import PUBLIC, Provenance
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices
 from hpc_fl.data.split import SplitRule, held_out_count
-from hpc_fl.data.tables.text import Text, read_text
+from hpc_fl.data.tables.text import TextFile, read_text
 from hpc_fl.errors import DataError, few
 
 _HOLDOUT: Final = 0.1
@@ -163,7 +163,9 @@ def _documents(train: str | None, test: str | None) -> tuple[Documents, Document
         from pydoc_data.topics import topics
 
         return {name: partial(str, topic) for name, topic in topics.items()}, {}, []
-    own, shared = ({str(path): read_text(path, "") for path in paths} for paths in matching(train, test))
+    own, shared = (
+        {str(path): read_text(path, "") for path in paths} for paths in matching_files(train, test)
+    )
     assumed: dict[str, list[str]] = {}
     for name, found in {**own, **shared}.items():
         assumed.setdefault(found.remark, []).append(Path(name).name)
@@ -172,7 +174,7 @@ def _documents(train: str | None, test: str | None) -> tuple[Documents, Document
     return read, held, notes
 
 
-def _read(text: Text) -> str:
+def _read(text: TextFile) -> str:
     with text.open() as file:
         return file.read()
 

@@ -23,7 +23,7 @@ import torch
 
 from hpc_fl.collectives import Collective, Handle, dense_bytes
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
-from hpc_fl.exchange.outbox import Outbox, names_everywhere
+from hpc_fl.exchange.outbox import Outbox, gather_party_ids
 from hpc_fl.multidevice import DeviceLayout
 
 _TAIL: Final = 5
@@ -86,7 +86,7 @@ class DenseExchange(Exchange):
             weight=weight,
             loss=loss * outbox.total / weight if weight > 0 else float("nan"),
             parties=round(parties),
-            left_out=names_everywhere(self.transport, self.left_out) if left_out else (),
+            left_out=gather_party_ids(self.transport, self.left_out) if left_out else (),
             stop=stop > 0,
             payload_bytes=plain,
             plain_bytes=plain,

@@ -12,7 +12,7 @@ from torch import Tensor
 from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange.exchange import ExchangeResult
-from hpc_fl.exchange.outbox import names_everywhere, share_facts
+from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.gossip.mixer import Mixer, MixingHandle
 from hpc_fl.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.telemetry.ledger import Ledger
@@ -23,7 +23,7 @@ Present = frozenset[int] | None
 
 
 @dataclass(frozen=True)
-class Mixing:
+class PendingMixing:
     """A gossip step that is in flight."""
 
     handles: Sequence[MixingHandle]
@@ -69,10 +69,10 @@ class GossipExchange:
         left = [self.mixers[name].mix(of, matrix, round_) for name, of in rows.items()]
         return tuple(sorted({party for parties in left for party in parties}))
 
-    def start(self, rows: Mapping[str, Tensor], round_: int, present: Present = None) -> Mixing:
+    def start(self, rows: Mapping[str, Tensor], round_: int, present: Present = None) -> PendingMixing:
         """Start :meth:`mix` without waiting. Do not touch ``rows`` until ``wait()`` has returned."""
         matrix = self.schedule.matrix(round_, present)
-        return Mixing([self.mixers[name].start(of, matrix, round_) for name, of in rows.items()])
+        return PendingMixing([self.mixers[name].start(of, matrix, round_) for name, of in rows.items()])
 
     def report(self, sums: NDArray[np.float64], left_out: Sequence[int], stop: bool) -> ExchangeResult:
         """Combine the ranks' statistics of a round. Every rank must call this.
@@ -85,14 +85,14 @@ class GossipExchange:
         Returns:
             A result without buffers, which is identical on every rank.
         """
-        facts = share_facts(self.transport, self.ledger, sums, len(left_out), stop)
+        facts = gather_round_totals(self.transport, self.ledger, sums, len(left_out), stop)
         weight, loss, parties = facts.sums.sum(0).tolist()
         return ExchangeResult(
             buffers={},
             weight=weight,
             loss=loss / weight if weight > 0 else float("nan"),
             parties=round(parties),
-            left_out=names_everywhere(self.transport, left_out) if facts.left_out else (),
+            left_out=gather_party_ids(self.transport, left_out) if facts.left_out else (),
             stop=facts.stop,
             dense_bytes=dense_bytes(self.elements, self.transport.size),
         )

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.compression.payload import Payload, size_at_head
-from hpc_fl.compression.reading import parts_of, require, require_id
+from hpc_fl.compression.reading import require, require_id, validated_parts
 from hpc_fl.errors import WireError
 
 _HEAD: Final = 255
@@ -98,7 +98,7 @@ class Incoming:
                 f"expected round {round_} with {buffers}"
             )
         layout = ("int64", head.n), ("int64", None), ("float32", 2 * head.n)
-        ids, left_out, numbers = (part.tolist() for part in parts_of(head, data, *layout))
+        ids, left_out, numbers = (part.tolist() for part in validated_parts(head, data, *layout))
         found = []
         for party_id, weight, loss in zip(ids, numbers[::2], numbers[1::2], strict=True):
             if not (math.isfinite(weight) and weight >= 0 and math.isfinite(loss)):

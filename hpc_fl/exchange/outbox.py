@@ -111,7 +111,7 @@ class RoundTotals:
     stop: bool
 
 
-def share_facts(
+def gather_round_totals(
     transport: Transport, ledger: Ledger, sums: NDArray[np.float64], left_out: int, stop: bool
 ) -> RoundTotals:
     """Gather every rank's totals of a round. Every rank must call this.
@@ -130,6 +130,6 @@ def share_facts(
     return RoundTotals(table[:, :3], bool(table[:, 3].any()), bool(table[:, 4].any()))
 
 
-def names_everywhere(transport: Transport, names: Sequence[int]) -> tuple[int, ...]:
+def gather_party_ids(transport: Transport, names: Sequence[int]) -> tuple[int, ...]:
     """Gather party ids from all ranks, and return them in ascending order. Every rank must call this."""
     return tuple(sorted(party for theirs in allgather_json(transport, list(names)) for party in theirs))

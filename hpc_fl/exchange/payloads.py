@@ -24,7 +24,7 @@ from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
 from hpc_fl.flat import STATISTICS
 from hpc_fl.robust import Aggregator
 from hpc_fl.robust.attack import Attacked
-from hpc_fl.robust.attribution import Spread, attribute
+from hpc_fl.robust.attribution import OutlierScale, attribute
 from hpc_fl.robust.statistics import StatisticsMedian
 from hpc_fl.state import PartyStates, State, flatten_party_states, flatten_state, party_substates, substate
 from hpc_fl.training.context import Round, with_round
@@ -77,7 +77,7 @@ class PayloadExchange(Exchange):
         super().__post_init__()
         self._buffers = {name: layout.zeros() for name, layout in self.layouts.items()}
         self._gathering, self._context = Gathering((), ()), Round()
-        self._spreads = {name: Spread() for name in self.tracked}
+        self._spreads = {name: OutlierScale() for name in self.tracked}
         self._open(0, 1.0)
 
     @property
@@ -213,6 +213,6 @@ class PayloadExchange(Exchange):
 
     def restore_shared(self, state: State) -> None:
         spreads = substate(state, "spread")
-        self._spreads = {name: Spread(float(spreads.get(name, 0.0))) for name in self.tracked}
+        self._spreads = {name: OutlierScale(float(spreads.get(name, 0.0))) for name in self.tracked}
         if self.statistics is not None:
             self.statistics.restore(substate(state, "statistics"))

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import Handle, dense_bytes
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
-from hpc_fl.exchange.outbox import names_everywhere, share_facts
+from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.exchange.secure import ProtectedResult, SumExchange, parties_needed
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.noise import Noise
@@ -131,7 +131,7 @@ class NoisySumExchange(SumExchange):
     def _communicate(self, stop: bool) -> None:
         mechanism = self._mechanism
         mine = np.array([self._contributors, self._loss if self.secure is None else 0.0, 0.0], np.float64)
-        self._facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop)
+        self._facts = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out), stop)
         if self.transport.rank == 0:
             mechanism.record.add(mechanism.event)
         contributors, loss, _ = self._facts.sums.sum(0).tolist()
@@ -189,7 +189,7 @@ class NoisySumExchange(SumExchange):
             weight=float(self._contributors),
             loss=float(self._loss) / self._contributors if self._contributors else nan,
             parties=self._contributors,
-            left_out=names_everywhere(self.transport, self.left_out) if self._facts.left_out else (),
+            left_out=gather_party_ids(self.transport, self.left_out) if self._facts.left_out else (),
             stop=self._facts.stop,
             dense_bytes=dense_bytes(sum(self.lengths.values()), self.transport.size),
         )
@@ -267,8 +267,8 @@ class LocalNoiseExchange(Exchange):
 
     def _result(self) -> ExchangeResult:
         result, mine = self.inner._result(), np.array([self._contributors, 0, 0], np.float64)
-        totals = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop=False)
-        failed = names_everywhere(self.transport, self.left_out) if totals.left_out else ()
+        totals = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out), stop=False)
+        failed = gather_party_ids(self.transport, self.left_out) if totals.left_out else ()
         contributors = round(totals.sums[:, 0].sum()) if result.weight > 0 else 0
         return replace(
             ProtectedResult(**vars(result)),

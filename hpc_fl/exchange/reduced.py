@@ -14,7 +14,7 @@ from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
-from hpc_fl.exchange.outbox import Outbox, names_everywhere, share_facts
+from hpc_fl.exchange.outbox import Outbox, gather_party_ids, gather_round_totals
 from hpc_fl.multidevice import place_like
 from hpc_fl.state import PartyStates, flatten_state, party_substates
 from hpc_fl.telemetry.ledger import Ledger
@@ -87,7 +87,7 @@ class ReducedExchange(Exchange):
     def _share(self, stop: bool) -> float:
         """Share this rank's weight with all ranks. Return 1 if its sum takes part, and 0 otherwise."""
         outbox = self._outbox
-        self._facts = share_facts(self.transport, self.ledger, outbox.sums, len(self.left_out), stop)
+        self._facts = gather_round_totals(self.transport, self.ledger, outbox.sums, len(self.left_out), stop)
         weight = float(self._facts.sums[:, 0].sum())
         outbox.rescale(outbox.total, weight)
         self._round_share = weight / (self._all_weight or weight or 1.0)
@@ -112,7 +112,7 @@ class ReducedExchange(Exchange):
             outbox.rescale(float(facts.sums[:, 0].sum()), weight)
         if lost or facts.left_out:
             mine = self.left_out + (outbox.parties if self.transport.rank in lost else [])
-            names = names_everywhere(self.transport, mine)
+            names = gather_party_ids(self.transport, mine)
         return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,

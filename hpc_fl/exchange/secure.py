@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives import Handle, dense_bytes
-from hpc_fl.collectives.collective import Lane
+from hpc_fl.collectives.collective import CollectiveQueue
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
-from hpc_fl.exchange.outbox import Outbox, names_everywhere, share_facts
+from hpc_fl.exchange.outbox import Outbox, gather_party_ids, gather_round_totals
 from hpc_fl.exchange.shared_indices import SharedIndices
 from hpc_fl.multidevice import DeviceLayout, place_like
 from hpc_fl.state import PartyStates, flatten_party_states, party_substates
@@ -30,13 +30,13 @@ from hpc_fl.training.context import Round
 if TYPE_CHECKING:
     from hpc_fl.privacy.secure_sum import SecureSum
 
-FEWEST: Final = 3
+MIN_SECURE_PARTIES: Final = 3
 """The fewest parties in a secure sum. Of two, each could compute the other's update."""
 
 
 def parties_needed(threshold: float, cohort: int) -> int:
     """Return how many parties of a cohort must contribute before their sum may be revealed."""
-    return max(FEWEST, ceil(threshold * cohort))
+    return max(MIN_SECURE_PARTIES, ceil(threshold * cohort))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +74,7 @@ class SumExchange(Exchange):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._lane = Lane("secure sums")
+        self._lane = CollectiveQueue("secure sums")
         self._sparse: Mapping[str, SharedIndices] = {}
         self._buffers: dict[str, Tensor] = {}
         self._hosts = [ids if isinstance(ids, range) else frozenset(ids) for ids in self.placement]
@@ -175,7 +175,7 @@ class SecureExchange(SumExchange):
             outbox.open(outbox.total)
         weight, loss, parties = outbox.sums
         mine = np.array([weight, 0.0, parties])
-        self._facts = facts = share_facts(self.transport, self.ledger, mine, len(self.left_out), stop)
+        self._facts = facts = gather_round_totals(self.transport, self.ledger, mine, len(self.left_out), stop)
         self._weight, _, contributors = facts.sums.sum(0).tolist()
         present = np.flatnonzero(facts.sums[:, 0]).tolist()
         self._among(present)
@@ -217,7 +217,7 @@ class SecureExchange(SumExchange):
             weight=self._weight,
             loss=self._loss if counted else float("nan"),
             parties=round(facts.sums[:, 2].sum()) if counted else 0,
-            left_out=names_everywhere(self.transport, self.left_out) if facts.left_out else (),
+            left_out=gather_party_ids(self.transport, self.left_out) if facts.left_out else (),
             stop=facts.stop,
             dense_bytes=dense_bytes(sum(self.lengths.values()), self.transport.size),
             refused=self._refused,

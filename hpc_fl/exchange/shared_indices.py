@@ -21,7 +21,7 @@ from hpc_fl import rng
 from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.compression import RandomK
 from hpc_fl.compression.arrays import all_finite, set_elements
-from hpc_fl.compression.randomk import chosen
+from hpc_fl.compression.randomk import random_indices
 from hpc_fl.multidevice import DeviceLayout, MultiDeviceTensor, place_like
 from hpc_fl.state import PartyStates
 
@@ -68,7 +68,7 @@ class SharedIndices:
         """
         self._pending.clear()
         key = rng.key(self.codec.seed, round_)
-        found = torch.from_numpy(chosen(key, self.n, self.amount).astype("int64"))
+        found = torch.from_numpy(random_indices(key, self.n, self.amount).astype("int64"))
         if self.shapes:
             squares = torch.zeros(self.n)
             for party in parties:

@@ -27,7 +27,7 @@ from hpc_fl.compression.reading import Reading
 from hpc_fl.errors import CodecError, TransportError
 from hpc_fl.gossip.encoded import EncodedMixer, IncomingPayloads, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
-from hpc_fl.gossip.steps import codec_gamma, reach_of, usual_gamma
+from hpc_fl.gossip.steps import codec_gamma, default_choco_step, stable_step_factor
 from hpc_fl.multidevice import layout_of, place_like
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
@@ -103,8 +103,8 @@ class ChocoMixer(EncodedMixer):
         if self._matrix is None and self._requested_step == "codec":
             self.step = codec_gamma(self.codec, n)
         elif self._matrix is None and self._requested_step is None:
-            self._reach = reach_of(routes.matrix, self.codec)
-            self.step = usual_gamma(self.codec, n, self._reach)
+            self._reach = stable_step_factor(routes.matrix, self.codec)
+            self.step = default_choco_step(self.codec, n, self._reach)
             self._adapts = self.step is None
         self._matrix = routes.matrix
         self._measures = self._adapts and round_ % _MEASURE_EVERY == 0

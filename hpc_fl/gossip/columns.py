@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.backends.short_row import ShortRow, short_row
-from hpc_fl.collectives.dense.algorithm import TAG, cut, kept_if_it_fails, length, wait_all
+from hpc_fl.collectives.dense.algorithm import TAG, cut, keep_alive_on_error, length, wait_all
 from hpc_fl.comm.transport import Request, Transport, exchange
 from hpc_fl.errors import TransportError, few
 from hpc_fl.gossip.routes import Routes
@@ -34,7 +34,7 @@ _SPARSE: Final = 8
 _SHORT: Final = 1 << 14
 """The largest row, in bytes, that MPI sends eagerly, without a handshake with the receiver."""
 _NOTHING: Final = np.empty(0, np.uint8)
-UNASKED: Final = 4032
+MAX_UNCHECKED_BYTES: Final = 4032
 """The largest message that is sent without :func:`compare_lengths`: 4 KB less MPI's envelope."""
 _LENGTH: Final = struct.Struct("<qB")
 """The length header: element count and item size. No row is 9 bytes long, so the two cannot be confused."""
@@ -78,12 +78,12 @@ class SegmentMixer:
         self, routes: Routes, row: Floats, outgoing: Sequence[Floats | None], finite: bool
     ) -> None:
         """Mix a single short row, which is sent as one message."""
-        slots, kernel = beside_neighbours(row, routes)
+        slots, kernel = bind_short_row(row, routes)
         kernel.ready()
         parts = [_NOTHING if part is None else part for part in outgoing]
         sends = [(parts[sent.row], rank) for sent in routes.sent for rank in sent.ranks]
         receives = [(slot, source.rank) for slot, source in zip(slots, routes.received, strict=True)]
-        with kept_if_it_fails(slots, outgoing):
+        with keep_alive_on_error(slots, outgoing):
             exchange(self._transport, sends, receives, TAG, "empty")
         if finite:
             kernel.mix()
@@ -99,7 +99,7 @@ class SegmentMixer:
         return self._scratch[: items * rows.itemsize].view(rows.dtype).reshape(-1, width)
 
 
-def beside_neighbours(row: Floats, routes: Routes) -> tuple[Floats, ShortRow]:
+def bind_short_row(row: Floats, routes: Routes) -> tuple[Floats, ShortRow]:
     """Return receive buffers (sources, n) for a rank's only ``row`` (n > 0), and a kernel that mixes them."""
     slots = np.empty((len(routes.received), row.size), row.dtype)
     takes = [source.targets[0][1] for source in routes.received]
@@ -141,7 +141,7 @@ class _Mixing:
     def run(self) -> None:
         sources = len(self._routes.received)
         ahead = max(2, len(self._slots) // sources if sources else _MAX_SLOTS // max(self._routes.leaving, 1))
-        keep_buffers_alive = kept_if_it_fails(self._rows, self._slots, self._receives, self._sends)
+        keep_buffers_alive = keep_alive_on_error(self._rows, self._slots, self._receives, self._sends)
         # The result for a non-finite row may overflow, but it is discarded.
         with keep_buffers_alive, np.errstate(over="ignore", invalid="ignore"):
             for _ in self._slots:
@@ -217,23 +217,25 @@ class _Mixing:
 
 
 def compare_lengths(
-    transport: Transport, routes: Routes, n: int, itemsize: int, longest: int = UNASKED
+    transport: Transport, routes: Routes, n: int, itemsize: int, longest: int = MAX_UNCHECKED_BYTES
 ) -> int:
     """Check that the neighbours' rows also have ``n`` elements of ``itemsize`` bytes. Return the bytes sent.
 
-    Call this before sending rows longer than ``UNASKED``. Detecting a mismatch afterwards is too late: Open
-    MPI 5.0.11 writes a message of more than 4 KB in full even if the receive buffer is shorter, and a rank
-    could wait for segments that do not exist. ``longest`` is the largest first message, in bytes, that a
-    neighbour may send if it skips this check.
+    Call this before sending rows longer than ``MAX_UNCHECKED_BYTES``. Detecting a mismatch afterwards is too
+    late: Open MPI 5.0.11 writes a message of more than 4 KB in full even if the receive buffer is shorter,
+    and a rank could wait for segments that do not exist. ``longest`` is the largest first message, in bytes,
+    that a neighbour may send if it skips this check.
 
     Raises:
         TransportError: If a neighbour's rows have another length or item size.
     """
     mine = np.frombuffer(_LENGTH.pack(n, itemsize), np.uint8)
-    theirs = {source.rank: np.zeros(max(UNASKED, longest), np.uint8) for source in routes.received}
+    theirs = {
+        source.rank: np.zeros(max(MAX_UNCHECKED_BYTES, longest), np.uint8) for source in routes.received
+    }
     targets = {rank for sent in routes.sent for rank in sent.ranks}
     receives = [(length, rank) for rank, length in theirs.items()]
-    with kept_if_it_fails(mine, theirs):
+    with keep_alive_on_error(mine, theirs):
         exchange(transport, [(mine, rank) for rank in targets], receives, TAG)
     if others := [rank for rank, length in theirs.items() if (length[: mine.size] != mine).any()]:
         raise TransportError(

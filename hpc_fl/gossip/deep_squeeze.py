@@ -15,7 +15,7 @@ from hpc_fl.compression import Payload
 from hpc_fl.compression.error_feedback import ErrorFeedback
 from hpc_fl.gossip.encoded import EncodedMixer, detached
 from hpc_fl.gossip.routes import Routes
-from hpc_fl.gossip.steps import usual_eta
+from hpc_fl.gossip.steps import default_squeeze_step
 from hpc_fl.state import PartyStates
 
 
@@ -24,8 +24,8 @@ class DeepSqueezeMixer(EncodedMixer):
 
     The nodes reach only approximate consensus (about a tenth of a Gaussian row's norm with top-k 10% or
     signs), because the models themselves are compressed. :class:`ChocoMixer` compresses differences instead.
-    The step size eta defaults to :func:`hpc_fl.gossip.steps.usual_eta`. The mixer holds one residual (n,) per
-    node, which stays unchanged when the node's row is not finite.
+    The step size eta defaults to :func:`hpc_fl.gossip.steps.default_squeeze_step`. The mixer holds one
+    residual (n,) per node, which stays unchanged when the node's row is not finite.
 
     The arguments are those of :class:`EncodedMixer`.
     """
@@ -38,7 +38,7 @@ class DeepSqueezeMixer(EncodedMixer):
 
     def _prepare(self, rows: Tensor, routes: Routes, round_: int) -> None:
         if self.step is None:
-            self.step = usual_eta(self.codec, rows.shape[1])
+            self.step = default_squeeze_step(self.codec, rows.shape[1])
 
     def _encode(self, node: int, x: Tensor, round_: int) -> Payload:
         return detached(self._feedback.encode(node, round_, x), x)

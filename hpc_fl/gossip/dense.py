@@ -13,9 +13,9 @@ from torch import Tensor
 from hpc_fl.collectives.dense.algorithm import TAG
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import all_finite
-from hpc_fl.gossip.columns import UNASKED, SegmentMixer, beside_neighbours, compare_lengths
+from hpc_fl.gossip.columns import MAX_UNCHECKED_BYTES, SegmentMixer, bind_short_row, compare_lengths
 from hpc_fl.gossip.mixer import Mixer
-from hpc_fl.gossip.routes import REMEMBERED, Placement, Routes
+from hpc_fl.gossip.routes import MAX_CACHED_MATRICES, Placement, Routes
 from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import MixingMatrix
@@ -73,7 +73,7 @@ class DenseMixer(Mixer):
         array = rows.detach().numpy()
         nbytes = array.itemsize * array.shape[1]
         same_as_first_call = self._agree_once({"dtype": rows.dtype, "elements of a row": rows.shape[1]})
-        skip_length_check = same_as_first_call or nbytes <= UNASKED
+        skip_length_check = same_as_first_call or nbytes <= MAX_UNCHECKED_BYTES
         if not skip_length_check:
             lengths = (array.shape[1], array.itemsize, self._columns.segment)
             self._ledger.add("headers", compare_lengths(self._transport, routes, *lengths))
@@ -89,7 +89,7 @@ class DenseMixer(Mixer):
         """Set up a persistent exchange for later calls with this row and matrix, if the degree is small."""
         if not 0 < max(routes.leaving, len(routes.received)) <= _MAX_PERSISTENT_MESSAGES:
             return
-        if len(self._prepared) >= REMEMBERED:
+        if len(self._prepared) >= MAX_CACHED_MATRICES:
             self._forget_prepared()
         if old := self._prepared.pop(id(routes.matrix), None):
             old.close()
@@ -110,7 +110,7 @@ class _PersistentGossip:
     __slots__ = ("_address", "_elements", "_exchange", "_mix", "_ready", "_transfer", "matrix", "nbytes")
 
     def __init__(self, transport: Transport, routes: Routes, row: NDArray[Any]) -> None:
-        slots, kernel = beside_neighbours(row, routes)
+        slots, kernel = bind_short_row(row, routes)
         self._exchange = transport.persistent(
             [(row, rank) for sent in routes.sent for rank in sent.ranks],
             [(slot, source.rank) for slot, source in zip(slots, routes.received, strict=True)],

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from hpc_fl.backends import on_device
 from hpc_fl.backends.tensor_array import TensorArray
-from hpc_fl.collectives.dense.algorithm import kept_if_it_fails, wait_all
-from hpc_fl.collectives.messages import Arrival, progress, send_gossip, sent_by
+from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
+from hpc_fl.collectives.messages import PendingPayload, progress, send_gossip, sent_by
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array, module_of
@@ -71,9 +71,9 @@ class EncodedMixer(Mixer):
         # This check ensures that no payload exceeds its receive buffer.
         self._agree_once({"codec": self.codec, "elements of a row": rows.shape[1]})
         self._prepare(rows, routes, round_)
-        with on_device(as_array(rows[0]) if rows.is_cuda and len(rows) else None), kept_if_it_fails(sends):
+        with on_device(as_array(rows[0]) if rows.is_cuda and len(rows) else None), keep_alive_on_error(sends):
             arrivals = IncomingPayloads(self._transport, self.codec, routes, rows)
-            with kept_if_it_fails(arrivals):
+            with keep_alive_on_error(arrivals):
                 for row, node in enumerate(self._nodes):
                     try:
                         payload = self._encode(node, rows[row], round_)
@@ -150,14 +150,14 @@ class IncomingPayloads:
         self._transport, self.codec, self._rows, self._n = transport, codec, rows, rows.shape[1]
         self._nbytes = codec.nbytes(self._n)
         self._expected = deque(routes.received)
-        self._posted: deque[tuple[Received, Arrival]] = deque()
+        self._posted: deque[tuple[Received, PendingPayload]] = deque()
         for _ in range(_POSTED):
             self._post_receive()
 
     def _post_receive(self) -> None:
         if self._expected:
             source = self._expected.popleft()
-            arrival = Arrival.expect(self._transport, source.rank, self._n, self._nbytes)
+            arrival = PendingPayload.expect(self._transport, source.rank, self._n, self._nbytes)
             self._posted.append((source, arrival))
 
     def readings(self) -> Iterator[tuple[Receivers, Reading | None]]:

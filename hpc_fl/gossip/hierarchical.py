@@ -30,7 +30,7 @@ from hpc_fl.multidevice import DeviceLayout, layout_of, parts_of
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Groups, MixingMatrix
-from hpc_fl.topology.hierarchy import contracted, expanded
+from hpc_fl.topology.hierarchy import contract_to_groups, expand_to_nodes
 
 MakeMixer = Callable[[Transport, Ledger, Placement], Mixer]
 
@@ -187,8 +187,8 @@ def _levels(groups: Groups, matrix: MixingMatrix) -> tuple[MixingMatrix, Groups]
         TransportError: If the matrix is not hierarchical over ``groups``.
     """
     present = tuple(tuple(i for i in group if dict(matrix.rows[i]) != {i: 1.0}) for group in groups)
-    between = contracted(matrix, present)
-    rows = expanded(between, present, matrix.size).rows
+    between = contract_to_groups(matrix, present)
+    rows = expand_to_nodes(between, present, matrix.size).rows
     for i, (given, made) in enumerate(zip(matrix.rows, rows, strict=True)):
         if any(abs(given.get(j, 0.0) - made.get(j, 0.0)) > _CLOSE for j in given.keys() | made.keys()):
             raise TransportError(

@@ -7,9 +7,9 @@ from typing import ClassVar, TypeAlias
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.agreement import RECORD_BYTES, compare
+from hpc_fl.collectives.agreement import RECORD_BYTES, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
-from hpc_fl.collectives.collective import Lane, Running, check_threads
+from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.routes import PerMatrix, Placement, Routes, check_placement
@@ -47,7 +47,7 @@ class Mixer(ABC):
         self._routes = PerMatrix(lambda matrix: Routes.of(matrix, placement, transport.rank))
         self._nodes = tuple(placement[transport.rank])
         self._transport, self._ledger = transport.dup(), ledger
-        self._lane = Lane(f"{self.name} gossip")
+        self._lane = CollectiveQueue(f"{self.name} gossip")
         self._agreed: Mapping[str, object] | None = None
 
     def mix(self, rows: Tensor, matrix: MixingMatrix, round_: int) -> tuple[int, ...]:
@@ -101,7 +101,7 @@ class Mixer(ABC):
         mismatch.
         """
         if self._agreed is None:
-            compare(self._transport, {"collective": f"{self.name} gossip", **facts})
+            handshake(self._transport, {"collective": f"{self.name} gossip", **facts})
             self._ledger.add("headers", allgather_bytes_sent(RECORD_BYTES, self._transport.size))
             self._agreed = facts
         return facts == self._agreed

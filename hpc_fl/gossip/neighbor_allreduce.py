@@ -13,17 +13,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.agreement import compare
-from hpc_fl.collectives.collective import Lane, Running, check_threads
-from hpc_fl.collectives.dense.algorithm import TAG, kept_if_it_fails, wait_all
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
+from hpc_fl.collectives.dense.algorithm import TAG, keep_alive_on_error, wait_all
 from hpc_fl.collectives.messages import ENVELOPE, send_gossip
 from hpc_fl.collectives.reduction import Ranks, is_communicator, transport_of
-from hpc_fl.comm.buffers import unusable
+from hpc_fl.comm.buffers import unusable_buffer_error
 from hpc_fl.comm.transport import Request, Transport, exchange
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError
-from hpc_fl.gossip.columns import UNASKED, Floats, SegmentMixer, compare_lengths
+from hpc_fl.gossip.columns import MAX_UNCHECKED_BYTES, Floats, SegmentMixer, compare_lengths
 from hpc_fl.gossip.encoded import IncomingPayloads
 from hpc_fl.gossip.routes import Received, Routes, Sent, check_neighbours, gather_neighbours
 from hpc_fl.multidevice import MultiDeviceTensor
@@ -51,7 +51,7 @@ class NeighborAllreduce:
         self._transport = _duplicate(comm)
         self._codec, self._ledger = codec, ledger or Ledger()
         self._columns, self._calls = SegmentMixer(self._transport, 1), count()
-        self._lane = Lane("neighbor allreduce")
+        self._lane = CollectiveQueue("neighbor allreduce")
 
     def allreduce(
         self,
@@ -133,7 +133,7 @@ class NeighborAllreduce:
         host = buffer.detach().cpu().numpy() if isinstance(buffer, Tensor) else buffer
         row: Floats = host.reshape(-1)
         longest = row.nbytes if self._codec is None else self._codec.nbytes(row.size) + ENVELOPE
-        if not 0 < longest <= UNASKED:
+        if not 0 < longest <= MAX_UNCHECKED_BYTES:
             self._ledger.add("headers", compare_lengths(self._transport, routes, row.size, row.itemsize))
         finite = all_finite(row)
         copies = [(row if s == 1 else row * row.dtype.type(s)) if finite else None for s in scales]
@@ -148,9 +148,9 @@ class NeighborAllreduce:
     def _run_encoded(self, codec: Codec, row: Floats, copies: list[Floats | None], routes: Routes) -> None:
         number, rank, finite = next(self._calls), self._transport.rank, all_finite(row)
         sends: list[Request] = []
-        with kept_if_it_fails(sends):
+        with keep_alive_on_error(sends):
             arrivals = IncomingPayloads(self._transport, codec, routes, torch.from_numpy(row)[None])
-            with kept_if_it_fails(arrivals):
+            with keep_alive_on_error(arrivals):
                 for sent in routes.sent:
                     copy = copies[sent.row]
                     payload = None if copy is None else codec.at(number, rank).encode(copy)
@@ -174,7 +174,7 @@ class NeighborAllreduce:
             "shape": tuple(buffer.shape),
             "dtype": str(buffer.dtype).removeprefix("torch."),
         }
-        compare(self._transport, metadata)
+        handshake(self._transport, metadata)
         targets = gather_neighbours(self._transport, what, [to for sent in routes.sent for to in sent.ranks])
         sources = gather_neighbours(self._transport, what, [source.rank for source in routes.received])
         sent = {(i, j) for i, of in enumerate(targets) for j in of}
@@ -252,9 +252,9 @@ def neighbor_allgather(
     check_neighbours("targets", targets, transport.rank, transport.size)
     shape = (len(sources), *buffer.shape)
     found = buffer.new_empty(shape) if isinstance(buffer, Tensor) else np.empty(shape, buffer.dtype)
-    compare(transport, {"collective": "neighbor allgather", "shape": shape[1:], "dtype": buffer.dtype})
+    handshake(transport, {"collective": "neighbor allgather", "shape": shape[1:], "dtype": buffer.dtype})
     sends, receives = [(buffer, target) for target in targets], list(zip(found, sources, strict=True))
-    with kept_if_it_fails(buffer, found):
+    with keep_alive_on_error(buffer, found):
         exchange(transport, sends, receives, TAG, "no")
     if ledger is not None:
         ledger.add("gossip", buffer.nbytes * len(targets))
@@ -270,9 +270,9 @@ def _duplicate(comm: Ranks) -> Transport:
 def _check_buffer(buffer: Any, dtypes: Sequence[str]) -> None:
     """Raise :class:`TransportError` unless ``buffer`` is a contiguous array of one of ``dtypes``."""
     if not isinstance(buffer, Tensor | np.ndarray):
-        raise unusable(buffer, "pass a NumPy array or a torch tensor")
+        raise unusable_buffer_error(buffer, "pass a NumPy array or a torch tensor")
     if str(buffer.dtype).removeprefix("torch.") not in dtypes:
-        raise unusable(buffer, f"{' or '.join(dtypes)} expected; convert it")
+        raise unusable_buffer_error(buffer, f"{' or '.join(dtypes)} expected; convert it")
     contiguous = buffer.is_contiguous() if isinstance(buffer, Tensor) else buffer.flags.carray
     if not contiguous:
-        raise unusable(buffer, "it is not contiguous; pass a contiguous one")
+        raise unusable_buffer_error(buffer, "it is not contiguous; pass a contiguous one")

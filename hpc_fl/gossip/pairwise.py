@@ -35,15 +35,23 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives.agreement import compare
-from hpc_fl.collectives.collective import Lane, Running, check_threads
-from hpc_fl.collectives.dense.algorithm import kept_if_it_fails
-from hpc_fl.comm.buffers import check_rank, unusable
-from hpc_fl.comm.transport import Request, Several, Transport, wait_until
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
+from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
+from hpc_fl.comm.buffers import check_rank, unusable_buffer_error
+from hpc_fl.comm.transport import Request, RequestGroup, Transport, wait_until
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.mixer import Mixer
-from hpc_fl.gossip.pairwise_service import ANSWER, CROSSED, DIFFERENCE, HEADER, REFUSED, VALUES, Service
+from hpc_fl.gossip.pairwise_service import (
+    ANSWER,
+    CROSSED,
+    DIFFERENCE,
+    HEADER,
+    REFUSED,
+    VALUES,
+    AveragingService,
+)
 from hpc_fl.gossip.routes import Placement, Routes, gather_neighbours
 from hpc_fl.multidevice import place_like
 from hpc_fl.rng import below, key
@@ -100,13 +108,13 @@ class PairwiseAverager:
         if transport.size > 1:
             check_threads(transport, self.name)
         if not isinstance(buffer, Tensor) or buffer.dtype != torch.float32 or buffer.ndim != 1:
-            raise unusable(
+            raise unusable_buffer_error(
                 buffer, "pairwise averaging takes a tensor (n,) of float32; use x.float().view(-1)"
             )
         self._transport, self._ledger, self._timeout = transport.dup(), ledger, timeout
         others = [rank for rank in range(transport.size) if rank != transport.rank]
         self.neighbours = tuple(others if neighbours is None else neighbours)
-        compare(self._transport, {"collective": self.name, "shape": tuple(buffer.shape)})
+        handshake(self._transport, {"collective": self.name, "shape": tuple(buffer.shape)})
         everyone = gather_neighbours(transport, f"{self.name}: neighbours", self.neighbours)
         for rank, theirs in enumerate(everyone):
             if one_way := [other for other in theirs if rank not in everyone[other]]:
@@ -116,8 +124,8 @@ class PairwiseAverager:
                 )
         self._scratch = np.empty(buffer.numel() + 1, np.float32)
         self._stream, self._drawn = key(seed, transport.rank), 0
-        self._lane = Lane(self.name)
-        self._service = Service(self._transport, ledger, buffer, self.neighbours, timeout)
+        self._lane = CollectiveQueue(self.name)
+        self._service = AveragingService(self._transport, ledger, buffer, self.neighbours, timeout)
         self._open = True
 
     @property
@@ -201,14 +209,14 @@ class PairwiseAverager:
         """Send the copy in the scratch buffer to ``peer``, and receive the answer into the same buffer."""
         requests: list[Request] = []
         what = f"rank {self._transport.rank}: averaging with rank {peer}"
-        with kept_if_it_fails(self._scratch, header, requests):
+        with keep_alive_on_error(self._scratch, header, requests):
             requests.append(self._transport.isend(header, peer, HEADER))
             requests.append(self._transport.isend(self._scratch[1:], peer, VALUES))
-            wait_until(Several(requests).done, self._timeout, what)
+            wait_until(RequestGroup(requests).done, self._timeout, what)
             self._ledger.add("gossip", self._scratch[1:].nbytes)
             self._ledger.add("headers", header.nbytes)
             requests.append(self._transport.irecv(self._scratch, peer, ANSWER))
-            wait_until(Several(requests).done, self._timeout, what)
+            wait_until(RequestGroup(requests).done, self._timeout, what)
 
     def close(self, timeout: float | None = None) -> None:
         """Keep answering until every neighbour has also closed, then free all resources.

@@ -12,9 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives.collective import for_rank
-from hpc_fl.collectives.dense.algorithm import kept_if_it_fails
-from hpc_fl.comm.transport import Request, Several, Transport, naps, wait_until
+from hpc_fl.collectives.collective import with_thread_context
+from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
+from hpc_fl.comm.transport import Request, RequestGroup, Transport, backoff_delays, wait_until
 from hpc_fl.comm.window import Exclusive
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.errors import TransportError, TransportTimeout
@@ -49,7 +49,7 @@ class OwnRequest:
     """Set when the request has been applied to the buffer or has failed."""
 
 
-class Service:
+class AveragingService:
     """A thread that answers the averaging requests of ``peers`` on the float32 ``buffer`` (n,).
 
     It runs until every peer has announced that it will send no more requests. Other threads may use the
@@ -77,7 +77,7 @@ class Service:
         self._requests: dict[int, Request] = {peer: self._listen(peer) for peer in peers}
         self._scratch = np.empty(buffer.numel() + 1, np.float32)
         self._failure: BaseException | None = None
-        run = for_rank(self._run)
+        run = with_thread_context(self._run)
         self._thread = threading.Thread(target=run, name="pairwise service", daemon=True)
         self._thread.start()
 
@@ -121,20 +121,20 @@ class Service:
                 f"rank {self._transport.rank}: close of the pairwise averaging: rank {late} has not "
                 f"called it within {timeout} s"
             )
-        wait_until(Several(requests).done, self._limit, "close of the pairwise averaging")
+        wait_until(RequestGroup(requests).done, self._limit, "close of the pairwise averaging")
 
     def _listen(self, peer: int) -> Request:
         return self._transport.irecv(self._headers[peer], peer, HEADER, "no")
 
     def _run(self) -> None:
         try:
-            with kept_if_it_fails(self._requests, self._headers, self._scratch):
+            with keep_alive_on_error(self._requests, self._headers, self._scratch):
                 self._serve()
         except BaseException as error:
             self._failure = error
 
     def _serve(self) -> None:
-        rest = naps(_LONGEST_NAP)
+        rest = backoff_delays(_LONGEST_NAP)
         while self._requests:
             arrived = [peer for peer, request in self._requests.items() if request.done()]
             for peer in arrived:
@@ -144,7 +144,7 @@ class Service:
                     self._answer(peer)
                     self._requests[peer] = self._listen(peer)
             if arrived:
-                rest = naps(_LONGEST_NAP)  # more may follow soon
+                rest = backoff_delays(_LONGEST_NAP)  # more may follow soon
             else:
                 time.sleep(next(rest))
 
@@ -152,7 +152,7 @@ class Service:
         values = self._scratch[1:]
         what = f"rank {self._transport.rank}: request of rank {peer}"
         receive = self._transport.irecv(values, peer, VALUES, "no")
-        with kept_if_it_fails(receive):
+        with keep_alive_on_error(receive):
             wait_until(receive.done, self._limit, what)
         own = self.own
         if own is not None and own.peer == peer and own.number == self._headers[peer][0]:
@@ -163,7 +163,7 @@ class Service:
         answer = self._transport.isend(message, peer, ANSWER)
         self._ledger.add("gossip", message.nbytes - values.itemsize)
         self._ledger.add("headers", values.itemsize)
-        with kept_if_it_fails(answer):
+        with keep_alive_on_error(answer):
             wait_until(answer.done, self._limit, what)
         self.answered += kind != REFUSED
         self.crossed += kind == CROSSED

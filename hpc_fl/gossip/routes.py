@@ -15,7 +15,7 @@ from hpc_fl.topology import MixingMatrix
 Placement = tuple[Sequence[int], ...]
 """The nodes that each rank hosts, in ascending order. Every node appears once, and a rank may host none."""
 
-REMEMBERED: Final = 64
+MAX_CACHED_MATRICES: Final = 64
 """The number of matrices whose routes are cached. It exceeds the period of the usual schedules."""
 
 T = TypeVar("T")
@@ -106,7 +106,7 @@ class PerMatrix(Generic[T]):
     def __call__(self, matrix: MixingMatrix) -> T:
         known = self._known.get(id(matrix))  # no other matrix can have this id while this one is held here
         if known is None:
-            if len(self._known) >= REMEMBERED:
+            if len(self._known) >= MAX_CACHED_MATRICES:
                 self._known.clear()
             known = self._known[id(matrix)] = (matrix, self._make(matrix))
         return known[1]

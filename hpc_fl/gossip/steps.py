@@ -40,10 +40,11 @@ _SAMPLE: Final = 4 * _DRAWN
 _MIN_SHARE: Final = 0.01
 
 
-def usual_gamma(codec: Codec, n: int, reach: float | None) -> float | None:
+def default_choco_step(codec: Codec, n: int, reach: float | None) -> float | None:
     """Return CHOCO's default step size in (0, 1], or None if the energy share has to be measured.
 
-    ``n`` is the row length and ``reach`` the result of :func:`reach_of`. All ranks get the same value.
+    ``n`` is the row length and ``reach`` the result of :func:`stable_step_factor`. All ranks get the same
+    value.
     """
     if reach is None:
         return _step(1.0, codec, n)
@@ -56,7 +57,7 @@ def codec_gamma(codec: Codec, n: int) -> float:
     return _step(_SELECTION_FACTOR if codec.selects else 1.0, codec, n)
 
 
-def reach_of(matrix: MixingMatrix, codec: Codec) -> float | None:
+def stable_step_factor(matrix: MixingMatrix, codec: Codec) -> float | None:
     """Return CHOCO's stable step size per unit of energy share, or None if every step size is stable.
 
     The value is 1 / (2 (1 - w)), where w is the smallest self-weight: 0.75 on a ring and 0.5 on large dense
@@ -79,12 +80,12 @@ def reach_of(matrix: MixingMatrix, codec: Codec) -> float | None:
     )
 
 
-def usual_eta(codec: Codec, n: int) -> float:
+def default_squeeze_step(codec: Codec, n: int) -> float:
     """Return DeepSqueeze's default step size in (0, 1] for rows of n elements, equal on all ranks."""
     return _step(SQUEEZE, codec, n)
 
 
-def normal_share(codec: Codec, n: int) -> float:
+def gaussian_energy_share(codec: Codec, n: int) -> float:
     """Return the share of ||x||^2 that the codec preserves for a Gaussian vector of n > 0 elements.
 
     The result is rounded to three decimals so that different machines agree. It is negative if the error
@@ -113,4 +114,4 @@ def _sample_length(codec: Codec, n: int) -> int:
 
 
 def _step(part: float, codec: Codec, n: int) -> float:
-    return min(1.0, part * max(_MIN_SHARE, normal_share(codec, n))) if n else 1.0
+    return min(1.0, part * max(_MIN_SHARE, gaussian_energy_share(codec, n))) if n else 1.0

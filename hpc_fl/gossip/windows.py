@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.agreement import compare
+from hpc_fl.collectives.agreement import handshake
 from hpc_fl.comm.transport import Transport
 from hpc_fl.comm.window import Floats
 from hpc_fl.compression.arrays import all_finite
@@ -31,7 +31,7 @@ class _Slots:
 
     def __init__(self, transport: Transport, ledger: Ledger, n: int, slots: int) -> None:
         self._transport, self._ledger, self._n = transport.dup(), ledger, n
-        compare(self._transport, {"collective": self.name, "elements": n})
+        handshake(self._transport, {"collective": self.name, "elements": n})
         self._window = self._transport.window(slots * (n + 1))
         self._message: Floats = np.zeros(n + 1, np.float32)
 

@@ -62,7 +62,7 @@ def scaled(tensor: Tensor, factor: float) -> Tensor:
     return tensor
 
 
-def sum_up(
+def allreduce_into(
     engine: Engine, sources: Sequence[Tensor], targets: Sequence[Tensor], options: ReduceOptions
 ) -> None:
     """Reduce ``sources``, which have one dtype, over all ranks into ``targets``. The two may be identical."""

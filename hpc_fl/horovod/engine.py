@@ -22,11 +22,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.collectives.agreement import difference
-from hpc_fl.collectives.collective import for_rank
+from hpc_fl.collectives.agreement import describe_mismatch
+from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.comm.control import allgather_integers, allgather_json
-from hpc_fl.comm.transport import Calls, Transport, naps
+from hpc_fl.comm.transport import CallCounters, Transport, backoff_delays
 from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.horovod.request import CollectiveRequest, Described, HorovodInternalError
 from hpc_fl.telemetry.ledger import Ledger
@@ -42,7 +42,7 @@ _SHUT_DOWN: Final = (
     "different numbers of batches, call join()"
 )
 
-FOR_ABSENT: Final[dict[str, Callable[[Sequence[Sequence[Any]]], object]]] = {}
+JOINED_HANDLERS: Final[dict[str, Callable[[Sequence[Sequence[Any]]], object]]] = {}
 """By operation, the function with which a joined rank takes part in the others' call, given its facts."""
 
 
@@ -59,8 +59,8 @@ class Engine:
 
     def __init__(self, transport: Transport, name: str) -> None:
         self.transport = transport
-        self.calls = Calls(f"Horovod, {name}")
-        self.for_absent = dict(FOR_ABSENT)
+        self.calls = CallCounters(f"Horovod, {name}")
+        self.for_absent = dict(JOINED_HANDLERS)
         self.dense = AutoDense(transport, Ledger())
         self._unnamed_counts: Counter[str] = Counter()
         self.optimizers = count(1)
@@ -74,7 +74,7 @@ class Engine:
         """Whether join() is allowed, and whether a rank has died."""
         self._vote, self._votes = np.zeros(2, np.int64), 0
         self._vote_allreduce = transport.repeated_allreduce(self._vote, "min")
-        self._naps = naps(_LONGEST_NAP)
+        self._naps = backoff_delays(_LONGEST_NAP)
         """The backoff between exchanges of queues that have nothing in common."""
         self.held = ExitStack()
         """Closes the transport's users, in the same order on all ranks, and then the transport."""
@@ -96,7 +96,7 @@ class Engine:
             raise HorovodInternalError(
                 "asynchronous calls need MPI_THREAD_MULTIPLE; leave mpi4py's thread level as it is"
             )
-        request.waiting, request.carry = self.wait, for_rank(request.carry)
+        request.waiting, request.carry = self.wait, with_thread_context(request.carry)
         with self._changed:
             self._add(request)
             self._changed.notify_all()
@@ -183,7 +183,7 @@ class Engine:
         if not polling:
             allreduce.wait()
             return
-        for nap in naps(_LONGEST_NAP):
+        for nap in backoff_delays(_LONGEST_NAP):
             if allreduce.done():
                 return
             time.sleep(nap)
@@ -232,7 +232,7 @@ class Engine:
         for name in common:
             self._execute_if_consistent(name, [theirs[name] for theirs in wanted], active)
         if common:
-            self._naps = naps(_LONGEST_NAP)
+            self._naps = backoff_delays(_LONGEST_NAP)
         else:
             time.sleep(next(self._naps))
 
@@ -243,7 +243,7 @@ class Engine:
         why = ""
         if any(theirs != facts[0] for theirs in facts):
             texts = ({str(label): str(value) for label, value in theirs} for theirs in facts)
-            why = f"{name}: {difference(dict(zip(ranks, texts, strict=True)))}"
+            why = f"{name}: {describe_mismatch(dict(zip(ranks, texts, strict=True)))}"
         absent = len(ranks) < self.transport.size
         kind = str(facts[0][0][1])
         if absent and not why and kind not in self.for_absent:

@@ -15,7 +15,7 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.horovod.combine import Average
 from hpc_fl.horovod.reduce import grouped_allreduce
 from hpc_fl.horovod.request import CollectiveRequest
-from hpc_fl.horovod.tensors import described, differentiable, kinds_of, sendable
+from hpc_fl.horovod.tensors import differentiable, kinds_of, sendable, shape_facts
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 Splits: TypeAlias = Tensor | Sequence[SupportsInt] | NDArray[Any] | None
@@ -30,7 +30,7 @@ def _allgather(
     if any(sendable(tensor).dim() == 0 for tensor in tensors):
         raise IndexError("allgather: a tensor without dimensions was given; pass x.reshape(1)")
     engine = engine_of(members)
-    facts = (("operation", "allgather"), *described(kinds_of(tensors), 1))
+    facts = (("operation", "allgather"), *shape_facts(kinds_of(tensors), 1))
     transport = engine.transport
 
     def gather(tensor: Tensor) -> Tensor:
@@ -105,7 +105,7 @@ def _broadcast(tensor: Tensor, root_rank: int, name: str | None, members: Proces
     """Build a request that overwrites ``tensor`` with that of ``root_rank``."""
     engine = engine_of(members)
     root = members.position(root_rank)
-    facts = (("operation", "broadcast"), ("root rank", root_rank), *described(kinds_of([sendable(tensor)])))
+    facts = (("operation", "broadcast"), ("root rank", root_rank), *shape_facts(kinds_of([sendable(tensor)])))
 
     def carry() -> Tensor:
         engine.transport.broadcast(tensor.detach(), root)
@@ -205,7 +205,7 @@ def _alltoall(tensor: Tensor, splits: Splits, name: str | None, members: Process
         transport.alltoallv(tensor.detach(), (counts * row).tolist(), result, (incoming * row).tolist())
         return result, torch.from_numpy(incoming).int()
 
-    facts = (("operation", "alltoall"), *described(kinds_of([tensor]), 1))
+    facts = (("operation", "alltoall"), *shape_facts(kinds_of([tensor]), 1))
     return CollectiveRequest(engine.named("alltoall", name), facts, carry)
 
 

@@ -23,8 +23,8 @@ from hpc_fl.horovod.reduce import grouped_allreduce_
 from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.world import ProcessSet, engine_of
 from hpc_fl.multidevice import concatenate
-from hpc_fl.optimizers.local import ranks_with_other
-from hpc_fl.optimizers.neighbours import Neighbours
+from hpc_fl.optimizers.local import ranks_differing_from_root
+from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.strategies import DPSGD
 from hpc_fl.topology import exponential, one_peer_exponential, ring, torus
 
@@ -32,7 +32,7 @@ TOPOLOGIES: Final = {make.__name__: make for make in (exponential, one_peer_expo
 """The topology constructors by name. Each takes the number of ranks."""
 
 
-def trained(optimizer: Optimizer) -> list[nn.Parameter]:
+def trainable_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return the optimiser's parameters that require gradients. Raises ValueError for complex ones."""
     parameters = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
     if any(parameter.is_complex() for parameter in parameters):
@@ -40,7 +40,7 @@ def trained(optimizer: Optimizer) -> list[nn.Parameter]:
     return parameters
 
 
-class Parameters:
+class ParameterMixer:
     """Averages float32 ``parameters`` with this rank's neighbours in a gossip topology."""
 
     def __init__(
@@ -80,10 +80,10 @@ class Parameters:
 
     def _connect(self, engine: Engine) -> None:
         transport, flat = engine.transport, self._flat()
-        if ranks_with_other(flat, transport):
+        if ranks_differing_from_root(flat, transport):
             raise ValueError("ranks begin with different parameters; call broadcast_parameters first")
         topology = TOPOLOGIES[self._topology](transport.size)
-        self._neighbours = Neighbours(transport, flat, topology, DPSGD(), self._codec(transport))
+        self._neighbours = NeighbourGossip(transport, flat, topology, DPSGD(), self._codec(transport))
         engine.held.callback(self._neighbours.close)
         self._engine, self._steps, engine.joinable = engine, 0, False
 
@@ -105,18 +105,18 @@ class WithNeighbours(Optimizer):
     """An optimiser mixin that follows each step of the user's optimiser with gossip averaging."""
 
     _wrapper_args: tuple[Any, ...]
-    """The arguments of :class:`Parameters` after the parameters."""
+    """The arguments of :class:`ParameterMixer` after the parameters."""
     _step_supports_amp_scaling = True
     """Makes a GradScaler call `step` even if this rank's gradients overflowed, since neighbours wait."""
 
     @cached_property
-    def _neighbours(self) -> Parameters:
-        return Parameters(trained(self), *self._wrapper_args)
+    def _neighbours(self) -> ParameterMixer:
+        return ParameterMixer(trainable_parameters(self), *self._wrapper_args)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step on this rank's gradients, then average with the neighbours. Every rank must call this."""
         try:
-            if len(trained(self)) != len(self._neighbours.parameters):
+            if len(trainable_parameters(self)) != len(self._neighbours.parameters):
                 raise ValueError(
                     "parameters were frozen, unfrozen or added: call consensus(), and create a new optimiser"
                 )

@@ -12,21 +12,28 @@ from torch import Tensor, nn
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.compressed import Compressed
-from hpc_fl.collectives.intranode import Common, make_common
+from hpc_fl.collectives.intranode import SharedBuffers, make_shared_buffers
 from hpc_fl.compression import FP16, Codec
-from hpc_fl.horovod.combine import SMALL, Average, ReduceOptions, Sum, sum_up
+from hpc_fl.horovod.combine import SMALL, Average, ReduceOptions, Sum, allreduce_into
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding, HalfCompressor
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.gather import sparse_allreduce_async
 from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.world import engine_of
 from hpc_fl.optimizers.bucket import Bucket, layout_of
-from hpc_fl.optimizers.buckets import BUCKET_BYTES, Buckets, Leaving, Tuning, cut, grouped
+from hpc_fl.optimizers.buckets import (
+    BUCKET_BYTES,
+    Buckets,
+    BucketSizeTuner,
+    BucketWait,
+    grouped,
+    pack_buckets,
+)
 
 Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
 
 
-class Gradients:
+class GradientReducer:
     """Reduces parameters' gradients over all ranks, in buckets that are sent during the backward pass.
 
     The buckets are laid out after the first pass, in the order in which rank 0's gradients became ready.
@@ -82,11 +89,15 @@ class Gradients:
     def _attach(self, engine: Engine) -> None:
         """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
         self._engine, self._number = engine, next(engine.optimizers)
-        self._laid_out, self._reductions, self._common = False, dict[int, Compressed](), dict[int, Common]()
+        self._laid_out, self._reductions, self._common = (
+            False,
+            dict[int, Compressed](),
+            dict[int, SharedBuffers](),
+        )
         self._sparse: list[nn.Parameter] = []
         self._order: list[nn.Parameter] = []
         tuned = os.environ.get("HOROVOD_AUTOTUNE", "0") != "0" and not (self._groups or self._encoded)
-        self._tuning = Tuning() if tuned else None
+        self._tuning = BucketSizeTuner() if tuned else None
         self.buckets.lay_out([])
         engine.for_absent[f"layout {self._number}"] = lambda _: self._lay_out()
         engine.for_absent[f"discard {self._number}"] = lambda _: self._disable_overlap()
@@ -196,7 +207,7 @@ class Gradients:
                 bucket.share = 1.0 if self._options.op is Average else 1 / self._engine.transport.size
             flat = bucket.flat
             if self._is_plain_sum and flat.is_cpu and flat.dtype == torch.float32 and len(flat) > SMALL:
-                common = make_common(self._engine.transport, len(flat))
+                common = make_shared_buffers(self._engine.transport, len(flat))
                 if common is not None:
                     bucket.collect_in(torch.from_numpy(common.mine))
                     self._common[bucket.number] = common
@@ -207,13 +218,13 @@ class Gradients:
         dtype, options = torch.float32 if self._encoded else None, self._options
         factor = options.factor(self._engine.transport.size) if self._is_plain_sum else 1.0
         if isinstance(self._groups, Sequence):
-            return cut(grouped(parameters, self._groups), 0, dtype, factor)
+            return pack_buckets(grouped(parameters, self._groups), 0, dtype, factor)
         bucket_bytes = int(os.environ.get("HOROVOD_FUSION_THRESHOLD", BUCKET_BYTES))
         if self._tuning is not None:
             bucket_bytes = self._tuning.size
         if self._groups:
             bucket_bytes = sum(p.numel() * p.element_size() for p in parameters) // self._groups
-        return cut([[parameter] for parameter in parameters], bucket_bytes, dtype, factor)
+        return pack_buckets([[parameter] for parameter in parameters], bucket_bytes, dtype, factor)
 
     @property
     def _is_plain_sum(self) -> bool:
@@ -224,7 +235,7 @@ class Gradients:
     def _encoded(self) -> bool:
         return isinstance(self._compression, Encoding) or self._compression is HalfCompressor
 
-    def _send(self, bucket: Bucket) -> Leaving:
+    def _send(self, bucket: Bucket) -> BucketWait:
         """Submit a bucket's reduction, and return a function that waits for it."""
         engine, weight, operation = self._engine, self.weight, f"gradients {self._number}"
         if self.buckets.added:  # averaging again leaves the earlier mean unchanged
@@ -284,7 +295,7 @@ class Gradients:
         options = self._options
         if bucket.factor != 1.0:
             options = ReduceOptions(Sum, 1.0, 1.0, options.members)
-        sum_up(self._engine, [compressed], [compressed], options)
+        allreduce_into(self._engine, [compressed], [compressed], options)
         flat.copy_(self._compression.decompress(compressed, context))
 
     def _reduction(self, bucket: Bucket) -> Compressed:

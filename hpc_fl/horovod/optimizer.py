@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 from hpc_fl.errors import few
 from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding
-from hpc_fl.horovod.gossip import Parameters, WithNeighbours, trained
-from hpc_fl.horovod.gradients import Gradients, Groups
+from hpc_fl.horovod.gossip import ParameterMixer, WithNeighbours, trainable_parameters
+from hpc_fl.horovod.gradients import GradientReducer, Groups
 from hpc_fl.horovod.places import size
 from hpc_fl.horovod.reduce import check_adasum, grouped_allreduce_
 from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
@@ -23,22 +23,22 @@ class _Distributed(Optimizer):
     """An optimiser mixin that reduces the gradients over all ranks before the user's optimiser steps."""
 
     _wrapper_args: tuple[Any, ...]
-    """The arguments of :class:`Gradients` after the parameters."""
-    _exchanged: Gradients | None = None
+    """The arguments of :class:`GradientReducer` after the parameters."""
+    _exchanged: GradientReducer | None = None
     _should_synchronize = True
 
     @property
-    def _gradients(self) -> Gradients | None:
+    def _gradients(self) -> GradientReducer | None:
         """The gradient reducer, created on first use. None if this rank is alone or outside the set."""
         options: ReduceOptions = self._wrapper_args[1]
         if self._exchanged is None and is_initialized() and size() > 1 and options.members.included():
-            self._exchanged = Gradients(trained(self), *self._wrapper_args)
+            self._exchanged = GradientReducer(trainable_parameters(self), *self._wrapper_args)
         return self._exchanged
 
     def synchronize(self) -> None:
         """Reduce the gradients over all ranks, unless that is already done. Every rank must call this."""
         if self._gradients is not None:
-            self._gradients.follow(trained(self))
+            self._gradients.follow(trainable_parameters(self))
             self._gradients.exchange()
 
     @contextmanager
@@ -77,7 +77,7 @@ class _Distributed(Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         if self._gradients is not None:
             self._gradients.discard()
-            self._gradients.follow(trained(self))
+            self._gradients.follow(trainable_parameters(self))
         super().zero_grad(set_to_none)
 
     def set_backward_passes_per_step(self, passes: int) -> None:
@@ -104,7 +104,7 @@ class _WithAdasum(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step locally, then replace the update by the Adasum of all ranks'. Every rank must call this."""
-        parameters = trained(self)
+        parameters = trainable_parameters(self)
         before = [parameter.detach().clone() for parameter in parameters]
         loss = super().step(closure)
         with torch.no_grad():
@@ -262,14 +262,14 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
         ```
     """
-    parameters, groups = trained(optimizer), num_groups or None if groups is None else groups
+    parameters, groups = trainable_parameters(optimizer), num_groups or None if groups is None else groups
     _check_names(optimizer, named_parameters)
     _check_groups(groups)
     _check_options(Op(op), compression, gradient_predivide_factor, backward_passes_per_step)
     if topology is not None:
         mixing = topology, compression, op, process_set
         wrapped = _wrapped(optimizer, WithNeighbours, mixing)
-        wrapped._neighbours = Parameters(parameters, *mixing)
+        wrapped._neighbours = ParameterMixer(parameters, *mixing)
         return wrapped
     if op == Adasum and size() > 1:
         check_adasum(parameters, process_set, size())

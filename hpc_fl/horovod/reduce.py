@@ -13,18 +13,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum, adasum, sum_up
+from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum, adasum, allreduce_into
 from hpc_fl.horovod.compressors import Compression, Compressor
-from hpc_fl.horovod.engine import FOR_ABSENT, Engine
+from hpc_fl.horovod.engine import JOINED_HANDLERS, Engine
 from hpc_fl.horovod.request import CollectiveRequest, Facts, HorovodInternalError, digest
-from hpc_fl.horovod.tensors import Kinds, described, differentiable, kinds_of, plain, sendable
+from hpc_fl.horovod.tensors import Kinds, detached, differentiable, kinds_of, sendable, shape_facts
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
 @lru_cache(4096)
 def _facts_and_digest(options: ReduceOptions, kinds: Kinds) -> tuple[Facts, int]:
     """Return the metadata that must match on all ranks, and its digest."""
-    facts: Facts = (("operation", "allreduce"), *options.facts, *described(kinds))
+    facts: Facts = (("operation", "allreduce"), *options.facts, *shape_facts(kinds))
     return facts, digest(facts)
 
 
@@ -44,16 +44,16 @@ def _allreduce(
     facts, of_facts = _facts_and_digest(options, kinds_of(sources))
 
     def carry() -> Sequence[Tensor]:
-        given, wanted = [plain(one) for one in sources], [plain(one) for one in targets]
+        given, wanted = [detached(one) for one in sources], [detached(one) for one in targets]
         if op is Adasum:
             for source, target in zip(given, wanted, strict=True):
                 adasum(engine.transport, target.copy_(source))
         elif len(given) == 1:
-            sum_up(engine, given, wanted, options)
+            allreduce_into(engine, given, wanted, options)
         else:
             for kind in dict.fromkeys(tensor.dtype for tensor in given):
                 alike = [number for number, tensor in enumerate(given) if tensor.dtype == kind]
-                sum_up(engine, [given[n] for n in alike], [wanted[n] for n in alike], options)
+                allreduce_into(engine, [given[n] for n in alike], [wanted[n] for n in alike], options)
         return targets
 
     return CollectiveRequest(engine.named("allreduce", name), facts, carry, of_facts)
@@ -69,7 +69,7 @@ def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> 
         raise HorovodInternalError("Adasum adds floating-point tensors only")
 
 
-def absent_from_allreduce(facts: Sequence[Sequence[Any]]) -> None:
+def allreduce_zeros_after_join(facts: Sequence[Sequence[Any]]) -> None:
     """Contribute zeros to the other ranks' allreduce, described by ``facts``, after this rank has joined."""
     by_label = {str(label): value for label, value in facts}
     before, after = by_label["factors"]
@@ -78,7 +78,7 @@ def absent_from_allreduce(facts: Sequence[Sequence[Any]]) -> None:
     _allreduce(zeros, zeros, "", ReduceOptions(Op[by_label["op"]], before, after, global_process_set)).carry()
 
 
-FOR_ABSENT["allreduce"] = absent_from_allreduce
+JOINED_HANDLERS["allreduce"] = allreduce_zeros_after_join
 
 
 def _differentiable_allreduce(

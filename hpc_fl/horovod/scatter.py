@@ -10,7 +10,7 @@ from hpc_fl.horovod.combine import WIDER, Average, Op, ReduceOptions, Sum, scale
 from hpc_fl.horovod.compressors import Compression, Compressor
 from hpc_fl.horovod.gather import grouped_allgather
 from hpc_fl.horovod.request import CollectiveRequest, Facts, HorovodInternalError
-from hpc_fl.horovod.tensors import described, differentiable, kinds_of, sendable
+from hpc_fl.horovod.tensors import differentiable, kinds_of, sendable, shape_facts
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
@@ -35,7 +35,7 @@ def _reducescatter(tensors: Sequence[Tensor], name: str | None, options: ReduceO
         share = options.after / transport.size if options.op is Average else options.after
         return scaled(total, share).to(tensor.dtype)
 
-    facts: Facts = (("operation", "reducescatter"), *options.facts, *described(kinds_of(tensors)))
+    facts: Facts = (("operation", "reducescatter"), *options.facts, *shape_facts(kinds_of(tensors)))
     return CollectiveRequest(
         engine.named("reducescatter", name), facts, lambda: [part(tensor) for tensor in tensors]
     )

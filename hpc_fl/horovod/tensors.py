@@ -32,7 +32,7 @@ def sendable(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def plain(tensor: Tensor) -> Tensor:
+def detached(tensor: Tensor) -> Tensor:
     """Return ``tensor`` detached from autograd, sharing its memory."""
     return tensor.detach() if tensor.requires_grad else tensor
 
@@ -42,7 +42,7 @@ def kinds_of(tensors: Sequence[Tensor]) -> Kinds:
     return tuple([(tensor.dtype, tensor.shape) for tensor in tensors])
 
 
-def described(kinds: Kinds, first: int = 0) -> Facts:
+def shape_facts(kinds: Kinds, first: int = 0) -> Facts:
     """Return the dtypes and shapes that must match on all ranks, ignoring dimensions before ``first``."""
     return (
         ("dtype", tuple([_NAMES[dtype] for dtype, _ in kinds])),

@@ -12,7 +12,7 @@ from hpc_fl.errors import ConfigError
 
 
 @dataclass(frozen=True)
-class Option:
+class OptionTranslation:
     """The translation of one horovodrun option. ``{}`` in a template stands for its value.
 
     Attributes:
@@ -30,9 +30,9 @@ class Option:
     refused: str = ""
 
 
-_NIC: Final = Option(mpirun="--mca btl_tcp_if_include {}", variable="NCCL_SOCKET_IFNAME={}")
-_CHECKS: Final = Option(alone=True, refused="hpc-fl doctor shows what this machine has")
-_JOINING: Final = Option(
+_NIC: Final = OptionTranslation(mpirun="--mca btl_tcp_if_include {}", variable="NCCL_SOCKET_IFNAME={}")
+_CHECKS: Final = OptionTranslation(alone=True, refused="hpc-fl doctor shows what this machine has")
+_JOINING: Final = OptionTranslation(
     refused="ranks cannot join a running job; --elastic continues with the survivors when one dies"
 )
 _ELASTIC_OPTIONS: Final = (
@@ -52,35 +52,37 @@ _UNUSED_SWITCHES: Final = (
     "--no-stall-check", "--no-timeline-mark-cycles", "--no-torus-allreduce", "--stall-check", "--tcp",
     "--timeline-mark-cycles", "--torus-allreduce", "--verbose",
 )  # fmt: skip
-_OPTIONS: Final[Mapping[str, Option]] = {
-    "-p": Option(ssh="-p {}"),
-    "--ssh-port": Option(ssh="-p {}"),
-    "-i": Option(ssh="-i {}"),
-    "--ssh-identity-file": Option(ssh="-i {}"),
-    "--start-timeout": Option(ssh="-o ConnectTimeout={}"),
+_OPTIONS: Final[Mapping[str, OptionTranslation]] = {
+    "-p": OptionTranslation(ssh="-p {}"),
+    "--ssh-port": OptionTranslation(ssh="-p {}"),
+    "-i": OptionTranslation(ssh="-i {}"),
+    "--ssh-identity-file": OptionTranslation(ssh="-i {}"),
+    "--start-timeout": OptionTranslation(ssh="-o ConnectTimeout={}"),
     "--network-interface": _NIC,
     "--network-interfaces": _NIC,
-    "--output-filename": Option(mpirun="--output-filename {}"),
-    "--prefix-output-with-timestamp": Option(mpirun="--timestamp-output", alone=True),
-    "--mpi-args": Option(mpirun="{words}"),
-    "--binding-args": Option(mpirun="{words}"),
-    "--fusion-threshold-mb": Option(variable="HOROVOD_FUSION_THRESHOLD={bytes}"),
-    "--timeline-filename": Option(variable="HOROVOD_TIMELINE={}"),
-    "--stall-check-shutdown-time-seconds": Option(variable="HOROVOD_STALL_SHUTDOWN_TIME_SECONDS={}"),
-    "--autotune": Option(variable="HOROVOD_AUTOTUNE=1", alone=True),
+    "--output-filename": OptionTranslation(mpirun="--output-filename {}"),
+    "--prefix-output-with-timestamp": OptionTranslation(mpirun="--timestamp-output", alone=True),
+    "--mpi-args": OptionTranslation(mpirun="{words}"),
+    "--binding-args": OptionTranslation(mpirun="{words}"),
+    "--fusion-threshold-mb": OptionTranslation(variable="HOROVOD_FUSION_THRESHOLD={bytes}"),
+    "--timeline-filename": OptionTranslation(variable="HOROVOD_TIMELINE={}"),
+    "--stall-check-shutdown-time-seconds": OptionTranslation(
+        variable="HOROVOD_STALL_SHUTDOWN_TIME_SECONDS={}"
+    ),
+    "--autotune": OptionTranslation(variable="HOROVOD_AUTOTUNE=1", alone=True),
     "--check-build": _CHECKS,
     "-cb": _CHECKS,
-    "--config-file": Option(refused="give what it holds as options"),
-    "--gloo": Option(alone=True, refused="ranks talk over MPI here"),
-    "--jsrun": Option(alone=True, refused="ranks are started by mpirun here"),
+    "--config-file": OptionTranslation(refused="give what it holds as options"),
+    "--gloo": OptionTranslation(alone=True, refused="ranks talk over MPI here"),
+    "--jsrun": OptionTranslation(alone=True, refused="ranks are started by mpirun here"),
     **dict.fromkeys(_ELASTIC_OPTIONS, _JOINING),
-    **dict.fromkeys(_UNUSED, Option()),
-    **dict.fromkeys(_UNUSED_SWITCHES, Option(alone=True)),
+    **dict.fromkeys(_UNUSED, OptionTranslation()),
+    **dict.fromkeys(_UNUSED_SWITCHES, OptionTranslation(alone=True)),
 }
 
 
 @dataclass
-class Given:
+class HorovodrunOptions:
     """The translated horovodrun options of a command line. ``unused`` lists those that have no effect."""
 
     mpirun: list[str] = field(default_factory=list)
@@ -104,13 +106,15 @@ class Given:
         self.unused += [] if mpirun or ssh or variable else [name]
 
 
-def take(words: Sequence[str], valued: Container[str]) -> tuple[Given, list[str]]:
+def extract_horovodrun_options(
+    words: Sequence[str], valued: Container[str]
+) -> tuple[HorovodrunOptions, list[str]]:
     """Extract horovodrun's options from the words before the program. Return them and the other words.
 
     ``valued`` names the other options that take a value. Raises ConfigError for an unsupported option or a
     missing value.
     """
-    given, rest, remaining = Given(), list[str](), list(words)
+    given, rest, remaining = HorovodrunOptions(), list[str](), list(words)
     while remaining and remaining[0].startswith("-") and remaining[0] != "--":
         word = remaining.pop(0)
         name, sign, value = word.partition("=")

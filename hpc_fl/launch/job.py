@@ -30,7 +30,7 @@ _PR_SET_PDEATHSIG: Final = 1
 """The Linux prctl option with which mpirun gets a signal, and ends its ranks, when this process dies."""
 
 
-class Job:
+class MpirunJob:
     """One run of mpirun, in its own process group.
 
     Args:

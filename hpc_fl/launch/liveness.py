@@ -54,7 +54,7 @@ def sign_in(rank: int) -> None:
     atexit.register(_sign_out, Path(folder, f"{_OUT}{rank}"), os.getpid())
 
 
-def sign_lost(ranks: list[int]) -> None:
+def report_dead_ranks(ranks: list[int]) -> None:
     """Tell the launcher that MPI reported these ranks as dead. An empty list announces only a listener."""
     if folder := os.environ.get(ROLL_FOLDER):
         for marker in (_LISTENS, *(f"{_LOST}{rank}" for rank in ranks)):
@@ -96,14 +96,14 @@ class RollCall:
     def lost(self) -> str:
         """Return a message that names the ranks that did not exit normally, or "" if there are none."""
         ranks = self.not_ended()
-        return f"{named(ranks)} did not exit normally: killed or crashed" if ranks else ""
+        return f"{format_ranks(ranks)} did not exit normally: killed or crashed" if ranks else ""
 
     def _ranks_without(self, marker: str) -> list[int]:
         present = {file.name for file in self.folder.iterdir()}
         return [rank for rank in range(self.ranks) if f"{marker}{rank}" not in present]
 
 
-def named(ranks: list[int]) -> str:
+def format_ranks(ranks: list[int]) -> str:
     """Format ranks for a message, as "rank 3" or "ranks 0, 1". A long list is abbreviated."""
     return f"rank{'s' if len(ranks) > 1 else ''} {listed(ranks)}"
 

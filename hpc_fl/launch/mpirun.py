@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import Final
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch.horovodrun import Given
-from hpc_fl.launch.job import Job
+from hpc_fl.launch.horovodrun import HorovodrunOptions
+from hpc_fl.launch.job import MpirunJob
 from hpc_fl.launch.liveness import RollCall
 from hpc_fl.launch.watchdog import children
 
@@ -215,7 +215,7 @@ def launch(
         The job's exit code, which is 128 + N if signal N ended it.
     """
     command = mpirun_command(ranks, program, ulfm=ulfm, options=options)
-    job = Job(survives=survives, asks=asks)
+    job = MpirunJob(survives=survives, asks=asks)
     before = {signum: signal.signal(signum, job.on_signal) for signum in _FORWARDED}
     try:
         with TemporaryDirectory(prefix="hpc_fl-") as folder:
@@ -231,7 +231,7 @@ def run_program(
     ranks: int | None,
     program: Sequence[str],
     hosts: Sequence[str],
-    given: Given | None = None,
+    given: HorovodrunOptions | None = None,
     *,
     as_horovod: bool,
     elastic: bool,
@@ -265,7 +265,7 @@ def run_program(
         # `python` is the one that has hpc_fl, also where its environment is not activated.
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
     }
-    given = given or Given()
+    given = given or HorovodrunOptions()
     variables |= given.variables
     options = [*hosts, *given.mpirun]
     if major := open_mpi_major(find_mpirun()):

@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.launch.liveness import RollCall, named
+from hpc_fl.launch.liveness import RollCall, format_ranks
 
 _LINGER_SECONDS: Final = 5.0
 _INIT_SECONDS: Final = 4.0
@@ -30,7 +30,7 @@ class Watchdog:
         pids = children(mpirun)
         if pids is None:
             return None
-        living = [pid for pid in pids if runs(pid)]
+        living = [pid for pid in pids if is_running(pid)]
         return (
             self._check_mpirun_lingers(living)
             or self._check_death_before_init(living)
@@ -65,7 +65,9 @@ class Watchdog:
         if self._duration("absent", missing) <= _INIT_SECONDS:
             return None
         dead = sorted(set(absent) - set(map(_rank_of_process, living)))
-        return f"{named(dead)} ended before MPI had started on {named(absent)}; the job was ended"
+        return (
+            f"{format_ranks(dead)} ended before MPI had started on {format_ranks(absent)}; the job was ended"
+        )
 
     def _check_stuck_in_finalize(self, living: list[str]) -> str | None:
         """Return a message if all survivors have finished, but hang in MPI_Finalize because a rank died."""
@@ -84,7 +86,8 @@ class Watchdog:
         if self._duration("unheard", bool(gone)) <= _UNREPORTED_SECONDS:
             return None
         return (
-            f"{named(gone)} ended by an exit code of its own (os._exit or C's exit), which MPI does not "
+            f"{format_ranks(gone)} ended by an exit code of its own (os._exit or C's exit), "
+            "which MPI does not "
             "report to the others; the job was ended: continue it with --resume"
         )
 
@@ -98,7 +101,7 @@ def children(pid: int) -> list[str] | None:
         return None
 
 
-def runs(pid: str) -> bool:
+def is_running(pid: str) -> bool:
     """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"

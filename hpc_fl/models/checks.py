@@ -10,7 +10,7 @@ from torch.nn.parameter import is_lazy
 
 from hpc_fl.errors import ModelError
 from hpc_fl.models.preserve import preserved_buffers
-from hpc_fl.slots import fitting_input
+from hpc_fl.slots import cast_input
 
 
 def check_outputs(classes: int) -> None:
@@ -34,7 +34,7 @@ def check_image(model: str, input_shape: tuple[int, ...]) -> None:
 
 
 @dataclass(frozen=True)
-class Trial:
+class TrialResult:
     """The result of a trial forward pass in training mode.
 
     Attributes:
@@ -49,7 +49,7 @@ class Trial:
 
 
 @torch.no_grad()
-def try_out(module: nn.Module, x: Tensor) -> Trial:
+def trial_forward(module: nn.Module, x: Tensor) -> TrialResult:
     """Run a trial forward pass in training mode, and restore the buffers, the mode and the random state.
 
     Two effects remain: lazy modules take their shapes from ``x``, and a module that changes its input in
@@ -72,15 +72,15 @@ def try_out(module: nn.Module, x: Tensor) -> Trial:
             outputs = _forward(module.train(), x)
             smallest = 1
             try:
-                module(fitting_input(module, x[:1]))
+                module(cast_input(module, x[:1]))
             except Exception:  # the full batch worked, so the cause is the batch size
                 smallest = 2
     module.train(training)
-    return Trial(outputs, frozenset(changed), smallest)
+    return TrialResult(outputs, frozenset(changed), smallest)
 
 
 def _forward(module: nn.Module, x: Tensor) -> Tensor:
-    shape, inputs = tuple(x.shape[1:]), fitting_input(module, x)
+    shape, inputs = tuple(x.shape[1:]), cast_input(module, x)
     version = inputs._version
     try:
         output = module(inputs)
@@ -115,7 +115,7 @@ def _describe_failing_layer(module: nn.Module, x: Tensor) -> str:
         handles.append(layer.register_forward_pre_hook(entered(name)))
         handles.append(layer.register_forward_hook(lambda *_: call_stack.pop() and None))
     with suppress(Exception):
-        module(fitting_input(module, x))
+        module(cast_input(module, x))
     for handle in handles:
         handle.remove()
     if not call_stack:

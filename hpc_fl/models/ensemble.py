@@ -15,14 +15,14 @@ from hpc_fl.models.int8 import load_weights
 Combine = Literal["mean", "vote"]
 
 
-def ballot(outputs: Tensor, combine: Combine) -> Tensor:
+def member_contribution(outputs: Tensor, combine: Combine) -> Tensor:
     """Return one member's contribution: its ``outputs`` (..., C), or their one-hot argmax for "vote"."""
     if combine == "mean":
         return outputs
     return F.one_hot(outputs.argmax(-1), outputs.shape[-1]).to(outputs.dtype)
 
 
-def verdict(ballots: Tensor, members: int, combine: Combine) -> Tensor:
+def combine_contributions(ballots: Tensor, members: int, combine: Combine) -> Tensor:
     """Turn the sum of all members' contributions into the ensemble's output.
 
     This is the mean output, or for "vote" the logarithm of each class's vote share with add-one smoothing.
@@ -49,9 +49,9 @@ class EnsembleModule(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         combine: Combine = "vote" if self.votes else "mean"
-        ballots = sum(ballot(member(x), combine) for member in self.members.values())
+        ballots = sum(member_contribution(member(x), combine) for member in self.members.values())
         assert isinstance(ballots, Tensor)
-        return verdict(ballots, len(self.members), combine)
+        return combine_contributions(ballots, len(self.members), combine)
 
     @classmethod
     def load(cls, file: Path | str, make: Callable[[], nn.Module]) -> EnsembleModule:

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from hpc_fl.slots import fitting_input
+from hpc_fl.slots import cast_input
 
 _NO_MATRICES: Final = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm)
 """Layers whose weights are looked up or multiplied elementwise."""
@@ -32,7 +32,7 @@ def hidden_matrices(module: nn.Module, x: Tensor) -> frozenset[str]:
     with torch.enable_grad():
         for p in frozen:
             p.requires_grad_()
-        outputs = module.eval()(fitting_input(module, x))
+        outputs = module.eval()(cast_input(module, x))
     for p in frozen:
         p.requires_grad = False
     module.train(training)

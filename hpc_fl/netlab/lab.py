@@ -24,7 +24,7 @@ from typing import Final, Self
 from hpc_fl.errors import ConfigError
 from hpc_fl.launch.mpirun import environment, find_mpirun
 from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.namespaces import INTERFACE, MAX_HOSTS, QUEUE, Layout
+from hpc_fl.netlab.namespaces import INTERFACE, MAX_HOSTS, QUEUE, LabLayout
 
 STATE: Final = Path("/run/hpc_fl-netlab")
 """The folder with each lab's state and the lock. It is in /run, so it is visible wherever /run/netns is."""
@@ -101,7 +101,7 @@ class NetLab:
         if not 0 < ttl < inf:
             raise ConfigError(f"ttl: got {ttl:g}, expected seconds, more than 0")
         netns.bits_per_second(rate)
-        self.layout = Layout(name, uuid.uuid4().hex, 0, hosts, rate, mtu, queue, delay)
+        self.layout = LabLayout(name, uuid.uuid4().hex, 0, hosts, rate, mtu, queue, delay)
         self.folder, self.ttl = STATE / name, ttl
         self._watch: subprocess.Popen[bytes] | None = None
 
@@ -110,7 +110,7 @@ class NetLab:
         """Return a handle of the running lab with this name. Raises ConfigError if there is none."""
         _check_name(name)
         try:
-            layout = Layout(**json.loads((STATE / name / "lab.json").read_text()))
+            layout = LabLayout(**json.loads((STATE / name / "lab.json").read_text()))
         except (OSError, ValueError):
             raise ConfigError(_no_lab(name)) from None
         lab = cls(layout.hosts, layout.rate, name=name, mtu=layout.mtu)
@@ -133,7 +133,7 @@ class NetLab:
             HpcFlError: If a set-up command fails.
         """
         name = self.layout.name
-        if reason := netns.why_not(self.layout.rate):
+        if reason := netns.unavailable_reason(self.layout.rate):
             raise ConfigError(reason)
         with _locked():
             if self.folder.exists() or netns.namespaces(name):
@@ -177,7 +177,7 @@ class NetLab:
 
     def down(self) -> None:
         """Kill the lab's processes and remove the lab. Does nothing if it is already gone."""
-        end(self.layout.name)
+        remove_lab(self.layout.name)
         if self._watch is not None:
             if self._watch.stdin is not None:
                 self._watch.stdin.close()
@@ -259,7 +259,7 @@ class NetLab:
         full = environment() | self._variables() | dict(env or {})
         what = f"{' '.join(command)} in lab {self.layout.name}"
         whole = [*enter, *launcher, *command]
-        return netns.run_whole(whole, what=what, env=full, timeout=timeout, capture=capture)
+        return netns.run_in_pid_namespace(whole, what=what, env=full, timeout=timeout, capture=capture)
 
     def _check_up(self) -> None:
         if not self.folder.exists():
@@ -289,7 +289,7 @@ class NetLab:
         ]  # fmt: skip
 
 
-def end(name: str, ident: str = "") -> None:
+def remove_lab(name: str, ident: str = "") -> None:
     """Remove a lab, even a half-built one. With `ident`, do so only if the lab still has that id."""
     _check_name(name)
     with _locked():
@@ -318,7 +318,7 @@ def _remove(name: str) -> None:
 def _locked() -> Iterator[None]:
     """Hold the machine-wide lock under which labs are created and removed."""
     if os.geteuid() != 0:
-        raise ConfigError(netns.why_not())
+        raise ConfigError(netns.unavailable_reason())
     STATE.mkdir(mode=0o700, exist_ok=True)
     with (STATE / "lock").open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

@@ -49,7 +49,7 @@ _UNITS: Final = {
 
 
 @dataclass(frozen=True)
-class Layout:
+class LabLayout:
     """The parameters of a lab; see NetLab. `number` is the K of 10.77.K.0/24, and `ident` a unique id."""
 
     name: str
@@ -102,13 +102,13 @@ def call(command: Sequence[str], *lines: str) -> str:
             command, input=text, capture_output=True, text=True, check=False, timeout=_STEP_LIMIT
         )
     except FileNotFoundError:
-        raise ConfigError(why_not()) from None
+        raise ConfigError(unavailable_reason()) from None
     if done.returncode:
         raise HpcFlError(f"netlab: {' '.join(command)} failed: {' '.join(done.stderr.split())}")
     return done.stdout
 
 
-def why_not(rate: str = "1gbit") -> str:
+def unavailable_reason(rate: str = "1gbit") -> str:
     """Return why this machine and user cannot create a lab and what to do about it, or "" if they can."""
     if os.geteuid() != 0:
         return "netlab: network namespaces need root: use sudo, or a container started with --privileged"
@@ -135,7 +135,7 @@ def namespaces(name: str) -> list[str]:
     return [space for space in known if mine.fullmatch(space)]
 
 
-def build(layout: Layout) -> None:
+def build(layout: LabLayout) -> None:
     """Create the lab's namespaces, links and shapers. Raises HpcFlError, and may leave a partial lab."""
     switch = namespace(f"{layout.name}-switch")
     call(["ip", "netns", "add", switch])
@@ -155,7 +155,7 @@ def build(layout: Layout) -> None:
         call([*background, "ip", "netns", "exec", switch, *program])
 
 
-def _build_host(layout: Layout, number: int, space: str, switch: str) -> None:
+def _build_host(layout: LabLayout, number: int, space: str, switch: str) -> None:
     call(["ip", "netns", "add", space])
     port = f"p{number}"
     ends = f"netns {space} type veth peer name {port} mtu {layout.mtu} netns {switch}"
@@ -180,7 +180,7 @@ def _build_host(layout: Layout, number: int, space: str, switch: str) -> None:
             call(["tc", "-n", where, "qdisc", "add", "dev", device, "root", "tbf", *shape])
 
 
-def _shape(layout: Layout) -> list[str]:
+def _shape(layout: LabLayout) -> list[str]:
     """Return the tbf options of a link, or an empty list if it is unshaped."""
     rate = bits_per_second(layout.rate)
     if rate is None:
@@ -224,7 +224,7 @@ _IN_PID_NAMESPACE: Final = (
 )  # fmt: skip
 
 
-def run_whole(
+def run_in_pid_namespace(
     command: Sequence[str], *, what: str, env: Mapping[str, str], timeout: float | None, capture: bool
 ) -> subprocess.CompletedProcess[str]:
     """Run a command in its own PID namespace, so that none of its descendants survives it.

@@ -21,17 +21,17 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
-from hpc_fl.comm.measured import slowest
+from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.optimizers.bucket import Bucket
 
 BUCKET_BYTES: Final = 8 << 20
 """The default bucket size: large enough for full bandwidth, small enough to leave little after backward."""
-Leaving: TypeAlias = Callable[[], Iterable[str]]
+BucketWait: TypeAlias = Callable[[], Iterable[str]]
 """Waits for a bucket in flight to hold its result, and returns the :attr:`Bucket.kinds` of all ranks."""
 _SIZES: Final = (8 << 20, 32 << 20, 128 << 20, 2 << 20)
 _STEPS: Final = 10
-"""The steps that :class:`Tuning` runs with each size. The first of them also builds the buckets."""
+"""The steps that :class:`BucketSizeTuner` runs with each size. The first of them also builds the buckets."""
 
 
 class Buckets:
@@ -55,7 +55,7 @@ class Buckets:
     def __init__(
         self,
         parameters: Sequence[nn.Parameter],
-        send: Callable[[Bucket], Leaving],
+        send: Callable[[Bucket], BucketWait],
         passes: int,
         early: Callable[[], bool],
         finish: Callable[[], None],
@@ -64,7 +64,7 @@ class Buckets:
         self._send, self._early, self._finish = send, early, finish
         self.laid_out: Sequence[Bucket] = ()
         self._full: set[int] = set()
-        self._in_flight: list[Leaving] = []
+        self._in_flight: list[BucketWait] = []
         self._bucket_of: dict[nn.Parameter, Bucket] = {}
         self._order: dict[nn.Parameter, None] = {}
         self._passed = self._task = 0
@@ -179,7 +179,7 @@ class Buckets:
             hook.remove()
 
 
-class Tuning:
+class BucketSizeTuner:
     """Autotunes the bucket size by timing a few steps with each candidate.
 
     Large buckets reach full bandwidth, and small ones are sent earlier.
@@ -203,7 +203,7 @@ class Tuning:
     def go_on(self, transport: Transport) -> None:
         """Score the current size by the slowest rank and select the next. Every rank must call this."""
         seconds = float(median(np.diff(self._ends[1:]))) if self._ends else 0.0
-        self._tried[self.size], self._ends = slowest(transport, seconds), []
+        self._tried[self.size], self._ends = max_over_ranks(transport, seconds), []
         left = [size for size in _SIZES if size not in self._tried]
         self.size = left[0] if left else min(self._tried, key=self._tried.__getitem__)
 
@@ -225,7 +225,7 @@ def grouped(
     return list(together.values())
 
 
-def cut(
+def pack_buckets(
     parts: Sequence[Sequence[nn.Parameter]], most: int, dtype: torch.dtype | None, factor: float
 ) -> list[Bucket]:
     """Pack consecutive ``parts`` of one dtype and device into buckets of about ``most`` bytes.

@@ -14,7 +14,7 @@ from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.errors import ConfigError
 from hpc_fl.optimizers.local import LocalOptimizer
-from hpc_fl.optimizers.neighbours import Neighbours
+from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.strategies import DPSGD, Decentralised
 from hpc_fl.topology import Topology
 
@@ -73,7 +73,7 @@ class DecentralisedOptimizer(LocalOptimizer):
                 f"{type(self).__name__}: {type(self.strategy).__name__} is asynchronous; use "
                 "AsynchronousOptimizer for it"
             )
-        self._neighbours = Neighbours(
+        self._neighbours = NeighbourGossip(
             self._transport,
             model.params,
             topology,

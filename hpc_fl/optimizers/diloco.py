@@ -16,11 +16,11 @@ from hpc_fl.compression import Codec
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
 from hpc_fl.flat import FlatModel
-from hpc_fl.optimizers.local import require_one_device, require_one_start
+from hpc_fl.optimizers.local import require_identical_models, require_one_device
 from hpc_fl.robust import SendersMean
 from hpc_fl.state import substate
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
-from hpc_fl.strategies.streams import Fragment, PartyModel, Streams, cut
+from hpc_fl.strategies.streams import Fragment, PartyModel, Streams, split_into_fragments
 from hpc_fl.telemetry.ledger import Ledger
 
 _STEPS: Final = "steps"
@@ -107,8 +107,11 @@ class DiLoCo:
                 "DiLoCo: the model has tensors of half precision, or integer buffers that are averaged; keep "
                 "it in float32, and train it under torch.autocast"
             )
-        require_one_start(self._flat, transport, "DiLoCo")
-        ranges = [slice(part[0].start, part[-1].stop) for part in cut(self._flat.segments, self.fragments)]
+        require_identical_models(self._flat, transport, "DiLoCo")
+        ranges = [
+            slice(part[0].start, part[-1].stop)
+            for part in split_into_fragments(self._flat.segments, self.fragments)
+        ]
         fragments = [Fragment(span, self._exchange(span.stop - span.start)) for span in ranges]
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
         global_params = self._flat.params.clone()

@@ -74,7 +74,7 @@ class PerStep:
             tensor.copy_(state[name])
 
 
-def ranks_with_other(values: Tensor, transport: Transport) -> list[int]:
+def ranks_differing_from_root(values: Tensor, transport: Transport) -> list[int]:
     """Return the ranks whose ``values`` differ from rank 0's, by checksum. Every rank must call this."""
     digests = allgather_integers(transport, crc32(values.cpu().numpy().data))
     return np.flatnonzero(digests != digests[0]).tolist()
@@ -89,9 +89,9 @@ def require_one_device(model: FlatModel, who: str) -> None:
         )
 
 
-def require_one_start(model: FlatModel, transport: Transport, who: str) -> None:
+def require_identical_models(model: FlatModel, transport: Transport, who: str) -> None:
     """Raise :class:`ConfigError` unless all ranks have identical models. Every rank must call this."""
-    if others := ranks_with_other(model.values, transport):
+    if others := ranks_differing_from_root(model.values, transport):
         raise ConfigError(
             f"{who}: rank {few(others)} begins with other parameters than rank 0; seed torch alike before "
             "the model is made, or broadcast rank 0's"
@@ -139,7 +139,7 @@ class LocalOptimizer(PerStep):
                 f"{type(self).__name__}: the model has tensors of half precision or integer buffers that are "
                 "averaged; convert it with module.float()"
             )
-        require_one_start(model, self._transport, type(self).__name__)
+        require_identical_models(model, self._transport, type(self).__name__)
 
     @torch.no_grad()
     def consensus(self) -> Tensor:

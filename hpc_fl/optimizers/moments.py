@@ -21,7 +21,7 @@ from hpc_fl.collectives.collective import Reduced, Reduction
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
 from hpc_fl.flat import FlatModel
-from hpc_fl.optimizers.late import mean_variances, noted, say_late
+from hpc_fl.optimizers.late_gradients import mean_variances, reported_late_elements, warn_late_elements
 from hpc_fl.optimizers.local import GRADIENT, PerStep
 from hpc_fl.state import flatten_state, substate
 
@@ -245,7 +245,7 @@ class Moments(PerStep):
         """Give a variance to the late elements that any rank reported, so they train from the next step."""
         segments = self.model.segments
         self._late = np.empty(0, np.int64)
-        late = noted(reduced, len(segments))
+        late = reported_late_elements(reduced, len(segments))
         if not len(late):
             return
         ages = {segment.name: age for segment, (_, age) in zip(segments, self.ages.tolist(), strict=True)}
@@ -257,7 +257,7 @@ class Moments(PerStep):
         rank = getattr(getattr(self.compressed, "transport", None), "rank", self.rank or 0)
         if found and rank == 0 and not self._warned_late:
             self._warned_late = True
-            say_late(type(self).__name__, [name for name, _, _ in found], len(late))
+            warn_late_elements(type(self).__name__, [name for name, _, _ in found], len(late))
 
     def _scale_units(self, momentum: Tensor, scale: Callable[[Tensor, Tensor], Tensor]) -> None:
         """Apply ``scale`` (in-place division or multiplication) to convert momentum to or from wire units."""

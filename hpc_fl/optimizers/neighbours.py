@@ -14,19 +14,19 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.exchange import GossipExchange
-from hpc_fl.exchange.gossip import Mixing
+from hpc_fl.exchange.gossip import PendingMixing
 from hpc_fl.flat import STATISTICS
 from hpc_fl.gossip import mixing
 from hpc_fl.state import flatten_state, substate
 from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
-from hpc_fl.strategies.decentralised import rows_of
+from hpc_fl.strategies.decentralised import allocate_mixed_buffers
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Topology
 
 _MIXER: Final = "mixer"
 
 
-class Neighbours:
+class NeighbourGossip:
     """Mixes a rank's parameters with those of its neighbours, according to a decentralised strategy.
 
     Every rank must construct it. It holds n floats plus the state of the strategy and the codec.
@@ -60,9 +60,9 @@ class Neighbours:
     ) -> None:
         ledger = ledger or Ledger()
         self.schedule = schedule = schedule_of(strategy, topology)
-        self.strategy = legacy.decentralised(strategy)
+        self.strategy = legacy.adapt_gossip_strategy(strategy)
         self._rank = transport.rank
-        self._rows = rows_of(self.strategy, params, 1)
+        self._rows = allocate_mixed_buffers(self.strategy, params, 1)
         mixers = {
             name: mixing(
                 transport,
@@ -84,7 +84,7 @@ class Neighbours:
         self._hook = self.strategy.hook({self._rank: self._own.kept})
         self.rate, self.sound = 0.0, False
         """The sum of the learning rates since the last gossip step, and whether any local step was taken."""
-        self._in_flight: Mixing | None = None
+        self._in_flight: PendingMixing | None = None
         self._copies = self._rows
         self._start(0)
 

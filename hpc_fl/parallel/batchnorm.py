@@ -12,21 +12,21 @@ from typing import Any
 import torch
 from torch import Tensor
 
-Running = tuple[Tensor, Tensor, float]
+RunningStatistics = tuple[Tensor, Tensor, float]
 """The running mean and variance of a layer, and its momentum."""
-Found = tuple[int, Tensor, Tensor]
+BatchMoments = tuple[int, Tensor, Tensor]
 """A micro-batch's number of values per channel, and their mean and variance."""
 
 
-class Statistics:
+class DeferredBatchNormStatistics:
     """Collects the BatchNorm statistics of one stage over one step; ``buffers`` are the stage's tensors."""
 
     def __init__(self, buffers: Sequence[Tensor]) -> None:
         self._buffers = frozenset(map(id, buffers))
-        self._layers: dict[int, tuple[Running, list[Found]]] = {}
+        self._layers: dict[int, tuple[RunningStatistics, list[BatchMoments]]] = {}
         self._counted: set[int] = set()
 
-    def record(self, number: int, running: Running, moments: Found) -> None:
+    def record(self, number: int, running: RunningStatistics, moments: BatchMoments) -> None:
         """Record one micro-batch's statistics for the BatchNorm operation with index ``number``."""
         self._layers.setdefault(number, (running, []))[1].append(moments)
 

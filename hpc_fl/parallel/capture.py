@@ -22,7 +22,7 @@ from torch.utils import _pytree as pytree
 from hpc_fl.errors import ModelError
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.parallel.rewrite import disable_metadata_checks, inline_no_grad_blocks
-from hpc_fl.parallel.samples import by_sample, divide, size_of, sizes_of
+from hpc_fl.parallel.samples import batch_symbols, divide, find_batched_inputs, microbatch_sizes
 from hpc_fl.slots import named_tensors, replace_tensors
 
 Arguments = tuple[Any, ...]
@@ -83,13 +83,13 @@ class Capture:
     def batched_inputs(self) -> tuple[bool, ...]:
         """For each input, whether it has a batch dimension and is therefore split into micro-batches."""
         results = [one for one in self._results if isinstance(one, fx.Node)]
-        return by_sample(self.inputs, results, self.lengths, self.samples)
+        return find_batched_inputs(self.inputs, results, self.lengths, self.samples)
 
     @cached_property
     def batched_outputs(self) -> tuple[bool, ...]:
         """For each output, whether it has a batch dimension."""
         return tuple(
-            isinstance(one, fx.Node) and ("val" not in one.meta or bool(size_of(one)))
+            isinstance(one, fx.Node) and ("val" not in one.meta or bool(batch_symbols(one)))
             for one in self._results
         )
 
@@ -97,7 +97,7 @@ class Capture:
         """Split a call into at most ``number`` micro-batches; return their sizes and arguments."""
         if number == 1:
             return [1], [arguments]
-        sizes = sizes_of(arguments, self.batched_inputs, number)
+        sizes = microbatch_sizes(arguments, self.batched_inputs, number)
         return sizes, divide(arguments, self.batched_inputs, sizes)
 
     def outputs_of(self, values: Mapping[str, Any]) -> Any:
@@ -178,7 +178,7 @@ def _trace_with_export(module: nn.Module, example: Arguments) -> Capture:
             tensors[node] = names[str(spec.target)]
         else:
             tensors[node] = program.constants[str(spec.target)]
-    if not any(map(size_of, inputs)):
+    if not any(map(batch_symbols, inputs)):
         raise ModelError(
             "the code takes batches of one size only (write x.shape[0] instead of len(x)), or the example "
             "has a single sample"

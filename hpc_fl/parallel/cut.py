@@ -36,7 +36,7 @@ class Layer:
 
 
 @dataclass(frozen=True, eq=False)
-class Part:
+class StageGraph:
     """The compiled graph of one pipeline stage.
 
     Attributes:
@@ -149,7 +149,7 @@ def _local_maxima(heights: Sequence[int]) -> list[bool]:
     return found
 
 
-def layers_by_hand(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
+def layers_at_cuts(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
     """Return the layers that start at the submodules named in ``cuts``.
 
     Raises:
@@ -172,10 +172,10 @@ def layers_by_hand(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
     return _layers_between(capture, [*ends, len(paths)])
 
 
-def parts_of(
+def compile_stages(
     capture: Capture, layers: Sequence[Layer], ends: Sequence[int], rewrites: Rewrites
-) -> list[Part]:
-    """Compile one :class:`Part` per stage; ``ends`` has the index after each stage's last layer."""
+) -> list[StageGraph]:
+    """Compile one :class:`StageGraph` per stage; ``ends`` has the index after each stage's last layer."""
     returned = {node for node in pytree.tree_leaves(capture.outputs) if isinstance(node, fx.Node)}
     parts, begin = [], 0
     for first, last in pairwise([0, *ends]):
@@ -188,7 +188,7 @@ def parts_of(
 
 def _compile_part(
     capture: Capture, name: str, bounds: tuple[int, int], returned: set[fx.Node], rewrites: Rewrites
-) -> Part:
+) -> StageGraph:
     nodes = dict.fromkeys(capture.operations[slice(*bounds)])
     used = dict.fromkeys(
         operand for node in nodes for operand in node.all_input_nodes if operand not in nodes
@@ -205,7 +205,7 @@ def _compile_part(
             copy.target, copy.args = replacement, (context, number, *copy.args)
         copies[node] = copy
     graph.output(tuple(copies[node] for node in gives))
-    return Part(
+    return StageGraph(
         name,
         fx.GraphModule(capture.root, graph),
         tuple(node.name for node in takes),

@@ -12,7 +12,7 @@ from hpc_fl.errors import HpcFlError
 from hpc_fl.parallel.messages import receive_value, send_value
 
 
-class Parcel(NamedTuple):
+class MessageKey(NamedTuple):
     """The address of one message: a named ``value`` of a micro-batch from stage ``source`` to stage ``to``.
 
     If ``back`` is true, the message is the value's gradient.
@@ -54,10 +54,10 @@ class Links:
     def __init__(self, devices: Sequence[torch.device]) -> None:
         self._devices = devices
         self._changed = Condition()
-        self._messages: dict[Parcel, Any] = {}
+        self._messages: dict[MessageKey, Any] = {}
         self._failed = False
 
-    def put(self, key: Parcel, content: Any) -> None:
+    def put(self, key: MessageKey, content: Any) -> None:
         """Post ``content`` for the destination stage, moving it to that stage's device, without waiting."""
         to = self._devices[key.to]
         if isinstance(content, Tensor) and content.device != to:
@@ -66,7 +66,7 @@ class Links:
             self._messages[key] = content
             self._changed.notify_all()
 
-    def take(self, key: Parcel) -> Any:
+    def take(self, key: MessageKey) -> Any:
         """Wait for a message and return its content. Raise :class:`AbandonedError` if a stage has failed."""
         with self._changed:
             self._changed.wait_for(lambda: key in self._messages or self._failed)
@@ -109,7 +109,7 @@ class RankLinks(Links):
         self._tags = {stream: 2 * number for number, stream in enumerate(streams)}
         self._sent: list[tuple[Request, Buffer]] = []
 
-    def put(self, key: Parcel, content: Any) -> None:
+    def put(self, key: MessageKey, content: Any) -> None:
         to = self._rank_of[key.to]
         if to == self._transport.rank:
             return super().put(key, content)
@@ -118,14 +118,14 @@ class RankLinks(Links):
     def _send(self, buffer: Buffer, to: int, tag: int) -> None:
         self._sent.append((self._transport.isend(buffer, to, tag), buffer))
 
-    def take(self, key: Parcel) -> Any:
+    def take(self, key: MessageKey) -> Any:
         source = self._rank_of[key.source]
         if source == self._transport.rank:
             return super().take(key)
         tag, device = self._tag(key), self._devices[key.to]
         return receive_value(lambda buffer: self._transport.recv(buffer, source, tag, "no"), device)
 
-    def _tag(self, key: Parcel) -> int:
+    def _tag(self, key: MessageKey) -> int:
         ends = (key.to, key.source) if key.back else (key.source, key.to)
         return self._tags[key.value, *ends] + key.back
 

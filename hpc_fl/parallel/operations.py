@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from hpc_fl.parallel.batchnorm import Statistics, add_, batch_norm
+from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics, add_, batch_norm
 from hpc_fl.rng import key
 
 aten: Final = torch.ops.aten
 
 
-class Context:
+class PassContext:
     """The state of one micro-batch's pass through a stage.
 
     Attributes:
@@ -33,7 +33,7 @@ class Context:
     def __init__(
         self,
         seed: int,
-        statistics: Statistics | None = None,
+        statistics: DeferredBatchNormStatistics | None = None,
         devices: Sequence[torch.device] = (),
         placed: bool = False,
     ) -> None:
@@ -47,13 +47,13 @@ class Context:
 
 
 def _dropout(
-    context: Context, number: int, x: Tensor, p: float = 0.5, training: bool = True, *_: Any
+    context: PassContext, number: int, x: Tensor, p: float = 0.5, training: bool = True, *_: Any
 ) -> Tensor:
     return x * context.dropout_mask(number, x, p) if training and p > 0 else x
 
 
 def attention(
-    context: Context,
+    context: PassContext,
     number: int,
     query: Tensor,
     key_: Tensor,
@@ -83,7 +83,7 @@ class _Linear(torch.autograd.Function):
     """y = x W^T + b, whose backward pass postpones the gradients of W and b to ``context.deferred``."""
 
     @staticmethod
-    def forward(ctx: Any, context: Context, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    def forward(ctx: Any, context: PassContext, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         ctx.context, ctx.weight, ctx.bias = context, weight, bias
         ctx.save_for_backward(x)
         return functional.linear(x, weight, bias)
@@ -107,7 +107,12 @@ class _Convolution(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, context: Context, x: Tensor, weight: Tensor, bias: Tensor | None, conv_args: Sequence[Any]
+        ctx: Any,
+        context: PassContext,
+        x: Tensor,
+        weight: Tensor,
+        bias: Tensor | None,
+        conv_args: Sequence[Any],
     ) -> Tensor:
         ctx.context, ctx.weight, ctx.bias, ctx.conv_args = context, weight, bias, conv_args
         ctx.save_for_backward(x)
@@ -138,7 +143,7 @@ def add_gradient(weight: Tensor, grad: Tensor) -> None:
         weight.grad = grad.to(weight.dtype) if weight.grad is None else weight.grad.add_(grad)
 
 
-def _linear(context: Context, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+def _linear(context: PassContext, _: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     if not _can_defer(weight, bias):
         return functional.linear(x, weight, bias)
     result: Tensor = _Linear.apply(context, x, weight, bias)  # type: ignore[no-untyped-call]
@@ -146,7 +151,7 @@ def _linear(context: Context, _: int, x: Tensor, weight: Tensor, bias: Tensor | 
 
 
 def _convolution(
-    context: Context,
+    context: PassContext,
     _: int,
     x: Tensor,
     weight: Tensor,
@@ -180,7 +185,7 @@ RANDOM: Final[Replacements] = {
     aten.scaled_dot_product_attention.default: attention,
     functional.scaled_dot_product_attention: attention,
 }
-WEIGHTS_LATER: Final[Replacements] = {
+DEFERRED_WEIGHT_GRADIENTS: Final[Replacements] = {
     aten.linear.default: _linear,
     functional.linear: _linear,
     aten.conv1d.default: _convolution,
@@ -188,5 +193,5 @@ WEIGHTS_LATER: Final[Replacements] = {
     aten.conv3d.default: _convolution,
 }
 """The replacements for schedules that compute weight gradients as separate tasks."""
-WHOLE_BATCHES: Final[Replacements] = {aten.batch_norm.default: batch_norm, aten.add_.Tensor: add_}
+DEFERRED_BATCHNORM: Final[Replacements] = {aten.batch_norm.default: batch_norm, aten.add_.Tensor: add_}
 """The replacements that update BatchNorm's running statistics once per batch."""

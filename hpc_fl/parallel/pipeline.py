@@ -19,11 +19,11 @@ from torch import Tensor, nn
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.multidevice import place_like
-from hpc_fl.parallel.links import Links, Parcel, RankLinks
+from hpc_fl.parallel.links import Links, MessageKey, RankLinks
 from hpc_fl.parallel.operations import add_gradient
 from hpc_fl.parallel.ownership import TensorOwnership
-from hpc_fl.parallel.plan import Checkpointing, keeps_little
-from hpc_fl.parallel.schedule import Kind, Schedule, Task, make_schedule
+from hpc_fl.parallel.plan import Checkpointing, recomputes_activations
+from hpc_fl.parallel.schedule import Schedule, Task, TaskKind, make_schedule
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.rng import key
@@ -178,11 +178,11 @@ class Pipeline:
         self, casts: Mapping[str, torch.dtype], schedule: Schedule, step: _Step, device: int
     ) -> None:
         """Run one device's tasks. ``casts`` is the caller's autocast state, which threads do not inherit."""
-        handlers: dict[Kind, Callable[[Task, _Step, list[Any]], None]] = {
-            Kind.FORWARD: self._forward,
-            Kind.BACKWARD: self._backward,
-            Kind.INPUTS: self._backward,
-            Kind.WEIGHTS: lambda task, _, __: self.stages[task.stage].weights(task.microbatch),
+        handlers: dict[TaskKind, Callable[[Task, _Step, list[Any]], None]] = {
+            TaskKind.FORWARD: self._forward,
+            TaskKind.BACKWARD: self._backward,
+            TaskKind.INPUTS: self._backward,
+            TaskKind.WEIGHTS: lambda task, _, __: self.stages[task.stage].weights(task.microbatch),
         }
         with ExitStack() as stack:
             stack.push(lambda _, error, __: self._links.fail() if error else None)
@@ -200,9 +200,9 @@ class Pipeline:
     def _receive_inputs(self, task: Task, step: _Step) -> list[Any]:
         """Wait for the task's input values or output gradients, and return them."""
         part = self.stages[task.stage].part
-        if task.kind == Kind.FORWARD:
+        if task.kind == TaskKind.FORWARD:
             return [self._receive_value(name, task.stage, task.microbatch, step) for name in part.takes]
-        if task.kind == Kind.WEIGHTS:
+        if task.kind == TaskKind.WEIGHTS:
             return []
         return [self._receive_gradient(name, task, step) for name in part.gives]
 
@@ -210,14 +210,14 @@ class Pipeline:
         producer = self._producer.get(name)
         if producer is None:
             return step.batches[microbatch][name]
-        return self._links.take(Parcel(name, producer, stage, microbatch))
+        return self._links.take(MessageKey(name, producer, stage, microbatch))
 
     def _receive_gradient(self, name: str, task: Task, step: _Step) -> Tensor | None:
         """Receive a value's gradients from all stages that used it, and sum them in a fixed order."""
         if name not in step.differentiable:
             return None
         messages = [
-            Parcel(name, consumer, task.stage, task.microbatch, back=True)
+            MessageKey(name, consumer, task.stage, task.microbatch, back=True)
             for consumer in self._consumers[name]
         ]
         gradients = [gradient for message in messages if (gradient := self._links.take(message)) is not None]
@@ -226,11 +226,11 @@ class Pipeline:
     def _forward(self, task: Task, step: _Step, values: list[Any]) -> None:
         _, number, microbatch = task
         stage, last = self.stages[number], microbatch == len(step.batches) - 1
-        keep = not keeps_little(self._checkpointing, last)
+        keep = not recomputes_activations(self._checkpointing, last)
         outputs = stage.forward(microbatch, values, key(step.seed, microbatch), keep=keep)
         for name, value in zip(stage.part.gives, outputs, strict=True):
             for consumer in self._consumers[name]:
-                self._links.put(Parcel(name, number, consumer, microbatch), value)
+                self._links.put(MessageKey(name, number, consumer, microbatch), value)
         if number == len(self.stages) - 1:
             self._compute_loss(microbatch, step)
 
@@ -249,7 +249,7 @@ class Pipeline:
         step.losses[microbatch] = loss.detach().to(self.stages[-1].device)
         for name in self._returned:
             if name in step.differentiable and name in self._producer:
-                message = Parcel(name, loss_stage, self._producer[name], microbatch, back=True)
+                message = MessageKey(name, loss_stage, self._producer[name], microbatch, back=True)
                 self._links.put(message, leaves[name].grad)
 
     def _backward(self, task: Task, step: _Step, gradients: list[Tensor | None]) -> None:
@@ -258,8 +258,10 @@ class Pipeline:
         input_gradients = stage.backward(microbatch, gradients)
         for name, gradient in zip(stage.part.takes, input_gradients, strict=True):
             if name in step.differentiable and name in self._producer:
-                self._links.put(Parcel(name, number, self._producer[name], microbatch, back=True), gradient)
-        if kind == Kind.BACKWARD:
+                self._links.put(
+                    MessageKey(name, number, self._producer[name], microbatch, back=True), gradient
+                )
+        if kind == TaskKind.BACKWARD:
             stage.weights(microbatch)
 
 

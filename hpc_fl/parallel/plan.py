@@ -17,7 +17,7 @@ from hpc_fl.parallel.capacity import Demand, allocated_on, require_fit
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.memory import Footprint, TensorSize
 from hpc_fl.parallel.profile import Cost
-from hpc_fl.parallel.schedule import Kind, Schedule, Task, Timeline, bubble, make_schedule, timeline
+from hpc_fl.parallel.schedule import Schedule, Task, TaskKind, Timeline, bubble, make_schedule, timeline
 
 Checkpointing = Literal["never", "except_last", "always"]
 """Activation checkpointing: the micro-batches whose activations are recomputed instead of saved."""
@@ -28,7 +28,7 @@ _LOSS_TENSORS: Final = 4
 
 
 @dataclass(frozen=True)
-class Options:
+class PipelineOptions:
     """The settings of a pipeline.
 
     Attributes:
@@ -78,7 +78,7 @@ class Plan:
         room: Each stage's share of the free bytes on its devices.
     """
 
-    options: Options
+    options: PipelineOptions
     capture: Capture
     costs: tuple[Cost, ...]
     ends: tuple[int, ...]
@@ -110,12 +110,14 @@ class Plan:
         layers = self.stages[task.stage]
         forward, backward = sum(cost.forward for cost in layers), sum(cost.backward for cost in layers)
         last = task.microbatch == self.options.microbatches - 1
-        recomputes = keeps_little(self.options.checkpointing, last) and task.kind in (
-            Kind.BACKWARD,
-            Kind.INPUTS,
+        recomputes = recomputes_activations(self.options.checkpointing, last) and task.kind in (
+            TaskKind.BACKWARD,
+            TaskKind.INPUTS,
         )
-        share = {Kind.FORWARD: 0.0, Kind.BACKWARD: 1.0, Kind.INPUTS: 0.5, Kind.WEIGHTS: 0.5}[task.kind]
-        return forward * (task.kind == Kind.FORWARD or recomputes) + backward * share
+        share = {TaskKind.FORWARD: 0.0, TaskKind.BACKWARD: 1.0, TaskKind.INPUTS: 0.5, TaskKind.WEIGHTS: 0.5}[
+            task.kind
+        ]
+        return forward * (task.kind == TaskKind.FORWARD or recomputes) + backward * share
 
     @cached_property
     def timeline(self) -> Timeline:
@@ -258,21 +260,21 @@ def _on_shard(cost: Cost, place: _Place) -> Cost:
     return replace(cost, kept=kept, given=cost.given * (place.shard == 0))
 
 
-def keeps_little(checkpointing: Checkpointing, last: bool) -> bool:
+def recomputes_activations(checkpointing: Checkpointing, last: bool) -> bool:
     """Return whether a micro-batch's activations are recomputed; ``last`` marks the batch's last one."""
     return checkpointing == "always" or (checkpointing == "except_last" and not last)
 
 
-def _in_flight(options: Options, stage: int) -> int:
+def _in_flight(options: PipelineOptions, stage: int) -> int:
     """Return the most micro-batches that are between their forward and backward pass in this stage."""
     devices = len(options.devices)
     tasks = make_schedule(options.schedule, options.stages, devices, options.microbatches)[stage % devices]
     finish = max(task.kind for task in tasks)
-    steps = [(task.kind == Kind.FORWARD) - (task.kind == finish) for task in tasks if task.stage == stage]
+    steps = [(task.kind == TaskKind.FORWARD) - (task.kind == finish) for task in tasks if task.stage == stage]
     return max(accumulate(steps))
 
 
-def activation_bytes(options: Options, stage: int, costs: Sequence[Cost]) -> list[float]:
+def activation_bytes(options: PipelineOptions, stage: int, costs: Sequence[Cost]) -> list[float]:
     """Return the bytes that each layer would save for the backward passes in this stage."""
     in_flight = _in_flight(options, stage)
     if options.checkpointing == "never":

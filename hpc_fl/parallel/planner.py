@@ -14,13 +14,13 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.parallel.balance import balance, relaxed_limits
 from hpc_fl.parallel.capacity import allocated_on, fair_shares
 from hpc_fl.parallel.capture import TRACING, Arguments, Capture, capture
-from hpc_fl.parallel.cut import Layer, layers_by_hand, layers_of
+from hpc_fl.parallel.cut import Layer, layers_at_cuts, layers_of
 from hpc_fl.parallel.memory import Footprint, TensorSize, tensor_sizes
-from hpc_fl.parallel.plan import Options, Plan, activation_bytes
+from hpc_fl.parallel.plan import PipelineOptions, Plan, activation_bytes
 from hpc_fl.parallel.profile import Cost, measure_layers
-from hpc_fl.parallel.proof import require_same
 from hpc_fl.parallel.schedule import make_schedule
 from hpc_fl.parallel.tensor_parallel import shardable
+from hpc_fl.parallel.trace_check import require_same_gradients
 from hpc_fl.parallel.workers import Workers
 
 _ATTEMPTS: Final = 3
@@ -37,7 +37,7 @@ BALANCES: Final[Mapping[str, Callable[[Cost], float]]] = {
 def make_plan(
     module: nn.Module,
     example: Arguments,
-    options: Options,
+    options: PipelineOptions,
     workers: Workers,
     groups: Sequence[Transport] = (),
     *,
@@ -68,9 +68,9 @@ def make_plan(
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
     with TRACING:
         traced = capture(module, example, options.samples)
-        layers = layers_by_hand(traced, options.cuts) if options.cuts else layers_of(traced)
+        layers = layers_at_cuts(traced, options.cuts) if options.cuts else layers_of(traced)
         microbatch = traced.divide(example, options.microbatches)[1][0]
-        require_same(traced, module, microbatch)
+        require_same_gradients(traced, module, microbatch)
         costs = _costs_by_device(traced, layers, module, microbatch, workers)
     sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())
     places, ranks = len(options.devices), len(options.devices) // len(workers.groups)

@@ -15,7 +15,7 @@ from hpc_fl.multidevice import parts_of as shards_of
 from hpc_fl.multidevice.layers import split_rows
 from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.parallel.capture import Arguments, Capture
-from hpc_fl.parallel.cut import Layer, Part, parts_of
+from hpc_fl.parallel.cut import Layer, StageGraph, compile_stages
 from hpc_fl.parallel.operations import RANDOM
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
@@ -74,7 +74,7 @@ def measure_layers(
     """
     needed, tensors = capture.differentiable(module), named_tensors(module)
     by_rows = shardable(capture, module, len(devices)) if len(devices) > 1 else frozenset()
-    parts = parts_of(
+    parts = compile_stages(
         capture,
         layers,
         range(1, len(layers) + 1),
@@ -108,7 +108,7 @@ def _bytes(values: Sequence[Any]) -> int:
     return sum(value.nbytes for value in values if isinstance(value, Tensor))
 
 
-def _structure(part: Part, tensors: Mapping[str, Tensor], inputs: Sequence[Any]) -> Hashable:
+def _structure(part: StageGraph, tensors: Mapping[str, Tensor], inputs: Sequence[Any]) -> Hashable:
     """Describe what decides a layer's time: its operands, and its operations other than cheap ones."""
     operands = (*inputs, *(tensors[name] for name in part.tensors if isinstance(name, str)))
     operations = [
@@ -121,7 +121,7 @@ def _structure(part: Part, tensors: Mapping[str, Tensor], inputs: Sequence[Any])
 
 
 def _measure(
-    part: Part,
+    part: StageGraph,
     tensors: Mapping[str, Tensor],
     inputs: Sequence[Any],
     needed: frozenset[str],

@@ -16,7 +16,7 @@ from torch.utils import _pytree as pytree
 from hpc_fl.errors import ModelError
 
 
-def size_of(node: fx.Node) -> frozenset[Any]:
+def batch_symbols(node: fx.Node) -> frozenset[Any]:
     """Return the symbols in the size of the node's first dimension; empty if it is constant or unknown."""
     from torch.fx.experimental.symbolic_shapes import free_symbols  # slow to import (0.4 s)
 
@@ -24,7 +24,7 @@ def size_of(node: fx.Node) -> frozenset[Any]:
     return frozenset(free_symbols(value.shape[0]) if isinstance(value, Tensor) and value.dim() else ())
 
 
-def by_sample(
+def find_batched_inputs(
     inputs: Sequence[fx.Node], outputs: Sequence[fx.Node], lengths: Sequence[int], named: Sequence[str]
 ) -> tuple[bool, ...]:
     """Return for each input whether it has a batch dimension.
@@ -45,8 +45,8 @@ def by_sample(
         )
     if named:
         return tuple(name in named for name in names)
-    sizes = [size_of(node) for node in inputs]
-    batch = next(filter(None, (*map(size_of, outputs), *sizes)), frozenset())
+    sizes = [batch_symbols(node) for node in inputs]
+    batch = next(filter(None, (*map(batch_symbols, outputs), *sizes)), frozenset())
     if batch:
         batched, unsure = [bool(size & batch) for size in sizes], [bool(size - batch) for size in sizes]
     else:  # a torch.fx trace has no symbolic sizes
@@ -63,7 +63,7 @@ def by_sample(
     return tuple(batched)
 
 
-def sizes_of(arguments: Any, batched: Sequence[bool], number: int) -> list[int]:
+def microbatch_sizes(arguments: Any, batched: Sequence[bool], number: int) -> list[int]:
     """Return the sizes of ``number`` nearly equal micro-batches, or of fewer if the batch is too small."""
     leaves = zip(pytree.tree_leaves(arguments), batched, strict=True)
     samples = min(len(leaf) for leaf, divided in leaves if divided)

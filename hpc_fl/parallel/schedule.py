@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from hpc_fl.errors import ConfigError
 
 
-class Kind(IntEnum):
+class TaskKind(IntEnum):
     """The kind of a task. A device that has a choice runs the kind with the lowest value."""
 
     FORWARD = 0
@@ -42,7 +42,7 @@ class Kind(IntEnum):
 class Task(NamedTuple):
     """One forward or backward pass of one micro-batch in one stage."""
 
-    kind: Kind
+    kind: TaskKind
     stage: int
     microbatch: int
 
@@ -53,7 +53,12 @@ Schedule = tuple[tuple[Task, ...], ...]
 Timeline = Mapping[Task, tuple[float, float]]
 """When each task begins and ends, in seconds from the start of the step."""
 
-TICKS: Final[Mapping[Kind, int]] = {Kind.FORWARD: 1, Kind.BACKWARD: 2, Kind.INPUTS: 1, Kind.WEIGHTS: 1}
+TICKS: Final[Mapping[TaskKind, int]] = {
+    TaskKind.FORWARD: 1,
+    TaskKind.BACKWARD: 2,
+    TaskKind.INPUTS: 1,
+    TaskKind.WEIGHTS: 1,
+}
 """The relative task lengths that schedules assume; they are exact for matrix products."""
 
 ALL: Final = 1 << 62
@@ -114,7 +119,11 @@ class _Simulation:
 
     def __init__(self, stages: int, microbatches: int, ahead: list[int], *, split: bool) -> None:
         self._stages, self._microbatches, self._max_in_flight = stages, microbatches, ahead
-        self._kinds = (Kind.FORWARD, Kind.INPUTS, Kind.WEIGHTS) if split else (Kind.FORWARD, Kind.BACKWARD)
+        self._kinds = (
+            (TaskKind.FORWARD, TaskKind.INPUTS, TaskKind.WEIGHTS)
+            if split
+            else (TaskKind.FORWARD, TaskKind.BACKWARD)
+        )
         self._next = dict.fromkeys(((kind, stage) for kind in self._kinds for stage in range(stages)), 0)
         self._ends: dict[Task, int] = {}
 
@@ -139,7 +148,7 @@ class _Simulation:
         stages = range(device, self._stages, len(self._max_in_flight))
         begun, returned, done = (
             sum(self._next[kind, stage] for stage in stages)
-            for kind in (Kind.FORWARD, self._kinds[1], self._kinds[-1])
+            for kind in (TaskKind.FORWARD, self._kinds[1], self._kinds[-1])
         )
         may_run_forward = (
             begun - returned < self._max_in_flight[device] and begun - done < self._max_in_flight[0]
@@ -156,24 +165,26 @@ class _Simulation:
     def _preference(self, task: Task) -> tuple[int, ...]:
         """Return a sort key: by kind, then by group of D micro-batches, then by stage in pass order."""
         chunk, group = task.stage // len(self._max_in_flight), task.microbatch // len(self._max_in_flight)
-        return task.kind, group, chunk if task.kind == Kind.FORWARD else -chunk, task.microbatch
+        return task.kind, group, chunk if task.kind == TaskKind.FORWARD else -chunk, task.microbatch
 
 
-def needs(task: Task, stages: int, backward: Kind) -> list[Task]:
+def needs(task: Task, stages: int, backward: TaskKind) -> list[Task]:
     """Return the tasks that must finish before ``task``; ``backward`` is the kind with input gradients."""
     kind, stage, microbatch = task
-    if kind == Kind.FORWARD:
+    if kind == TaskKind.FORWARD:
         return [Task(kind, stage - 1, microbatch)] if stage else []
-    if kind == Kind.WEIGHTS:
-        return [Task(Kind.INPUTS, stage, microbatch)]
+    if kind == TaskKind.WEIGHTS:
+        return [Task(TaskKind.INPUTS, stage, microbatch)]
     later = [Task(backward, stage + 1, microbatch)] if stage < stages - 1 else []
-    return [Task(Kind.FORWARD, stage, microbatch), *later]
+    return [Task(TaskKind.FORWARD, stage, microbatch), *later]
 
 
 def timeline(schedule: Schedule, seconds: Callable[[Task], float]) -> Timeline:
     """Return the start and end time of every task if each takes ``seconds(task)``."""
     stages = 1 + max(task.stage for tasks in schedule for task in tasks)
-    backward = Kind.BACKWARD if any(task.kind == Kind.BACKWARD for task in schedule[0]) else Kind.INPUTS
+    backward = (
+        TaskKind.BACKWARD if any(task.kind == TaskKind.BACKWARD for task in schedule[0]) else TaskKind.INPUTS
+    )
     when: dict[Task, tuple[float, float]] = {}
     left, free = [list(reversed(tasks)) for tasks in schedule], [0.0] * len(schedule)
     while any(left):

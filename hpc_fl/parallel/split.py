@@ -12,16 +12,16 @@ from torch.utils import _pytree as pytree
 from hpc_fl.comm.transport import Transport
 from hpc_fl.models.deferred import build_deferred
 from hpc_fl.multidevice.forward import DeviceDispatcher
-from hpc_fl.parallel.cut import parts_of
-from hpc_fl.parallel.operations import RANDOM, WEIGHTS_LATER, WHOLE_BATCHES
+from hpc_fl.parallel.cut import compile_stages
+from hpc_fl.parallel.loss_weights import BatchLoss
+from hpc_fl.parallel.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS, RANDOM
 from hpc_fl.parallel.pipeline import Pipeline
 from hpc_fl.parallel.placement import place_tensors
-from hpc_fl.parallel.plan import Checkpointing, Options, Plan
+from hpc_fl.parallel.plan import Checkpointing, PipelineOptions, Plan
 from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.profile import planning_device
 from hpc_fl.parallel.remote import RankDispatcher
 from hpc_fl.parallel.samples import divide
-from hpc_fl.parallel.shares import BatchLoss
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
@@ -48,10 +48,10 @@ class Split:
         options, capture = plan.options, plan.capture
         replacements: dict[Any, Callable[..., Any]] = {
             **RANDOM,
-            **(WEIGHTS_LATER if options.schedule == "zero_bubble" else {}),
-            **(WHOLE_BATCHES if options.deferred_batchnorm else {}),
+            **(DEFERRED_WEIGHT_GRADIENTS if options.schedule == "zero_bubble" else {}),
+            **(DEFERRED_BATCHNORM if options.deferred_batchnorm else {}),
         }
-        parts = parts_of(
+        parts = compile_stages(
             capture,
             [cost.layer for cost in plan.costs],
             plan.ends,
@@ -252,7 +252,7 @@ def split(
     ranks = 1 if party is None else party.size
     on = map(torch.device, devices or ["cpu"] * (-(-stages // ranks) * shards))
     workers = Workers.on(on, shards)
-    options = Options(
+    options = PipelineOptions(
         stages,
         workers.devices * ranks,
         microbatches,

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.multidevice.layers import split_rows
-from hpc_fl.parallel.batchnorm import Statistics
-from hpc_fl.parallel.cut import Part
-from hpc_fl.parallel.operations import Context
+from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics
+from hpc_fl.parallel.cut import StageGraph
+from hpc_fl.parallel.operations import PassContext
 
 Values = Sequence[Any]
 """Tensors, or integers that depend on the batch size."""
@@ -21,7 +21,7 @@ Values = Sequence[Any]
 class _Pass:
     """A micro-batch's saved state: its inputs as autograd leaves, and its outputs (None if recomputed)."""
 
-    context: Context
+    context: PassContext
     inputs: Values
     outputs: Values | None
 
@@ -39,7 +39,7 @@ class Stage:
 
     def __init__(
         self,
-        part: Part,
+        part: StageGraph,
         tensor: Callable[[str], Tensor],
         devices: Sequence[torch.device],
         shared: frozenset[str],
@@ -57,7 +57,7 @@ class Stage:
         self._needs_grad = [name in differentiable for name in self.part.takes]
         self._tensors = [self._working_tensor(which) for which in self.part.tensors]
         self._versions = [tensor._version for tensor in self._tensors]
-        self._statistics = Statistics(self._tensors)
+        self._statistics = DeferredBatchNormStatistics(self._tensors)
 
     def _working_tensor(self, which: str | Tensor) -> Tensor:
         """Return the tensor to compute with: the module's own, or a copy if it is shared or elsewhere."""
@@ -90,7 +90,7 @@ class Stage:
         inputs = [
             _leaf(value, self.device, needed) for value, needed in zip(values, self._needs_grad, strict=True)
         ]
-        context = Context(seed, self._statistics, self.devices, self.placed)
+        context = PassContext(seed, self._statistics, self.devices, self.placed)
         with torch.set_grad_enabled(keep and torch.is_grad_enabled()):
             outputs = self.part.run(context, *map(_alias, inputs), *self._tensors)
         self._passes[microbatch] = _Pass(context, inputs, outputs if keep else None)
@@ -121,7 +121,7 @@ class Stage:
             tensor.clone() if isinstance(which, str) and self._is_buffer(which) else tensor
             for which, tensor in zip(self.part.tensors, self._tensors, strict=True)
         ]
-        saved.context = Context(saved.context.seed, None, self.devices, self.placed)
+        saved.context = PassContext(saved.context.seed, None, self.devices, self.placed)
         recomputed: Values = self.part.run(saved.context, *map(_alias, saved.inputs), *tensors)
         return recomputed
 

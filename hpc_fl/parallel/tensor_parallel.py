@@ -28,7 +28,7 @@ from hpc_fl.multidevice.layers import (
     vocabulary_parallel,
 )
 from hpc_fl.parallel.capture import Capture
-from hpc_fl.parallel.operations import Context, Replacements, attention
+from hpc_fl.parallel.operations import PassContext, Replacements, attention
 
 aten: Final = torch.ops.aten
 
@@ -99,13 +99,13 @@ def _takes_shards(operation: fx.Node, parameter: fx.Node) -> bool:
     return operation.target == aten.linear.default and operation.args[0] is not parameter
 
 
-def _is_undivided(context: Context, weight: Tensor) -> bool:
+def _is_undivided(context: PassContext, weight: Tensor) -> bool:
     """Return whether a placed stage has all of ``weight`` on its first device, as it has a computed one."""
     return context.placed and not isinstance(weight, MultiDeviceTensor)
 
 
 def _columns(
-    context: Context, number: int, x: Tensor, weight: Tensor, bias: Tensor | None = None
+    context: PassContext, number: int, x: Tensor, weight: Tensor, bias: Tensor | None = None
 ) -> ShardedValue:
     """Compute a column-parallel linear layer whose output stays sharded."""
     if _is_undivided(context, weight):
@@ -114,7 +114,7 @@ def _columns(
 
 
 def _linear(
-    context: Context, _: int, x: Tensor | ShardedValue, weight: Tensor, bias: Tensor | None = None
+    context: PassContext, _: int, x: Tensor | ShardedValue, weight: Tensor, bias: Tensor | None = None
 ) -> Tensor:
     """Compute a linear layer whose output is needed whole on the first device."""
     home = context.devices[0]
@@ -132,14 +132,14 @@ def _linear(
     return found if bias is None else found + bias
 
 
-def _addmm(_: Context, __: int, bias: Tensor, x: Tensor, weight: Tensor, **scales: Any) -> Tensor:
+def _addmm(_: PassContext, __: int, bias: Tensor, x: Tensor, weight: Tensor, **scales: Any) -> Tensor:
     if isinstance(weight, MultiDeviceTensor):
         return row_parallel(bias, x, weight)
     return torch.addmm(bias, x, weight, **scales)
 
 
 def _embedding(
-    context: Context, _: int, weight: Tensor, ids: Tensor, padding: int = -1, *options: bool
+    context: PassContext, _: int, weight: Tensor, ids: Tensor, padding: int = -1, *options: bool
 ) -> Tensor:
     if any(options) or len(weight) < len(context.devices) or _is_undivided(context, weight):
         return aten.embedding(weight, ids, padding, *options)  # type: ignore[no-any-return]
@@ -147,7 +147,7 @@ def _embedding(
 
 
 def _sharded_attention(
-    context: Context,
+    context: PassContext,
     number: int,
     query: Tensor,
     key: Tensor,
@@ -180,7 +180,7 @@ def _sharded_attention(
 def _per_shard(target: Callable[..., Tensor]) -> Callable[..., ShardedValue]:
     """Wrap an elementwise operation so that it runs on each shard of its operands."""
 
-    def apply(_: Context, __: int, *given: Any, **options: Any) -> ShardedValue:
+    def apply(_: PassContext, __: int, *given: Any, **options: Any) -> ShardedValue:
         count = next(len(one) for one in given if isinstance(one, ShardedValue))
         rows = zip(*(one if isinstance(one, ShardedValue) else [one] * count for one in given), strict=True)
         return ShardedValue(target(*row, **options) for row in rows)

@@ -13,10 +13,10 @@ from hpc_fl.config import Config
 from hpc_fl.config.load import make_section
 from hpc_fl.config.numbers import read_value
 from hpc_fl.errors import ConfigError
+from hpc_fl.prediction.display import draw, forecast_table, growth_table, machine_table
 from hpc_fl.prediction.forecast import FLOPS, RoundForecast, nodes_for, rounds
-from hpc_fl.prediction.job import Workload, job_of
+from hpc_fl.prediction.job import Workload, workload_of
 from hpc_fl.prediction.machine import Machine
-from hpc_fl.prediction.picture import draw, growth_of, machine_table, table_of
 from hpc_fl.prediction.simulate import Scenario, simulate
 from hpc_fl.telemetry.units import format_seconds
 
@@ -47,7 +47,7 @@ def answer(
     """
     nodes = nodes_for(machine, ranks, nodes)
     scenario = None if simulated is None else scenario_of(simulated)
-    job = job_of(config, parameters)
+    job = workload_of(config, parameters)
     per_node = -(-ranks // nodes)
     doubled = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
     growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in doubled}
@@ -56,10 +56,10 @@ def answer(
         f"{job.n:,} parameters; {ranks} ranks on {nodes} nodes; {job.cohort} parties a round, "
         f"{job.steps:g} local steps each"
     )
-    yield table_of(forecasts)
+    yield forecast_table(forecasts)
     yield from _advice(machine, job, ranks, nodes, forecasts)
     yield f"\n{forecasts[0].codec}, {forecasts[0].how}, by number of ranks:"
-    yield growth_of({count: some[0] for count, some in growth.items()})
+    yield growth_table({count: some[0] for count, some in growth.items()})
     yield "\nInputs of the prediction:"
     yield machine_table(_without_unused_kernels(machine, forecasts))
     if machine.step is None and job.steps:

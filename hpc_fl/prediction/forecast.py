@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from hpc_fl.collectives.cost import CANDIDATES, agreement, choose_codec
+from hpc_fl.collectives.cluster_model import Work
+from hpc_fl.collectives.cost import CANDIDATES, choose_codec, handshake_seconds
 from hpc_fl.collectives.formulas import work_of
-from hpc_fl.collectives.world import Work
 from hpc_fl.compression import Codec, Identity
 from hpc_fl.errors import ConfigError
 from hpc_fl.prediction.gossip import Gossip
@@ -57,7 +57,7 @@ def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[
     def forecast(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
         # With allgather, each party on a rank sends its own payload.
         payloads = -(-job.cohort // ranks) if how == "allgather" else 1
-        encode, exchange = world.crowding * work.computing, agreement(world) + world.network(work)
+        encode, exchange = world.crowding * work.computing, handshake_seconds(world) + world.network(work)
         return RoundForecast(
             _named(codec), how, compute, payloads * encode, payloads * exchange, payloads * work.nbytes, after
         )

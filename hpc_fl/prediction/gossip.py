@@ -8,12 +8,12 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.collectives.world import ClusterModel, Work
+from hpc_fl.collectives.cluster_model import ClusterModel, Work
 from hpc_fl.compression import Codec
 from hpc_fl.data import place
 from hpc_fl.data.source import Int64Array
 from hpc_fl.topology import Schedule, one_peer_exponential, ring
-from hpc_fl.training.cohort import Cohort, Listed
+from hpc_fl.training.cohort import Cohort, FixedCohort
 
 MOST_PARTIES: Final = 1000
 """The largest graph whose eigenvalues can be computed within a few seconds."""
@@ -78,6 +78,6 @@ def _most_models_sent(host: Int64Array, sources: Int64Array, targets: Int64Array
 def compared(sizes: Int64Array) -> Iterator[Gossip]:
     """Yield ring and one-peer exponential gossip as alternatives, if there are 3 to 1,000 parties."""
     if 2 < len(sizes) <= MOST_PARTIES:
-        everybody = Listed([range(len(sizes))])
+        everybody = FixedCohort([range(len(sizes))])
         for make in (ring, one_peer_exponential):
             yield Gossip(Schedule(make(len(sizes))), sizes, everybody)

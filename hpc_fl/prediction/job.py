@@ -55,7 +55,7 @@ class Workload:
     compared: Sequence[Gossip] = ()
 
 
-def job_of(config: Config, parameters: int | None = None) -> Workload:
+def workload_of(config: Config, parameters: int | None = None) -> Workload:
     """Derive the :class:`Workload` of a configuration. Parties count as equal in size, except for placement.
 
     Args:

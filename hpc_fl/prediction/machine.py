@@ -10,8 +10,8 @@ from typing import Annotated, Final, Literal, Self
 import yaml
 from pydantic import Field
 
+from hpc_fl.collectives.cluster_model import ClusterModel, Kernel
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config.load import make_section, read_yaml
 from hpc_fl.config.section import Section
@@ -137,7 +137,7 @@ class Machine(Section):
             raise ConfigError(f"--machine: {path}: {first}; expected what hpc-fl probe wrote") from error
 
 
-def joined(machines: Sequence[Machine]) -> Machine:
+def average_machines(machines: Sequence[Machine]) -> Machine:
     """Average several probes of one machine, keeping only the kernels that all of them measured."""
     first = machines[0]
 

@@ -11,13 +11,13 @@ import numpy as np
 import torch
 
 from hpc_fl.assemble import make_context
+from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.collectives.probe import bandwidths, kernels, latencies
 from hpc_fl.collectives.reduction import reduction
-from hpc_fl.collectives.world import ClusterModel
 from hpc_fl.comm.control import allgather_json
-from hpc_fl.comm.measured import slowest
+from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.runtime import available_cores
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, RandomK, Ternary, TopK
@@ -160,7 +160,7 @@ def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Cod
         transport.barrier()
         start = time.perf_counter()
         reducer.allreduce(buffer)
-        taken.append(slowest(transport, time.perf_counter() - start))
+        taken.append(max_over_ranks(transport, time.perf_counter() - start))
     reducer.close()
     computing = [seconds - world.network(work) for seconds in taken[1:]]
     if min(computing) < _MIN_COMPUTE_SHARE * min(taken[1:]):
@@ -186,5 +186,7 @@ def _step(transport: Transport, config: Config, crowding: float) -> Estimate:
         steps = sum(int(one.steps.sum()) for one in site.executor.train(parties, received, 0))
         for gpu in gpus:  # local steps only queue their work
             torch.cuda.synchronize(gpu)
-        taken.append(slowest(transport, (time.perf_counter() - start) / max(1, steps) if parties else 0.0))
+        taken.append(
+            max_over_ranks(transport, (time.perf_counter() - start) / max(1, steps) if parties else 0.0)
+        )
     return estimate([one / crowding for one in taken[1:]])

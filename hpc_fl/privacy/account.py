@@ -122,7 +122,7 @@ def without_sampling(event: Event) -> Event:
     return replace(event, rate=None, drawn=None)
 
 
-def times(calls: Calls, factor: int) -> Calls:
+def scale_calls(calls: Calls, factor: int) -> Calls:
     """Return the calls with every count multiplied by ``factor``."""
     return Counter({key: factor * count for key, count in calls.items() if factor > 0})
 

@@ -19,7 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.fixed_point import FixedPoint
 from hpc_fl.privacy.homomorphic import SCHEMES, HomomorphicScheme
-from hpc_fl.privacy.masks import agree
+from hpc_fl.privacy.masks import derive_shared_key
 from hpc_fl.privacy.secure_sum import SecureSum, add_noise
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -74,7 +74,9 @@ class EncryptedSum(SecureSum):
         """Return the cipher that protects the private key between this rank and ``other``."""
         if other == self._adder:  # The adder's copy is encrypted with a key that is thrown away.
             return ChaCha20Poly1305(ChaCha20Poly1305.generate_key())
-        return ChaCha20Poly1305(agree(self._channel, self._channels[other], b"hpc_fl encryption key"))
+        return ChaCha20Poly1305(
+            derive_shared_key(self._channel, self._channels[other], b"hpc_fl encryption key")
+        )
 
     def among(
         self, members: Collection[int], present: Collection[int] | None = None, round_: int = 0

@@ -19,7 +19,7 @@ _AT_ONCE: Final = 1 << 16
 _ZEROS: Final = memoryview(bytes(4 * _AT_ONCE))
 
 
-def agree(mine: X25519PrivateKey, theirs: bytes, purpose: bytes) -> bytes:
+def derive_shared_key(mine: X25519PrivateKey, theirs: bytes, purpose: bytes) -> bytes:
     """Derive a shared 32-byte key by X25519 (RFC 7748) and HKDF with SHA-256 (RFC 5869).
 
     Args:

@@ -23,16 +23,16 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from hpc_fl.errors import PrivacyError
-from hpc_fl.privacy.masks import KeyStream, agree
-from hpc_fl.privacy.shamir import SHARE, join, split, weights_at
+from hpc_fl.privacy.masks import KeyStream, derive_shared_key
+from hpc_fl.privacy.shamir import SHARE, join, lagrange_coefficients, split
 
-SEALED: Final = 2 * SHARE + 16
+SEALED_SHARES_BYTES: Final = 2 * SHARE + 16
 """The size in bytes of the encrypted and authenticated shares that one member sends to another."""
 _NONCE: Final = bytes(12)
 
 
 @dataclass(frozen=True)
-class Public:
+class PublicKeys:
     """A member's public keys: ``channel`` encrypts shares for it, and ``mask`` derives its pairwise masks."""
 
     channel: bytes
@@ -53,17 +53,17 @@ class Member:
     def __init__(self, place: int, threshold: int, channel: X25519PrivateKey) -> None:
         self.place, self._threshold, self._channel = place, threshold, channel
         self._key, self._seed = X25519PrivateKey.generate(), secrets.token_bytes(32)
-        self._publics: Mapping[int, Public] = {}
+        self._publics: Mapping[int, PublicKeys] = {}
         self._held: dict[int, tuple[int, int]] = {}
         self._present: Set[int] | None = None
 
     @property
-    def public(self) -> Public:
+    def public(self) -> PublicKeys:
         """The member's public keys."""
         keys = self._channel, self._key
-        return Public(*(key.public_key().public_bytes_raw() for key in keys))
+        return PublicKeys(*(key.public_key().public_bytes_raw() for key in keys))
 
-    def share(self, publics: Mapping[int, Public]) -> dict[int, bytes]:
+    def share(self, publics: Mapping[int, PublicKeys]) -> dict[int, bytes]:
         """Split this member's secrets among ``publics``, and return the others' encrypted shares."""
         if len(publics) < self._threshold:
             raise PrivacyError(
@@ -84,7 +84,7 @@ class Member:
     def _cipher(self, other: int, sender: int, receiver: int) -> ChaCha20Poly1305:
         """Return the cipher for the one message from ``sender`` to ``receiver``, bound to this sum's keys."""
         purpose = b"hpc_fl shares" + self._publics[sender].mask + self._publics[receiver].mask
-        return ChaCha20Poly1305(agree(self._channel, self._publics[other].channel, purpose))
+        return ChaCha20Poly1305(derive_shared_key(self._channel, self._publics[other].channel, purpose))
 
     def take(self, sealed: Mapping[int, bytes]) -> None:
         """Decrypt and store the other members' shares. A member that sent none is not part of the sum."""
@@ -112,8 +112,8 @@ class Member:
         return {place: held[place not in present] for place, held in self._held.items()}
 
 
-def left_over(
-    publics: Mapping[int, Public],
+def unmasking_streams(
+    publics: Mapping[int, PublicKeys],
     present: Set[int],
     opened: Mapping[int, Mapping[int, int]],
     threshold: int,
@@ -132,7 +132,10 @@ def left_over(
     if len(opened) < threshold:
         raise PrivacyError(f"secure sum: {len(opened)} members helped to open it; {threshold} are needed")
     holders, numbers = sorted(opened)[:threshold], {place: i for i, place in enumerate(sorted(publics))}
-    weights, found = weights_at([numbers[holder] for holder in holders]), list[tuple[KeyStream, bool]]()
+    weights, found = (
+        lagrange_coefficients([numbers[holder] for holder in holders]),
+        list[tuple[KeyStream, bool]](),
+    )
     for place in opened[holders[0]]:
         secret = join({holder: opened[holder][place] for holder in holders}, weights)
         if place in present:
@@ -143,7 +146,7 @@ def left_over(
 
 
 def _pairwise_masks(
-    place: int, key: X25519PrivateKey, publics: Mapping[int, Public], others: Iterable[int]
+    place: int, key: X25519PrivateKey, publics: Mapping[int, PublicKeys], others: Iterable[int]
 ) -> list[tuple[KeyStream, bool]]:
     """Return a member's pairwise masks. The lower member of a pair adds, and the higher one subtracts."""
     found = []
@@ -151,5 +154,5 @@ def _pairwise_masks(
         if other != place:
             low, high = sorted((place, other))
             purpose = b"hpc_fl mask" + publics[low].mask + publics[high].mask
-            found.append((KeyStream(agree(key, publics[other].mask, purpose)), place > other))
+            found.append((KeyStream(derive_shared_key(key, publics[other].mask, purpose)), place > other))
     return found

@@ -24,8 +24,8 @@ from torch.func import functional_call, grad_and_value, vmap
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.privacy.layerwise import LayerCall, UnsupportedOperationError, checked_forward, gather_gradients
-from hpc_fl.slots import fitting_input
-from hpc_fl.training.losses import LOSSES, Balanced, Loss
+from hpc_fl.slots import cast_input
+from hpc_fl.training.losses import LOSSES, BalancedCrossEntropy, Loss
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class PerSampleGradients:
         self._model, self._loss = model, loss
         self._chunk = samples_at_once(model.trainable)
         # A custom loss could mix samples, and is therefore given one at a time.
-        built_in = loss in LOSSES.values() or type(loss) is Balanced
+        built_in = loss in LOSSES.values() or type(loss) is BalancedCrossEntropy
         self._layerwise_works = built_in and all(p.dtype == torch.float32 for p in model.module.parameters())
         self._vmap_works = not any(isinstance(layer, nn.RNNBase) for layer in model.module.modules())
         self._attributes = _parameter_attributes(model)
@@ -114,7 +114,7 @@ class PerSampleGradients:
     def _loss_of_one(self, parameters: dict[str, Tensor], x: Tensor, y: Tensor) -> Tensor:
         module = self._model.module
         placed = {attribute: parameters[name] for attribute, name in self._attributes.items()}
-        outputs = functional_call(module, placed, (fitting_input(module, x).unsqueeze(0),), tie_weights=False)
+        outputs = functional_call(module, placed, (cast_input(module, x).unsqueeze(0),), tie_weights=False)
         return self._loss.per_sample(outputs.float(), y.unsqueeze(0)).sum()
 
     def _vectorised(self, x: Tensor, y: Tensor) -> Chunk | None:

@@ -23,12 +23,12 @@ from numpy.typing import NDArray
 
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, dense_bytes
-from hpc_fl.collectives.dense.ring import Course, Ring
+from hpc_fl.collectives.dense.ring import Ring, RingPlan
 from hpc_fl.comm.transport import Transport
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 from hpc_fl.privacy.gaussian import discrete_gaussian
 from hpc_fl.privacy.masks import KeyStream, Words
-from hpc_fl.privacy.member import SEALED, Member, Public, left_over
+from hpc_fl.privacy.member import SEALED_SHARES_BYTES, Member, PublicKeys, unmasking_streams
 from hpc_fl.privacy.shamir import SHARE
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -170,24 +170,24 @@ class SecureSum(Algorithm):
         left = self._open(publics, member if here else None)
         self._ring.spread(words, plan, partial(_apply_masks, left, words), decode)
 
-    def _share_secrets(self) -> tuple[dict[int, Public], Member | None]:
+    def _share_secrets(self) -> tuple[dict[int, PublicKeys], Member | None]:
         """Exchange keys and secret shares. Return the members' public keys, and this rank if it is one."""
         rank, size = self._transport.rank, self._transport.size
         member = Member(rank, self.needed, self._channel) if rank in self._members else None
         masks = self._allgather_bytes(bytes(_KEY) if member is None else member.public.mask)
-        publics = {place: Public(self._channels[place], masks[place]) for place in self._members}
-        sealed = np.zeros((size, SEALED), np.uint8)
+        publics = {place: PublicKeys(self._channels[place], masks[place]) for place in self._members}
+        sealed = np.zeros((size, SEALED_SHARES_BYTES), np.uint8)
         if member is not None:
             for place, text in member.share(publics).items():
                 sealed[place] = np.frombuffer(text, np.uint8)
         received = np.empty_like(sealed)
         self._transport.alltoall(sealed, received)
-        self._ledger.add("headers", (size - 1) * SEALED)
+        self._ledger.add("headers", (size - 1) * SEALED_SHARES_BYTES)
         if member is not None:
             member.take({place: received[place].tobytes() for place in publics if place != rank})
         return publics, member
 
-    def _open(self, publics: Mapping[int, Public], member: Member | None) -> list[tuple[KeyStream, bool]]:
+    def _open(self, publics: Mapping[int, PublicKeys], member: Member | None) -> list[tuple[KeyStream, bool]]:
         """Reconstruct the masks that remain on the sum from the shares of the present members."""
         mine = {} if member is None else member.open(self.present)
         said = self._allgather_bytes(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
@@ -198,7 +198,7 @@ class SecureSum(Algorithm):
             }
             for holder in sorted(self.present)
         }
-        return left_over(publics, self.present, opened, self.needed)
+        return unmasking_streams(publics, self.present, opened, self.needed)
 
     def _allgather_bytes(self, mine: bytes) -> list[bytes]:
         """Gather equally long byte strings from all ranks (collective)."""
@@ -222,7 +222,7 @@ def _apply_masks(masks: Sequence[tuple[KeyStream, bool]], words: Words, part: sl
 class _MaskedRing(Ring):
     """A ring allreduce modulo 2^32 whose reduce-scatter and allgather are separate calls."""
 
-    def add(self, words: Words, fill: Callable[[slice], None]) -> Course:
+    def add(self, words: Words, fill: Callable[[slice], None]) -> RingPlan:
         """Reduce-scatter ``words``. ``fill`` writes each part of them just before it is first needed."""
         self._before = fill
         plan = self._plan(len(words))
@@ -232,7 +232,7 @@ class _MaskedRing(Ring):
     def spread(
         self,
         words: Words,
-        plan: Course,
+        plan: RingPlan,
         clear: Callable[[slice], None],
         finish: Callable[[slice], None],
     ) -> None:
@@ -240,20 +240,20 @@ class _MaskedRing(Ring):
         self._before, self._finish = clear, finish
         self._run_items(words, plan, range(plan.added, plan.items))
 
-    def _source(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+    def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
         part = plan.sent(item)
         if item % plan.added < plan.segments:  # the first step of either half
             self._before(part)
         return array[part]
 
-    def _on_received(self, array: NDArray[Any], plan: Course, item: int) -> None:
+    def _on_received(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
         if item < plan.added:
             self._before(plan.received(item))
         super()._on_received(array, plan, item)
         if item >= plan.items - plan.segments:  # the last hop
             self._finish(plan.received(item))
 
-    def _on_sent(self, array: NDArray[Any], plan: Course, item: int) -> None:
+    def _on_sent(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
         if item >= plan.added:
             self._finish(plan.sent(item))
 

@@ -34,13 +34,13 @@ def join(shares: Mapping[int, int], weights: Sequence[int]) -> bytes:
 
     Args:
         shares: As many shares as the threshold, by holder.
-        weights: The result of :func:`weights_at` for these shares, in the same order.
+        weights: The result of :func:`lagrange_coefficients` for these shares, in the same order.
     """
     value = sum(weight * share for weight, share in zip(weights, shares.values(), strict=True)) % PRIME
     return value.to_bytes(SHARE)[-SECRET:]
 
 
-def weights_at(places: Sequence[int]) -> list[int]:
+def lagrange_coefficients(places: Sequence[int]) -> list[int]:
     """Return the Lagrange coefficients that interpolate the secret from the shares with these indices."""
     found = []
     for place in places:

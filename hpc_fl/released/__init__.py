@@ -56,7 +56,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     },
     "hpc_fl.config.section": {"limits": "Count Fraction NotNegative Positive Share"},
     "hpc_fl.data": {
-        "data.picture": "draw label_matrix table",
+        "data.label_distribution": "draw label_matrix table",
         "data.synthetic": "SyntheticSource=_Synthetic",
     },
     "hpc_fl.parallel.plan": {"parallel.planner": "BALANCES make_plan"},

@@ -7,34 +7,74 @@ from types import ModuleType
 from typing import Any, Final
 
 MOVED: Final[dict[str, dict[str, str]]] = {
-    "assemble.before": {"assemble.resume": "Before=ResumeInfo known_before=read_resume_info"},
+    "assemble.before": {
+        "assemble.resume": (
+            "Before=ResumeInfo NOTHING=NEW_RUN known_before=read_resume_info may_be_away=allows_absent_sites"
+        )
+    },
     "assemble.linked": {"assemble.alignment": "Linked=AlignedTables linked=align_tables"},
     "assemble.pace": {"assemble.scheduler": "buffer_of=buffer_size make_pace=in_virtual_time"},
     "assemble.site": {"assemble.context": "Site=RunContext make_site=make_context"},
-    "comm.attendance": {"comm.stall_detector": "Attendance=StallDetector"},
-    "comm.tls.parcels": {"comm.tls.serialization": ""},
+    "collectives.sparse.largest": {
+        "collectives.sparse.global_topk": "Largest=GlobalTopK gathered=allgather_selected"
+    },
+    "collectives.world": {"collectives.cluster_model": "World=ClusterModel"},
+    "comm.attendance": {
+        "comm.stall_detector": (
+            "Attendance=StallDetector GLANCE=CHECK_INTERVAL SAY_AFTER=WARN_AFTER WAITS=REPORT_AFTER "
+            "attend=start_stall_detector"
+        )
+    },
+    "comm.measured": {"comm.measurement_cache": "KeptAnswer=CachedMeasurement slowest=max_over_ranks"},
+    "comm.tls.parcels": {"comm.tls.serialization": "packed=pack_fields unpacked=unpack_fields"},
     "config.pairing": {
         "config.compatibility": ("problems_of=check_config problems_of_counts=check_party_counts")
     },
     "counter": {"rng": ""},
-    "data.recipe": {"data.preprocessing": "Recipe=Preprocessor"},
+    "data.linked": {
+        "data.vertical_table": ("LinkedRows=AlignedRows LinkedTable=VerticalTable alike=normalise_id")
+    },
+    "data.picture": {"data.label_distribution": ""},
+    "data.recipe": {
+        "data.preprocessing": (
+            "Recipe=Preprocessor answers=are_yes_no meaning=category_normaliser order_of=sorted_categories"
+        )
+    },
+    "data.tables.form": {
+        "data.tables.layout": ("Form=TableLayout find_form=detect_layout is_beside=is_blank_or_comment")
+    },
+    "data.tables.opening": {"data.tables.typed": ""},
     "data.tables.separated": {
         "data.tables.delimited": "open_separated=open_delimited read_separated=read_delimited"
     },
-    "data.tables.words": {"data.tables.type_inference": ""},
+    "data.tables.words": {"data.tables.type_inference": "Words=UntypedColumn"},
     "data.told": {"data.column_summary": "Told=ColumnSummary"},
     "exchange.common": {"exchange.shared_indices": "CommonElements=SharedIndices"},
     "exchange.elements": {
         "exchange.personal_sparsity": ("OwnElements=PersonalSparsifier Unsent=LocalResidualSparsifier")
     },
-    "formats": {"migrations": "Checkpoint=MigratableSnapshot Step=Migration"},
+    "formats": {
+        "migrations": (
+            "Checkpoint=MigratableSnapshot MEANT_BY_NULL=LEGACY_NULL_VALUES Step=Migration "
+            "checkpoint_of_today=migrate_checkpoint config_of_today=migrate_config "
+            "require_known=require_known_format unsaid_format=infer_format"
+        )
+    },
     "models.small_weights": {"models.int8": "make_small=quantize_int8"},
+    "optimizers.late": {
+        "optimizers.late_gradients": "noted=reported_late_elements say_late=warn_late_elements"
+    },
+    "parallel.picture": {"parallel.display": "Shown=TimelineEntry"},
+    "parallel.proof": {"parallel.trace_check": "require_same=require_same_gradients"},
     "parallel.shards": {"parallel.tensor_parallel": "Apart=ShardedValue"},
+    "parallel.shares": {"parallel.loss_weights": ""},
+    "prediction.picture": {"prediction.display": "growth_of=growth_table table_of=forecast_table"},
     "privacy.budget": {"released.privacy_budget": ""},
     "privacy.integers": {"privacy.fixed_point": "Integers=FixedPoint"},
     "privacy.intersection": {"privacy.psi": "common=intersect"},
     "privacy.schemes": {"privacy.homomorphic": "Scheme=HomomorphicScheme"},
     "privacy.steps": {"privacy.dp_sgd": "", "privacy.per_sample": ""},
+    "report.pace": {"report.staleness": "who_when=training_timeline"},
     "resilience.behind": {"resilience.rejoin": "read_behind=read_for_rejoin"},
     "resilience.survival": {"resilience.elastic": "survive=run_elastic"},
     "rounds.agreed": {"rounds.global_model": "AgreedRounds=GlobalModelRounds"},
@@ -55,55 +95,207 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     },
     "rounds.prune": {"rounds.callbacks.pruning": ""},
     "rounds.pupil": {"rounds.student": "Pupil=StudentTrainer"},
-    "strategies.earlier": {"strategies.legacy": ""},
-    "training.chances": {"training.binary_metrics": "area=auroc"},
+    "strategies.earlier": {
+        "strategies.legacy": ("agreed=adapt_global_strategy decentralised=adapt_gossip_strategy")
+    },
+    "training.chances": {"training.binary_metrics": "area=auroc counts_of=log_odds_histogram"},
 }
 """For each old module: the modules that hold its contents now, each with its renamed names as OLD=NEW."""
 
 RENAMED: Final[dict[str, str]] = {
     "assemble": "Site=RunContext make_site=make_context",
-    "assemble.apply": "Scores=Predictions",
-    "backends.chunks": "Chunks=ChunkKernels",
+    "assemble.apply": "Scores=Predictions scores_of=to_predictions",
+    "assemble.parts": (
+        "find=import_function no_rows=empty_batch personal_of=personal_patterns takes=has_parameter"
+    ),
+    "assemble.stages": ("backward_of=pipeline_backward require_apart=require_independent_samples"),
+    "assemble.work": "steps_of_each=steps_per_party",
+    "backends.backend": "Checked=CheckedBackend",
+    "backends.bits": "Bits=BitKernels",
+    "backends.chunks": ("Chunks=ChunkKernels LONGEST=MAX_CHUNK_SIZE sent=selected_count"),
+    "backends.cupy_launcher": "OLDEST=MIN_COMPUTE_CAPABILITY",
+    "backends.signature": "Kept=NextResidual Take=AsBackendArray eighths=bitmask_bytes",
     "backends.sparse": "Sparse=SparseKernels",
-    "batch.allocation": "Request=AllocationRequest",
-    "batch.defaults": "Site=ClusterDefaults",
-    "batch.slurm": "Job=SlurmJob",
-    "batch.sweep": "Task=SweepTask",
+    "batch.allocation": "Request=AllocationRequest settle=resolve_request",
+    "batch.defaults": "Site=ClusterDefaults read_site=read_cluster_defaults",
+    "batch.script": "NUMBER=JOB_ID_FILE",
+    "batch.slurm": (
+        "Job=SlurmJob Nodes=NodeGroup ask=run_slurm_command end=cancel_job said=command_message "
+        "seconds=parse_time_limit"
+    ),
+    "batch.submit": "send=submit_job try_out=warn_if_unschedulable",
+    "batch.sweep": "ALONE=SINGLE_RUN Task=SweepTask",
+    "bench.accuracy": "BARS=TARGETS Found=RunResults",
+    "bench.collectives.records": "PAYS=BREAK_EVEN",
+    "bench.convergence": "BARRED=WITH_TARGET POINTS=MARGIN",
+    "bench.gossip.digits": "ABOVE=CORRECTED_MARGINS",
     "bench.kernels.cases": "Machine=KernelTarget",
+    "bench.language": "SECONDS=STEP_SECONDS WAYS=METHODS",
+    "bench.memory": "BAR=TARGET",
+    "bench.pace": "KEPT=THROUGHPUT_TARGET VIRTUAL=VIRTUAL_TIME_TARGET",
+    "bench.parallel.pipelines": "torchs=torch_step_seconds",
+    "bench.prox": "END=LOSS_TARGET SPREAD=SPREAD_TARGET",
+    "bench.robust": "LIARS=ATTACKERS LIES=ATTACKS",
     "bench.scaling.sweep": "Table=SweepResults",
-    "collectives.agreement": "Facts=CallSignature",
-    "collectives.compressed": "Call=CollectiveCall",
-    "collectives.sparse.scheme": "Scheme=SparseScheme",
+    "bench.startup": "BAR=TARGET",
+    "bench.step.ranks": "Found=StepTiming",
+    "bench.strategies": "BAR=TARGET",
+    "collectives.agreement": ("Facts=CallSignature compare=handshake difference=describe_mismatch"),
+    "collectives.collective": "Lane=CollectiveQueue for_rank=with_thread_context",
+    "collectives.compressed": "Call=CollectiveCall too_large=sum_overflow_error",
+    "collectives.compressed_sum": "weigh=scale_by_share",
+    "collectives.cost": "agreement=handshake_seconds",
+    "collectives.dense.algorithm": "kept_if_it_fails=keep_alive_on_error",
+    "collectives.dense.ring": "Course=RingPlan",
+    "collectives.formulas": "union=expected_union_size",
+    "collectives.intranode": "Common=SharedBuffers make_common=make_shared_buffers",
+    "collectives.messages": "Arrival=PendingPayload others=other_ranks",
+    "collectives.sparse.scheme": ("Load=SparseCall Scheme=SparseScheme sound=require_finite_parts"),
     "collectives.sparse.split": "Split=SplitScheme",
-    "collectives.world": "World=ClusterModel",
+    "collectives.sparse.vector": ("added=sum_vectors growth_of=growth_exponent joined=concat_vectors"),
+    "comm.buffers": ("NUMBERS=NUMERIC_KINDS UNLIKE=MISMATCH_HINT unusable=unusable_buffer_error"),
+    "comm.consortium": "prove=verify_shared_key",
+    "comm.horovod.engine": "failed=horovod_error",
+    "comm.mpi.operations": ("DEATHS=RANK_FAILURE_ERRORS Length=ExpectedLength in_parts=with_displacements"),
+    "comm.runtime": "HEARS_OF_DEATHS=FAULT_TOLERANT_TRANSPORTS",
+    "comm.threads.hub": "Pending=HubRequest Shelf=WindowMemory",
+    "comm.tls.hub": (
+        "AGAIN=RETRY_SECONDS DistantHub=RemoteHub PATIENCE=CONNECT_TIMEOUT framed=frame_message"
+    ),
+    "comm.tls.keys": "context=tls_context",
+    "comm.transport": (
+        "Calls=CallCounters KNOWN=CALLS_BY_GROUP Repeated=RepeatedAllreduce Several=RequestGroup "
+        "naps=backoff_delays"
+    ),
+    "compression.arrays": ("brought=move_like place=describe_location together=require_same_device"),
+    "compression.codec": "faded=apply_decay keep_rest=encode_with_residual",
+    "compression.indices": "most_bytes=max_index_bytes usual_bytes=expected_index_bytes",
+    "compression.limits": "Limited=ValidatedOptions",
+    "compression.randomk": "chosen=random_indices",
+    "compression.reading": "parts_of=validated_parts",
+    "compression.sparse": "reading_of=sparse_reading",
     "compression.specs": "Selection=SparsitySpec",
+    "config.exchange": "Base=BaseGraphSection",
+    "config.load": "change=apply_overrides",
+    "config.numbers": "Free=AnyValue Written=NumberWithText",
+    "config.privacy": "PrivateSteps=DpSgdSection",
+    "config.torch_names": "nearest=did_you_mean",
     "config.training": "Cocoa=CocoaSection Towers=TowersSection",
-    "data": "Recipe=Preprocessor",
+    "data": (
+        "LinkedTable=VerticalTable Recipe=Preprocessor Unprepared=RawSiteTables "
+        "coded_apart=label_offset_warnings together=fit_preprocessing"
+    ),
+    "data.files": "matching=matching_files",
+    "data.fingerprint": "Facts=Fingerprint",
+    "data.local": ("at_hand=with_parties_loaded coded_apart=label_offset_warnings"),
+    "data.prepare": (
+        "SumUp=SumOverSites Tell=GatherJson Unprepared=RawSiteTables together=fit_preprocessing"
+    ),
+    "data.rows": "Dealt=SlicedRows Sampled=SampledRows",
     "data.tables": "read_separated=read_delimited",
+    "data.tables.cells": "numbers=parse_numbers",
+    "data.tables.names": (
+        "as_named=display_names choose=select_columns is_number=is_id_name plain=normalise_name"
+    ),
+    "data.tables.raw": "Known=KnownType Order=DateOrder",
+    "data.tables.table": "Place=CellLocator numbering=describe_id_values",
+    "data.tables.text": "Text=TextFile",
     "exchange": "Mixed=ExchangeResult",
     "exchange.exchange": "Exchanging=PendingExchange Mixed=ExchangeResult",
-    "exchange.outbox": "Facts=RoundTotals",
-    "gossip.columns": "Columns=SegmentMixer",
+    "exchange.gossip": "Mixing=PendingMixing",
+    "exchange.outbox": (
+        "Facts=RoundTotals names_everywhere=gather_party_ids share_facts=gather_round_totals"
+    ),
+    "exchange.secure": "FEWEST=MIN_SECURE_PARTIES",
+    "gossip.columns": ("Columns=SegmentMixer UNASKED=MAX_UNCHECKED_BYTES beside_neighbours=bind_short_row"),
     "gossip.encoded": "Arrivals=IncomingPayloads",
-    "horovod.combine": "Options=ReduceOptions",
+    "gossip.pairwise_service": "Service=AveragingService",
+    "gossip.routes": "REMEMBERED=MAX_CACHED_MATRICES",
+    "gossip.steps": (
+        "normal_share=gaussian_energy_share reach_of=stable_step_factor "
+        "usual_eta=default_squeeze_step usual_gamma=default_choco_step"
+    ),
+    "horovod.combine": "Options=ReduceOptions sum_up=allreduce_into",
+    "horovod.engine": "FOR_ABSENT=JOINED_HANDLERS",
+    "horovod.gossip": "Parameters=ParameterMixer trained=trainable_parameters",
+    "horovod.gradients": "Gradients=GradientReducer",
+    "horovod.reduce": "absent_from_allreduce=allreduce_zeros_after_join",
     "horovod.request": "Request=CollectiveRequest",
+    "horovod.tensors": "described=shape_facts plain=detached",
     "horovod.world": "World=HorovodWorld",
+    "launch.horovodrun": ("Given=HorovodrunOptions Option=OptionTranslation take=extract_horovodrun_options"),
+    "launch.job": "Job=MpirunJob",
+    "launch.liveness": "named=format_ranks sign_lost=report_dead_ranks",
+    "launch.watchdog": "runs=is_running",
+    "limits": "Whole=NonNegativeInt",
     "models": "Ensemble=EnsembleModule",
-    "models.ensemble": "Ensemble=EnsembleModule",
+    "models.checks": "Trial=TrialResult try_out=trial_forward",
+    "models.ensemble": ("Ensemble=EnsembleModule ballot=member_contribution verdict=combine_contributions"),
+    "netlab.lab": "end=remove_lab",
+    "netlab.namespaces": ("Layout=LabLayout run_whole=run_in_pid_namespace why_not=unavailable_reason"),
+    "optimizers.buckets": "Leaving=BucketWait Tuning=BucketSizeTuner cut=pack_buckets",
+    "optimizers.local": (
+        "ranks_with_other=ranks_differing_from_root require_one_start=require_identical_models"
+    ),
+    "optimizers.neighbours": "Neighbours=NeighbourGossip",
+    "parallel.batchnorm": (
+        "Found=BatchMoments Running=RunningStatistics Statistics=DeferredBatchNormStatistics"
+    ),
+    "parallel.cut": ("Part=StageGraph layers_by_hand=layers_at_cuts parts_of=compile_stages"),
+    "parallel.links": "Parcel=MessageKey",
+    "parallel.operations": (
+        "Context=PassContext WEIGHTS_LATER=DEFERRED_WEIGHT_GRADIENTS WHOLE_BATCHES=DEFERRED_BATCHNORM"
+    ),
+    "parallel.plan": "Options=PipelineOptions keeps_little=recomputes_activations",
+    "parallel.samples": ("by_sample=find_batched_inputs size_of=batch_symbols sizes_of=microbatch_sizes"),
+    "parallel.schedule": "Kind=TaskKind",
     "prediction.forecast": "Round=RoundForecast",
-    "prediction.job": "Job=Workload",
+    "prediction.job": "Job=Workload job_of=workload_of",
+    "prediction.machine": "joined=average_machines",
     "prediction.simulate": "Outcome=SimulationResult",
-    "privacy.masks": "Stream=KeyStream",
+    "privacy.masks": "Stream=KeyStream agree=derive_shared_key",
+    "privacy.member": ("Public=PublicKeys SEALED=SEALED_SHARES_BYTES left_over=unmasking_streams"),
+    "privacy.shamir": "weights_at=lagrange_coefficients",
+    "report.canvas": ("thinned=downsample whole_rounds=integer_ticks write_picture=save_figure"),
+    "report.comparison": "near=baseline_requirement",
+    "report.drawing": "MOST_NAMED=MAX_LABELLED_NODES",
+    "report.groups": "CHOSEN=AUTOMATIC_KEYS Group=RunGroup short=short_key",
+    "report.roofline": "Limits=RoundCost",
+    "report.sites": "accounts=read_audit_logs",
+    "robust.attack": "Broken=NanAttack LIES=UPDATE_FORGERIES",
+    "rounds.selection": "likely=optimal_probabilities",
     "rounds.vertical": "Apart=LocalColumns",
+    "rundir": "continued=config_for_resume how_to_go_on=resume_hint",
+    "slots": ("Constant=ConstantBuffer Share=ModelShare Whole=UnsplitShare fitting_input=cast_input"),
     "state": (
         "part_of=substate part_of_parties=party_substates parties_together=flatten_party_states "
         "together=flatten_state"
     ),
     "strategies": "Local=LocalWorkResult",
-    "strategies.decentralised": "Local=LocalWorkResult",
-    "strategies.specs": "Spec=StrategySpec",
-    "strategies.streams": "Local=PartyModel",
+    "strategies.decentralised": "Local=LocalWorkResult rows_of=allocate_mixed_buffers",
+    "strategies.dual": "Walking=OffsetStrategy held=proximal_dual_hook",
+    "strategies.fedasync": "AGES=STALENESS_DISCOUNTS",
+    "strategies.specs": ("AgreedSpec=GlobalModelSpec MixedSpec=GossipSpec Spec=StrategySpec"),
+    "strategies.streams": "Local=PartyModel cut=split_into_fragments",
+    "topology.hierarchy": (
+        "contracted=contract_to_groups expanded=expand_to_nodes remaining=restrict_groups"
+    ),
+    "training.auto": (
+        "Choice=ExecutorChoice choose=measure_fastest_executor steps_a_second=measure_steps_per_second"
+    ),
+    "training.cohort": "Drawn=RandomCohort Listed=FixedCohort",
     "training.context": "serving=with_round",
+    "training.executor": "Corrected=GradientHook rows_of=starting_rows",
+    "training.group": "width_of=padded_width",
+    "training.losses": "Balanced=BalancedCrossEntropy",
+    "training.measure": "share_of=rank_sample_indices table_of=score_terms",
+    "training.optim": "unmoved=preserve_values",
+    "training.optimizer_state": (
+        "moved_by=parameter_counts numbers_kept=state_elements_per_parameter "
+        "remembered=extract_optimizer_state remind=load_optimizer_state"
+    ),
+    "training.targets": "record_of=target_metrics sums_of=target_statistics",
+    "training.whole_gradient": "standing=frozen_epoch",
 }
 """For each module that has not moved: its renamed names as OLD=NEW."""
 

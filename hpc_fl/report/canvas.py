@@ -77,7 +77,7 @@ def grid(
     return figure, [list(row) for row in axes]
 
 
-def whole_rounds(axis: Axes) -> None:
+def integer_ticks(axis: Axes) -> None:
     """Put the ticks of the x axis at whole numbers."""
     axis.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
 
@@ -95,7 +95,7 @@ def legend_beside(axis: Axes) -> None:
 
 def curve(axis: Axes, x: Sequence[float], y: Sequence[float], line: str = "-", **style: Any) -> None:
     """Plot a downsampled line, with markers if it has few points, so that a single point is visible."""
-    x, y = thinned(x, y)
+    x, y = downsample(x, y)
     axis.plot(x, y, line, **{"marker": "o" if len(x) <= _FEW_POINTS else "", "markersize": 3.5, **style})
 
 
@@ -110,7 +110,7 @@ def means(values: Sequence[float], ranges: Sequence[tuple[int, int]]) -> list[fl
     return [sum(values[begin:end]) / (end - begin) for begin, end in ranges]
 
 
-def thinned(*columns: Sequence[float]) -> list[list[float]]:
+def downsample(*columns: Sequence[float]) -> list[list[float]]:
     """Downsample columns of equal length to at most 500 points each, by averaging consecutive values."""
     ranges = bins(len(columns[0]), _MOST_POINTS)
     return [means(column, ranges) for column in columns]
@@ -130,7 +130,7 @@ def svg(figure: Figure, name: str) -> str:
     return text[text.index("<svg") :]
 
 
-def write_picture(figure: Figure, path: Path) -> None:
+def save_figure(figure: Figure, path: Path) -> None:
     """Save the figure in the format of the path's suffix. Raise :class:`ConfigError` if that fails."""
     try:
         figure.savefig(path, dpi=_DPI)
@@ -139,7 +139,7 @@ def write_picture(figure: Figure, path: Path) -> None:
 
 
 def write_png(figure: Figure, path: Path) -> None:
-    """Save the figure as PNG with light compression, which is faster than :func:`write_picture`."""
+    """Save the figure as PNG with light compression, which is faster than :func:`save_figure`."""
     figure.dpi = _DPI
     # The usual level takes three times as long, for a fifth of the bytes.
     FigureCanvasAgg(figure).print_png(  # type: ignore[no-untyped-call]

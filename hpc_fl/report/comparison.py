@@ -14,7 +14,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.report.groups import MEASURES, Group, first_reaching, mean_and_spread, short
+from hpc_fl.report.groups import MEASURES, RunGroup, first_reaching, mean_and_spread, short_key
 from hpc_fl.telemetry.units import byte_unit, format_bytes, format_seconds, time_unit
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Requirement:
                 ">=, <=, > or <, then a number"
             ) from None
 
-    def failures(self, groups: Sequence[Group]) -> Iterator[str]:
+    def failures(self, groups: Sequence[RunGroup]) -> Iterator[str]:
         """Yield a message for each group that violates the bound or lacks the measure."""
         for group in groups:
             found = fmean(group.values(self.measure))
@@ -61,28 +61,28 @@ class Requirement:
                 yield f"{group.name}: {self.measure} is {found:.6g}, required {self.sign} {self.value:.6g}"
 
 
-def near(baseline: Sequence[Group], tolerance: float) -> Requirement:
+def baseline_requirement(baseline: Sequence[RunGroup], tolerance: float) -> Requirement:
     """Return the requirement that accuracy is at most ``tolerance`` below the single baseline group's."""
     if len(baseline) != 1 or isnan(value := fmean(baseline[0].values("accuracy"))):
         raise ConfigError("--baseline: expected runs that differ by their seed only, and have an accuracy")
     return Requirement("accuracy", ">=", value - tolerance)
 
 
-def table(groups: Sequence[Group], target: float | None, console: Console) -> Table:
+def table(groups: Sequence[RunGroup], target: float | None, console: Console) -> Table:
     """Build a table with one row per group: the settings that differ, the scores, bytes and time.
 
     With a ``target``, a column gives the time to reach that accuracy. If the table is too wide for
     ``console``, all settings share one column.
     """
     keys = list(dict.fromkeys(key for group in groups for key in group.settings))
-    wide = _table(groups, target, {short(key, keys): [key] for key in keys})
+    wide = _table(groups, target, {short_key(key, keys): [key] for key in keys})
     needed = console.measure(wide, options=console.options.update(width=_ANY_WIDTH)).maximum
     if not keys or needed <= console.width:
         return wide
     return _table(groups, target, {"what differs": keys})
 
 
-def _table(groups: Sequence[Group], target: float | None, columns: Mapping[str, Sequence[str]]) -> Table:
+def _table(groups: Sequence[RunGroup], target: float | None, columns: Mapping[str, Sequence[str]]) -> Table:
     """Build the comparison table. ``columns`` maps each settings column's title to the keys that it shows."""
     from rich import box
     from rich.table import Table
@@ -107,25 +107,25 @@ def _table(groups: Sequence[Group], target: float | None, columns: Mapping[str, 
     return result
 
 
-def _has_score(group: Group, score: str) -> bool:
+def _has_score(group: RunGroup, score: str) -> bool:
     return any(score in record for run in group.runs for record in run.records)
 
 
-def _format_settings(group: Group, keys: Sequence[str]) -> str:
+def _format_settings(group: RunGroup, keys: Sequence[str]) -> str:
     """Format a group's settings for one cell: the bare value for one key, or ``key=value`` for several."""
     if len(keys) == 1:
         return group.settings.get(keys[0], "")
-    return " ".join(f"{short(key, keys)}={group.settings[key]}" for key in keys if key in group.settings)
+    return " ".join(f"{short_key(key, keys)}={group.settings[key]}" for key in keys if key in group.settings)
 
 
-def _format_score(group: Group, score: str) -> str:
+def _format_score(group: RunGroup, score: str) -> str:
     if not _has_score(group, score):
         return "-"
     mean, spread = mean_and_spread(group.values(score))
     return f"{mean:.4f}" + (f" ± {spread:.4f}" if len(group.runs) > 1 else "")
 
 
-def _format_time_to_target(group: Group, target: float) -> str:
+def _format_time_to_target(group: RunGroup, target: float) -> str:
     """Format the mean time to reach the ``target`` accuracy, with a count if only some runs reached it."""
     places = [(run, first_reaching(run, target)) for run in group.runs]
     seconds = [run.elapsed[place] for run, place in places if place is not None]
@@ -136,7 +136,7 @@ def _format_time_to_target(group: Group, target: float) -> str:
     )
 
 
-def write_csv(groups: Sequence[Group], target: float | None, path: Path) -> None:
+def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> None:
     """Write one CSV row per run, with its folder, its group's distinguishing settings and its measures.
 
     With a ``target``, the row also has the round, bytes and seconds at which the run first reached that
@@ -165,7 +165,7 @@ def write_csv(groups: Sequence[Group], target: float | None, path: Path) -> None
         raise ConfigError(f"--csv: {path} cannot be written ({error.strerror})") from error
 
 
-def draw(groups: Sequence[Group], path: Path) -> None:
+def draw(groups: Sequence[RunGroup], path: Path) -> None:
     """Plot each group's accuracy against rounds, bytes and time, and save the plot to ``path``.
 
     A line is the mean over a group's runs, and its band spans the worst to the best run.
@@ -173,7 +173,7 @@ def draw(groups: Sequence[Group], path: Path) -> None:
     Raises:
         ConfigError: If no run has an accuracy, or the file cannot be written.
     """
-    from hpc_fl.report.canvas import STACK, curve, grid, plotting, whole_rounds, write_picture
+    from hpc_fl.report.canvas import STACK, curve, grid, integer_ticks, plotting, save_figure
 
     shown = [group for group in groups if group.curve]
     if not shown:
@@ -193,7 +193,7 @@ def draw(groups: Sequence[Group], path: Path) -> None:
         labels = "round", f"sent by all ranks [{bytes_name}]", f"wall time [{time_name}]"
         for axis, label in zip(axes, labels, strict=True):
             axis.set(xlabel=label, ylabel="test accuracy" if axis is axes[0] else "")
-        whole_rounds(axes[0])
+        integer_ticks(axes[0])
         if len(shown) > 1:
             figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=4)
-        write_picture(figure, path)
+        save_figure(figure, path)

@@ -12,7 +12,7 @@ from hpc_fl.report.canvas import INK, STACK, WIDTH, Axes, Figure, grid
 from hpc_fl.report.folder import DrawnGraph, Edge, RunRecords
 
 MOST_PANELS: Final = 8
-MOST_NAMED: Final = 64
+MAX_LABELLED_NODES: Final = 64
 """The largest number of nodes that is drawn with labels and arrows."""
 MOST_ARROWS: Final = 1000
 """The largest number of directed edges that is drawn as arrows instead of lines."""
@@ -96,7 +96,7 @@ class _Circle:
 
     def named(self) -> list[int]:
         """Return the nodes to label: all of them, or every n-th if the labels would overlap."""
-        if self.size > MOST_NAMED:
+        if self.size > MAX_LABELLED_NODES:
             return []
         step = math.ceil(_LABEL_SPACING / self.spacing)
         return [node for node in range(0, self.size, step) if node == 0 or self.size - node >= step]
@@ -111,7 +111,7 @@ def _draw(axis: Axes, graph: DrawnGraph, edges: Sequence[Edge], circle: _Circle)
     heaviest = max((edge.weight for step in graph.steps for edge in step), default=1.0)
     thickest = min(max(min(8 * graph.size / max(len(edges), 1), 0.13 * circle.spacing), 0.4), 2.4)
     widths = [max(thickest * edge.weight / heaviest, 0.3) for edge in edges]
-    arrows = graph.directed and graph.size <= MOST_NAMED and len(edges) <= MOST_ARROWS
+    arrows = graph.directed and graph.size <= MAX_LABELLED_NODES and len(edges) <= MOST_ARROWS
     (_draw_arrows if arrows else _draw_lines)(axis, edges, widths, circle)
     x, y = zip(*map(circle.at, range(graph.size)), strict=True)
     last = max(graph.ranks)

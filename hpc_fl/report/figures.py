@@ -7,7 +7,7 @@ from typing import Any, Final
 import numpy as np
 
 from hpc_fl.report import canvas
-from hpc_fl.report.canvas import BLUE, INK, VERMILION, Axes, Figure, curve, grid, legend, whole_rounds
+from hpc_fl.report.canvas import BLUE, INK, VERMILION, Axes, Figure, curve, grid, integer_ticks, legend
 from hpc_fl.report.folder import RunRecords
 from hpc_fl.telemetry.units import byte_unit, time_unit
 
@@ -48,7 +48,7 @@ def quality_against_cost(run: RunRecords) -> Figure | None:
         legend(row[0])
     for axis, cost in zip(axes[-1], costs, strict=True):
         axis.set_xlabel(cost)
-    whole_rounds(axes[-1][0])
+    integer_ticks(axes[-1][0])
     return figure
 
 
@@ -61,7 +61,7 @@ def curves(run: RunRecords) -> Figure | None:
     for axis, label in zip(axes[0], panels, strict=True):
         _draw_panel(axis, run, label, run.rounds)
         axis.set(xlabel="round", ylabel=label)
-        whole_rounds(axis)
+        integer_ticks(axis)
         legend(axis)
     return figure
 
@@ -86,7 +86,7 @@ def party_spread(run: RunRecords) -> Figure | None:
     figure, [[axis]] = grid(1, 1, height=3.2)
     _draw_spread(axis, rows, "party", "min")
     axis.set(xlabel="round", ylabel=f"accuracy on own {run.party_samples}")
-    whole_rounds(axis)
+    integer_ticks(axis)
     canvas.legend_beside(axis)
     return figure
 
@@ -103,13 +103,13 @@ def consensus(run: RunRecords) -> Figure | None:
     if any(distance > 0 for distance in distances):
         axis.set_yscale("log", nonpositive="mask")
     axis.set(xlabel="round", ylabel="consensus distance")
-    whole_rounds(axis)
+    integer_ticks(axis)
     if shown is not None:
         key, models, worst = shown
         _draw_spread(others[0], _spreads(run, models), "model", worst)
         curve(others[0], *run.series(key), color=INK, markersize=2.5, label="consensus model")
         others[0].set(xlabel="round", ylabel=f"{key} on held-out samples")
-        whole_rounds(others[0])
+        integer_ticks(others[0])
         legend(others[0])
     return figure
 
@@ -126,7 +126,7 @@ def _spreads(run: RunRecords, key: str) -> list[tuple[float, ...]]:
 
 def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: str) -> None:
     """Plot the mean and bands of non-empty ``rows``, labelled with ``noun``. ``worst`` is "min" or "max"."""
-    x, low, mean, high, deviation = canvas.thinned(*zip(*rows, strict=True))
+    x, low, mean, high, deviation = canvas.downsample(*zip(*rows, strict=True))
     below = [max(a, b - c) for a, b, c in zip(low, mean, deviation, strict=True)]
     above = [min(a, b + c) for a, b, c in zip(high, mean, deviation, strict=True)]
     axis.fill_between(x, low, high, color=BLUE, alpha=0.13, linewidth=0, label=f"worst to best {noun}")
@@ -221,4 +221,4 @@ def _stack(axis: Axes, x: Sequence[float], stacks: dict[str, list[float]], width
         bottom = top
     axis.set_ylim(0)
     axis.grid(visible=False, axis="x")
-    whole_rounds(axis)
+    integer_ticks(axis)

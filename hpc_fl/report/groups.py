@@ -12,13 +12,13 @@ from typing import Any, Final
 import yaml
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.migrations import config_of_today, unsaid_format
+from hpc_fl.migrations import infer_format, migrate_config
 from hpc_fl.report.folder import RunRecords, read_run
 from hpc_fl.rundir import RunDir
 
 _IGNORED_KEYS: Final = ("seed", "name", "runs", "telemetry", "trace", "checkpoint", "max_failed_rounds")
 """Keys that are ignored when grouping, because they concern only a run's seed, name or outputs."""
-CHOSEN: Final = ("comm.threads", "training.executor")
+AUTOMATIC_KEYS: Final = ("comm.threads", "training.executor")
 """Keys that hpc_fl may choose automatically, differently from run to run. By default they split no group."""
 
 
@@ -44,13 +44,13 @@ def first_reaching(run: RunRecords, accuracy: float) -> int | None:
 
 
 @dataclass(frozen=True)
-class Group:
+class RunGroup:
     """Runs with the same configuration.
 
     Attributes:
         settings: The keys and values that distinguish this group from the others.
         runs: The runs.
-        mixed: The keys of :data:`CHOSEN` whose values differ among these runs.
+        mixed: The keys of :data:`AUTOMATIC_KEYS` whose values differ among these runs.
     """
 
     settings: Mapping[str, str]
@@ -60,7 +60,7 @@ class Group:
     @property
     def name(self) -> str:
         """The group's distinguishing settings as a label, for legends and messages."""
-        named = (f"{short(key, self.settings)}={value}" for key, value in self.settings.items())
+        named = (f"{short_key(key, self.settings)}={value}" for key, value in self.settings.items())
         return ", ".join(named) or "all runs"
 
     def values(self, measure: str) -> list[float]:
@@ -86,7 +86,7 @@ class Group:
         ]
 
 
-def short(key: str, keys: Iterable[str]) -> str:
+def short_key(key: str, keys: Iterable[str]) -> str:
     """Return the last part of a dotted key, or the whole key if that part is ambiguous among ``keys``."""
     last = key.rpartition(".")[2]
     return last if sum(other.rpartition(".")[2] == last for other in keys) == 1 else key
@@ -99,32 +99,34 @@ def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
     return fmean(values), stdev(values) if len(values) > 1 else 0.0
 
 
-def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[Group]:
+def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGroup]:
     """Read runs and group them by configuration.
 
     Args:
         folders: Run folders, or sweep folders that contain run folders.
-        by: Keys of :data:`CHOSEN` that also split groups.
+        by: Keys of :data:`AUTOMATIC_KEYS` that also split groups.
 
     Raises:
         ConfigError: If a folder contains no run, or ``by`` has another key.
         HpcFlError: If a run cannot be read.
     """
-    if unknown := [key for key in by if key not in CHOSEN]:
+    if unknown := [key for key in by if key not in AUTOMATIC_KEYS]:
         raise ConfigError(
-            f"--by: got {unknown[0]!r}, expected {' or '.join(CHOSEN)}; rows differ by all others"
+            f"--by: got {unknown[0]!r}, expected {' or '.join(AUTOMATIC_KEYS)}; rows differ by all others"
         )
     by_settings: dict[str, list[tuple[RunRecords, dict[str, str]]]] = {}
     for path in dict.fromkeys(path for folder in folders for path in _runs_in(folder)):
         run = read_run(path)
         settings = _settings(run)
-        grouping_settings = {key: value for key, value in settings.items() if key not in CHOSEN or key in by}
+        grouping_settings = {
+            key: value for key, value in settings.items() if key not in AUTOMATIC_KEYS or key in by
+        }
         by_settings.setdefault(json.dumps(grouping_settings, sort_keys=True), []).append((run, settings))
     groups = [([run for run, _ in members], [one for _, one in members]) for members in by_settings.values()]
     # An option is not listed if all groups that have it agree: the component's name already differs.
     keys = _varying_keys([settings[0] for _, settings in groups])
     return [
-        Group(
+        RunGroup(
             {
                 key: settings[0][key]
                 for key in keys
@@ -148,7 +150,7 @@ def without_rounds(folders: Sequence[Path]) -> list[Path]:
     return [path for folder in folders for path in _sweep_members(folder) if not _has_rounds(path)]
 
 
-def unfinished(groups: Sequence[Group]) -> list[str]:
+def unfinished(groups: Sequence[RunGroup]) -> list[str]:
     """Return a message for each run that has not finished."""
     runs = (run for group in groups for run in group.runs if not run.finished)
     return [f"not finished: {run.path}, round {run.rounds[-1]:.0f}, {run.state}" for run in runs]
@@ -187,7 +189,7 @@ def _settings(run: RunRecords) -> dict[str, str]:
         tree = None
     if not isinstance(tree, dict):
         raise ConfigError(f"{run.path}: its config.yaml is missing or damaged, by which runs are compared")
-    tree = config_of_today(tree, run.path, unsaid_format(run.facts))
+    tree = migrate_config(tree, run.path, infer_format(run.facts))
     flat = {**dict(_flatten(tree)), "ranks": str(run.records[0].get("world_size", ""))}
     if not run.finished:
         flat["rounds"] = f"{run.rounds[-1]:.0f} of {flat.get('rounds')}"

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 from jinja2 import Environment, PackageLoader
 
 from hpc_fl.errors import HpcFlError, listed
-from hpc_fl.report import drawing, figures, pace, roofline
+from hpc_fl.report import drawing, figures, roofline, staleness
 from hpc_fl.report.canvas import Figure, plotting, svg, write_png
 from hpc_fl.report.folder import RunRecords, read_run
 from hpc_fl.rundir import DATA, RunDir
@@ -34,7 +34,7 @@ _PLOTS: Final[dict[str, _Plot]] = {
         "The consensus model is that mean.",
     ),
     "Topology": (drawing.topology, drawing.caption),
-    "Training timeline and staleness": (pace.who_when, pace.advice),
+    "Training timeline and staleness": (staleness.training_timeline, staleness.advice),
     "Bottleneck": (roofline.roofline, roofline.advice),
     "Where the time went": (
         figures.time_by_phase,

@@ -16,7 +16,7 @@ _REST: Final = "the rest"
 
 
 @dataclass(frozen=True)
-class Limits:
+class RoundCost:
     """The mean cost of a round.
 
     Attributes:
@@ -71,7 +71,7 @@ class Limits:
         return self.sent / exchange if self.sent > 0 and exchange > 0 else None
 
 
-def _network_advice(limits: Limits) -> str:
+def _network_advice(limits: RoundCost) -> str:
     speed = "" if limits.rate is None else f", at {8e-9 * limits.rate:.3g} Gbit/s from each rank"
     fewer = "a codec (exchange.codec=auto measures which pays) or "
     return (
@@ -80,7 +80,7 @@ def _network_advice(limits: Limits) -> str:
     )
 
 
-_ADVICE: Final[dict[str, Callable[[Limits], str]]] = {
+_ADVICE: Final[dict[str, Callable[[RoundCost], str]]] = {
     "training": lambda limits: (
         f"The cores are the limit: training takes {limits.share('training')} of the time. More ranks, "
         f"cores or a GPU shorten it; an exchange that took no time would save {limits.share('exchange')}."
@@ -114,13 +114,13 @@ _ADVICE: Final[dict[str, Callable[[Limits], str]]] = {
 
 def advice(run: RunRecords) -> str:
     """Return a caption that names the run's bottleneck and how to reduce it, or "" without timings."""
-    limits = Limits.of(run)
+    limits = RoundCost.of(run)
     return "" if limits is None else _ADVICE[max(limits.parts, key=limits.parts.__getitem__)](limits)
 
 
 def roofline(run: RunRecords) -> Figure | None:
     """Plot the breakdown of a round's time and, if ranks communicate, rounds per second against bytes."""
-    limits = Limits.of(run)
+    limits = RoundCost.of(run)
     if limits is None:
         return None
     figure, [[bars, *others]] = grid(1, 1 if limits.rate is None else 2, height=3.2)

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch.liveness import named
+from hpc_fl.launch.liveness import format_ranks
 from hpc_fl.rundir import RunDir
 from hpc_fl.telemetry.jsonl import read_jsonl
 from hpc_fl.telemetry.units import format_bytes
 
 
-def accounts(folders: list[Path]) -> dict[int, list[dict[str, Any]]]:
+def read_audit_logs(folders: list[Path]) -> dict[int, list[dict[str, Any]]]:
     """Read the audit logs in these run folders, as lists of records by rank.
 
     Raises:
@@ -49,11 +49,11 @@ def _read_audit_log(path: Path) -> list[dict[str, Any]]:
 def lines(folders: list[Path]) -> tuple[list[str], bool]:
     """Return a summary line for each site, and whether all audit logs agree with rank 0's metrics."""
     records = [record for folder in folders for record in _records(folder)]
-    texts, logs = list[str](), accounts(folders)
+    texts, logs = list[str](), read_audit_logs(folders)
     ranks = max((len(by_rank) for record in records for by_rank in record["bytes_sent"].values()), default=0)
     absent = sorted({*range(ranks)} - logs.keys())
     agrees = not absent
-    texts += [f"{named(absent)}: no audit log in these folders"] * bool(absent)
+    texts += [f"{format_ranks(absent)}: no audit log in these folders"] * bool(absent)
     missing_noise = next(filter(None, (RunDir(folder).missing_noise() for folder in folders)), None)
     for rank, rounds in logs.items():
         total = Counter[str]()

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import DeadRanksError
-from hpc_fl.launch.liveness import named
+from hpc_fl.launch.liveness import format_ranks
 from hpc_fl.telemetry.log import print_and_log
 
 T = TypeVar("T")
@@ -62,13 +62,13 @@ def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], pa
                 raise SystemExit(0)
             return results[0]
         if transport.rank == 0:
-            now = named(sorted(set(members) - set(living)))
+            now = format_ranks(sorted(set(members) - set(living)))
             print_and_log(
                 __name__,
                 logging.WARNING,
                 f"{now} died; continuing with {len(living)} of {len(members)} ranks",
             )
-        dead, members = named(sorted(everyone - set(living))), living
+        dead, members = format_ranks(sorted(everyone - set(living))), living
 
 
 def _shrink_to_survivors(

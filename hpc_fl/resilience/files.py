@@ -177,7 +177,7 @@ class Manifest:
                 )
             body.setdefault("run_format", 2 if "stateless" in body else 1)
             if type(body["run_format"]) is int:
-                migrations.require_known(source, body["run_format"])
+                migrations.require_known_format(source, body["run_format"])
             return TypeAdapter(cls).validate_python(body)
         except (ValueError, KeyError, TypeError) as error:
             raise DamagedError(f"{MANIFEST} cannot be understood: {' '.join(str(error).split())}") from error

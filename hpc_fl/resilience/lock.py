@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hpc_fl.errors import EXIT_FAILURE, ConfigError
-from hpc_fl.launch.watchdog import runs
+from hpc_fl.launch.watchdog import is_running
 from hpc_fl.telemetry.log import print_and_log
 
 LOCK: Final = "lock.json"
@@ -116,7 +116,7 @@ def _wait_for_dead_holder(path: Path, me: dict[str, Any]) -> dict[str, Any]:
             holder, renewed = _read(path)
         except FileNotFoundError:
             break
-        if holder.get("place") == me["place"] and not runs(str(holder.get("pid"))):
+        if holder.get("place") == me["place"] and not is_running(str(holder.get("pid"))):
             break
         if before not in (None, renewed):
             host = str(holder.get("place")).partition(" ")[0]

@@ -13,7 +13,7 @@ from hpc_fl.resilience.agreement import on_every
 from hpc_fl.resilience.lazy import materialize
 from hpc_fl.resilience.remote import RemoteTensors
 from hpc_fl.resilience.tensor_file import map_tensors
-from hpc_fl.slots import Share, named_tensors
+from hpc_fl.slots import ModelShare, named_tensors
 
 
 def first_names(module: nn.Module) -> dict[str, str]:
@@ -23,7 +23,7 @@ def first_names(module: nn.Module) -> dict[str, str]:
     return {key: names[id(value)] for key, value in state.items() if id(value) in names}
 
 
-def whole_state(module: nn.Module, share: Share, remote: RemoteTensors) -> dict[str, Tensor]:
+def whole_state(module: nn.Module, share: ModelShare, remote: RemoteTensors) -> dict[str, Tensor]:
     """Return the module's ``state_dict`` with each tensor from the rank that holds it (collective).
 
     Args:
@@ -51,7 +51,7 @@ def whole_state(module: nn.Module, share: Share, remote: RemoteTensors) -> dict[
 
 
 def host_tensors(
-    module: nn.Module, share: Share, file: Path, world: Transport, party: Transport | None
+    module: nn.Module, share: ModelShare, file: Path, world: Transport, party: Transport | None
 ) -> dict[str, Tensor]:
     """Return all parameters and buffers of a split module on the CPU, by first name (collective).
 

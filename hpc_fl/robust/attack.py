@@ -19,7 +19,7 @@ from hpc_fl.data import PartyStore
 from hpc_fl.multidevice import place_like
 from hpc_fl.rng import key
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.robust.attribution import Spread, contributions
+from hpc_fl.robust.attribution import OutlierScale, contributions
 from hpc_fl.training.context import Round, with_round
 from hpc_fl.training.losses import IGNORED
 from hpc_fl.training.seeding import Stream
@@ -38,7 +38,7 @@ def _gaussian(own: Tensor, _: Tensor, random: torch.Generator) -> Tensor:
     return place_like(torch.randn(own.shape, generator=random), own)
 
 
-LIES: Final[Mapping[str, Callable[[Tensor, Tensor, torch.Generator], Tensor]]] = {
+UPDATE_FORGERIES: Final[Mapping[str, Callable[[Tensor, Tensor, torch.Generator], Tensor]]] = {
     "sign_flip": lambda own, _, __: -own,
     "gaussian": _gaussian,
     "a_little": _a_little,
@@ -53,7 +53,7 @@ class Attacked:
 
     Args:
         aggregator: The rule.
-        name: A key of :data:`LIES`.
+        name: A key of :data:`UPDATE_FORGERIES`.
         parties: The parties with ids below this number attack.
     """
 
@@ -65,7 +65,7 @@ class Attacked:
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         return with_round(self.aggregator, self.round)(self._forge(rows), weights)
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale) -> Tensor:
         """Return the updates, forged ones included, as far as the rule has admitted them."""
         return contributions(
             with_round(self.aggregator, self.round), self._forge(rows), weights, result, spread
@@ -76,12 +76,12 @@ class Attacked:
         if attacks.any():
             random = torch.Generator().manual_seed(key(self.round.seed, Stream.BUCKETS, self.round.number))
             honest = rows if attacks.all() else rows[~attacks]
-            rows[attacks] = LIES[self.name](rows[attacks], honest, random)
+            rows[attacks] = UPDATE_FORGERIES[self.name](rows[attacks], honest, random)
         return rows
 
 
 @dataclass(frozen=True)
-class Broken:
+class NanAttack:
     """The transform of the ``nan`` attack: parties with ids below ``parties`` send NaN."""
 
     parties: int

@@ -28,7 +28,7 @@ _SPREAD_DECAY: Final = 0.95
 
 
 @dataclass
-class Spread:
+class OutlierScale:
     """The typical distance of an update from a robust centre, which tells outliers apart.
 
     It is the median distance, but falls by at most 5% a round. Otherwise an honest party that converges later
@@ -44,7 +44,7 @@ class Spread:
 
 
 def contributions(
-    aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread
+    aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale
 ) -> Tensor:
     """Return the updates as far as a rule has admitted them: e_i in the module's docstring.
 
@@ -77,7 +77,7 @@ def contributions(
 
 
 def attribute(
-    aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread
+    aggregator: Aggregator, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale
 ) -> Tensor:
     """Return one row for each party such that their weighted mean is ``result``.
 

@@ -18,7 +18,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from hpc_fl.robust.attribution import Spread
+from hpc_fl.robust.attribution import OutlierScale
 from hpc_fl.robust.norms import norm
 from hpc_fl.training.context import Round
 
@@ -68,7 +68,7 @@ class NormBound(_Bounded):
     def __call__(self, rows: Tensor, weights: Tensor) -> Tensor:
         return _clipped_mean(rows, torch.zeros_like(rows[0]), self._radii(rows))
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale) -> Tensor:
         """Clip the updates in place and return them."""
         return _clip(rows, self._radii(rows))
 
@@ -98,7 +98,7 @@ class CentredClipping(_Bounded):
             estimate = _clipped_mean(rows, estimate, radii)
         return estimate
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale) -> Tensor:
         """Return the clipped differences between the updates and ``result``, in the memory of ``rows``."""
         for row in rows:
             row.sub_(result)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from hpc_fl.rng import key
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.robust.attribution import Spread, contributions
+from hpc_fl.robust.attribution import OutlierScale, contributions
 from hpc_fl.training.context import Round
 from hpc_fl.training.seeding import Stream, permutations
 
@@ -41,6 +41,6 @@ class Bucketing:
         )
         return self.aggregator(means, torch.ones(len(means), device=rows.device))
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale) -> Tensor:
         """Return the updates as far as the rule would admit each of them by itself."""
         return contributions(self.aggregator, rows, weights, result, spread)

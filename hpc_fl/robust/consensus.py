@@ -12,7 +12,7 @@ from torch import Tensor
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
 from hpc_fl.multidevice import place_like
-from hpc_fl.robust.attribution import Spread
+from hpc_fl.robust.attribution import OutlierScale
 from hpc_fl.robust.median import Median
 from hpc_fl.robust.norms import distance
 from hpc_fl.telemetry.ledger import Ledger
@@ -88,7 +88,7 @@ class RobustConsensusEvaluator(ConsensusEvaluator):
         distances = np.zeros(self.parties)
         distances[hosted] = [distance(row[:trainable], consensus[:trainable]) for row in rows]
         self._measure.reduce(distances, "control")
-        kept = Spread().inliers(distances.tolist())
+        kept = OutlierScale().inliers(distances.tolist())
         mean = super().mean(rows if all(kept) else self._without_outliers(rows, [kept[p] for p in hosted]))
         consensus[:trainable] = mean[:trainable] * (self.parties / sum(kept))
         return consensus

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.robust.aggregator import Aggregator
-from hpc_fl.robust.attribution import Spread, contributions
+from hpc_fl.robust.attribution import OutlierScale, contributions
 from hpc_fl.robust.median import FEWEST_FOR_MEDIAN, Median
 from hpc_fl.training.context import Round, with_round
 
@@ -36,7 +36,7 @@ class Quorum:
         padding = [torch.zeros_like(rows[0])] * (FEWEST_FOR_MEDIAN - len(rows))
         return Median()(torch.stack([*rows, *padding]), weights)
 
-    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: Spread) -> Tensor:
+    def contributions(self, rows: Tensor, weights: Tensor, result: Tensor, spread: OutlierScale) -> Tensor:
         """Return the updates as far as they were admitted. Fewer than three all count as ``result``."""
         if len(rows) < FEWEST_FOR_MEDIAN:
             return rows.zero_()

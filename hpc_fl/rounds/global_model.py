@@ -32,9 +32,9 @@ from hpc_fl.strategies.strategy import Strategy
 from hpc_fl.training.cohort import Cohort
 from hpc_fl.training.context import Round, round_of, with_round
 from hpc_fl.training.evaluate import Evaluator, Scores
-from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, rows_of
+from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, starting_rows
 from hpc_fl.training.hooks import chain_hooks
-from hpc_fl.training.optim import unmoved
+from hpc_fl.training.optim import preserve_values
 
 FullGradients = Callable[[Sequence[int], Received, int], Mapping[int, Tensor]]
 """Computes the gradients of parties over all their samples, given their start models and the round."""
@@ -97,7 +97,7 @@ class GlobalModelRounds(Rounds):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._hosted = self.hosted if isinstance(self.hosted, range) else frozenset(self.hosted)
-        self.strategy = legacy.agreed(self.strategy)
+        self.strategy = legacy.adapt_global_strategy(self.strategy)
         self._server_state = self._initial_server_state()
         self._party_state: PartyStates = {}
         self._rollback = self.registry.rollback
@@ -182,7 +182,11 @@ class GlobalModelRounds(Rounds):
         self.selection.complete(means, mixed.weight / total if total else 0.0)
         applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
         ended = context.updated(counted=mixed.counted, applied=applied)
-        frozen = unmoved(self._without_gradient(mixed.buffers)) if strategy.gradient_only else nullcontext()
+        frozen = (
+            preserve_values(self._without_gradient(mixed.buffers))
+            if strategy.gradient_only
+            else nullcontext()
+        )
         with self.spans("decode"), frozen:
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)
@@ -271,7 +275,7 @@ class GlobalModelRounds(Rounds):
         """
         starts, model = self._start_models(strategy, trained.party_ids), self.model
         if starts is not self.params:
-            drift = self.params - rows_of(starts, range(len(trained.party_ids)))
+            drift = self.params - starting_rows(starts, range(len(trained.party_ids)))
             if strategy.from_start or self.additive or self.scheduler.from_start:
                 trained.behind = dict(zip(trained.party_ids, drift[:, : model.shared].clone(), strict=True))
                 drift[:, : None if self.additive else model.trainable] = 0

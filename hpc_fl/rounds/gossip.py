@@ -23,7 +23,7 @@ from hpc_fl.resilience.lazy import copy_into, materialize
 from hpc_fl.rounds.placement import model_placement
 from hpc_fl.rounds.rounds import Rounds
 from hpc_fl.strategies import legacy
-from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, rows_of
+from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, allocate_mixed_buffers
 from hpc_fl.training.context import round_of, with_round
 from hpc_fl.training.evaluate import ConsensusEvaluator, Scores
 from hpc_fl.training.executor import LocalWork, Trained
@@ -51,10 +51,10 @@ class GossipRounds(Rounds):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.strategy = legacy.decentralised(self.strategy)
+        self.strategy = legacy.adapt_gossip_strategy(self.strategy)
         model, count = self.model, len(self.hosted)
         self._place = {party: place for place, party in enumerate(self.hosted)}
-        self.rows = rows_of(self.strategy, model.values[: model.shared], count)
+        self.rows = allocate_mixed_buffers(self.strategy, model.values[: model.shared], count)
         statistics = model.values[model.trainable :].expand(count, -1).clone()
         self._statistics = {STATISTICS: statistics} if model.buffer_segments else {}
         mixed = self.rows | self._statistics

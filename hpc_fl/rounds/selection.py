@@ -137,7 +137,9 @@ class ByNorm(_NormBased):
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
         held = _copy_updates(updates)
         places, norms, invalid = self._update_norms(held, cohort)
-        probabilities = np.maximum(likely(norms, self.size), invalid)  # The exchange reports non-finite ones.
+        probabilities = np.maximum(
+            optimal_probabilities(norms, self.size), invalid
+        )  # The exchange reports non-finite ones.
         names = extend_keys(np.array(key(self.seed, Stream.SELECTION, round_), np.uint64), np.array(cohort))
         sends = names.astype(np.float64) * 2.0**-64 < probabilities
         self.sent = frozenset(party for party, yes in zip(cohort, sends.tolist(), strict=True) if yes)
@@ -248,7 +250,7 @@ class Lazy(Selection):
         self.shared["moved"][0] = differences.square().sum()
 
 
-def likely(norms: Numbers, size: int) -> Numbers:
+def optimal_probabilities(norms: Numbers, size: int) -> Numbers:
     """Return the sampling probabilities of least variance for ``size`` expected senders (equation 7).
 
     A party whose update is zero is never chosen.

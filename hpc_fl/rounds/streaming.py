@@ -15,7 +15,7 @@ from torch import Tensor
 from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.exchange import Exchange, ExchangeResult
-from hpc_fl.exchange.outbox import names_everywhere, share_facts
+from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.resilience.lazy import read_range
 from hpc_fl.resilience.resharding import EARLY
 from hpc_fl.rounds.placement import model_placement
@@ -126,8 +126,8 @@ class StreamingRounds(Rounds):
             if party not in self.causes:
                 weight = float(own.weights[0])
                 sums += weight, weight * losses[party], 1
-        facts = share_facts(self.transport, self.ledger, sums, len(self.causes), stop)
-        left_out = names_everywhere(self.transport, [*self.causes]) if facts.left_out else ()
+        facts = gather_round_totals(self.transport, self.ledger, sums, len(self.causes), stop)
+        left_out = gather_party_ids(self.transport, [*self.causes]) if facts.left_out else ()
         weight, loss, parties = facts.sums.sum(0).tolist()
         return ExchangeResult(
             buffers={},

@@ -37,7 +37,7 @@ from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.resilience.lazy import copy_into
 from hpc_fl.rng import key
 from hpc_fl.rounds.rounds import Rounds
-from hpc_fl.slots import fitting_input
+from hpc_fl.slots import cast_input
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.batches import plan_batches
@@ -45,9 +45,9 @@ from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.evaluate import Scores
 from hpc_fl.training.executor import LocalWork, step_count
 from hpc_fl.training.losses import Loss, batch_loss
-from hpc_fl.training.measure import read_samples, scores_of, table_of
+from hpc_fl.training.measure import read_samples, score_terms, scores_of
 from hpc_fl.training.seeding import Stream
-from hpc_fl.training.targets import Target, record_of, sums_of
+from hpc_fl.training.targets import Target, target_metrics, target_statistics
 
 _TOWER, _TOP = "tower", "top"
 """The checkpoint prefixes of a party's tower, and of the label owner's layers after the sum."""
@@ -130,7 +130,7 @@ class VerticalRounds(Rounds):
     def _own_features(self, x: Tensor, place: int) -> Tensor:
         """Select the features of the ``place``-th hosted party, in the dtype of its tower."""
         x = x.flatten(1) if self.apart else x.flatten(1)[:, self.columns[place]]
-        return fitting_input(self._towers[self.hosted[place]], x)
+        return cast_input(self._towers[self.hosted[place]], x)
 
     @property
     def _local_modules(self) -> list[nn.Module]:
@@ -238,8 +238,8 @@ class VerticalRounds(Rounds):
         outputs, told = self._outputs(self._test_x), None
         if outputs is not None:
             loss = self.measured_by or self.work.loss
-            table = table_of(loss, outputs, self._test_y).sum(0).cpu().numpy()
-            more = record_of(self.targets, sums_of(self.targets, outputs, self._test_y))
+            table = score_terms(loss, outputs, self._test_y).sum(0).cpu().numpy()
+            more = target_metrics(self.targets, target_statistics(self.targets, outputs, self._test_y))
             told = json.dumps((*scores_of(table), more)).encode()
         loss_, accuracy, f1, more = json.loads(broadcast_bytes(self.transport, told, self.judge))
         return Scores(loss_, accuracy, None, f1=f1, told=more)

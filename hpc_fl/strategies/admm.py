@@ -28,7 +28,7 @@ from torch import Tensor
 from torch.nn.functional import softshrink
 
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.dual import WAY, Dual, held
+from hpc_fl.strategies.dual import WAY, Dual, proximal_dual_hook
 from hpc_fl.strategies.specs import AdmmSpec
 from hpc_fl.strategies.strategy import ServerState
 from hpc_fl.training.executor import StepHook
@@ -54,7 +54,7 @@ class ADMM(AdmmSpec, Dual):
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         assert self.round.agreed is not None
-        return held(self.rho, parties, self.round.agreed[: len(state[WAY])] - state[WAY])
+        return proximal_dual_hook(self.rho, parties, self.round.agreed[: len(state[WAY])] - state[WAY])
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         move = update.mul_(self.round.share)

@@ -133,10 +133,10 @@ def buffers_of(strategy: Decentralised, model: FlatModel, count: int) -> dict[st
     Returns:
         A (count, length) tensor for each name. The model's rows hold its parameters and the others zeros.
     """
-    return rows_of(strategy, model.params, count)
+    return allocate_mixed_buffers(strategy, model.params, count)
 
 
-def rows_of(strategy: Decentralised, params: Tensor, count: int) -> dict[str, Tensor]:
+def allocate_mixed_buffers(strategy: Decentralised, params: Tensor, count: int) -> dict[str, Tensor]:
     """Allocate the buffers that ``strategy`` mixes, with one row per party.
 
     Args:

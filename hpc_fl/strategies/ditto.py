@@ -11,7 +11,7 @@ from torch import Tensor
 
 from hpc_fl.strategies.fedavg import FedAvg
 from hpc_fl.strategies.specs import DittoSpec
-from hpc_fl.training.executor import Corrected, StepHook
+from hpc_fl.training.executor import GradientHook, StepHook
 
 
 @dataclass(frozen=True)
@@ -23,4 +23,4 @@ class Ditto(DittoSpec, FedAvg):
     """
 
     def own_hook(self, agreed: Tensor) -> StepHook:
-        return Corrected(lambda _, params, grads, __: grads.add_(params - agreed, alpha=self.mu))
+        return GradientHook(lambda _, params, grads, __: grads.add_(params - agreed, alpha=self.mu))

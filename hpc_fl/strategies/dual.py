@@ -10,13 +10,13 @@ from torch import Tensor
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.strategy import ServerState, Strategy
-from hpc_fl.training.executor import Corrected, StepHook, Trained
+from hpc_fl.training.executor import GradientHook, StepHook, Trained
 
 WAY: Final = "way"
 
 
 @dataclass(frozen=True)
-class Walking(Strategy):
+class OffsetStrategy(Strategy):
     """A strategy with the server state ``way`` (trainable,), which starts at zero."""
 
     def init(self, trainable: int, device: torch.device) -> ServerState:
@@ -24,7 +24,7 @@ class Walking(Strategy):
 
 
 @dataclass(frozen=True)
-class Dual(Walking):
+class Dual(OffsetStrategy):
     """Each party holds ``way`` (trainable,), the sum s_i of its applied updates. The server's is s."""
 
     paired: ClassVar[tuple[str, ...]] = ("update",)
@@ -40,7 +40,7 @@ class Dual(Walking):
         return {WAY: applied + before[WAY] if before else applied}
 
 
-def held(strength: float, parties: PartyStates, origin: Tensor | None = None) -> StepHook:
+def proximal_dual_hook(strength: float, parties: PartyStates, origin: Tensor | None = None) -> StepHook:
     """Return the hook that makes local steps follow g + strength (x_i - x + s_i - s).
 
     x and s belong to the version that the party started from. s is x minus ``origin``, or 0 without one.
@@ -54,4 +54,4 @@ def held(strength: float, parties: PartyStates, origin: Tensor | None = None) ->
             if own := parties.get(party):
                 row.add_(own[WAY], alpha=strength)
 
-    return Corrected(correct)
+    return GradientHook(correct)

@@ -14,14 +14,14 @@ from torch import Tensor
 
 from hpc_fl.exchange.delivery import Delivery
 from hpc_fl.state import PartyStates, State
-from hpc_fl.strategies.dual import WAY, Walking
+from hpc_fl.strategies.dual import WAY, OffsetStrategy
 from hpc_fl.strategies.specs import EasgdSpec
 from hpc_fl.strategies.strategy import ServerState
 from hpc_fl.training.executor import Received, Trained
 
 
 @dataclass(frozen=True)
-class EASGD(EasgdSpec, Walking):
+class EASGD(EasgdSpec, OffsetStrategy):
     """Elastic averaging SGD.
 
     The state ``way`` (trainable,) is the offset of the global or a party's model from the initial model.

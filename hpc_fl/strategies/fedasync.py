@@ -15,7 +15,7 @@ from hpc_fl.strategies.specs import FedAsyncSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 from hpc_fl.training.executor import Trained
 
-AGES: Final[Mapping[str, Callable[[int], float]]] = {
+STALENESS_DISCOUNTS: Final[Mapping[str, Callable[[int], float]]] = {
     "constant": lambda _: 1.0,
     "hinge": lambda age: 1.0 if age <= 4 else 1 / (0.5 * (age - 4) + 1),
     "polynomial": lambda age: (age + 1) ** -0.5,
@@ -33,7 +33,7 @@ class FedAsync(FedAsyncSpec, Strategy):
     """
 
     def discount(self, staleness: int) -> float:
-        return AGES[self.staleness](staleness)
+        return STALENESS_DISCOUNTS[self.staleness](staleness)
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         discounts = [self.discount(self.round.ages[party]) for party in trained.party_ids]

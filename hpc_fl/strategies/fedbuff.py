@@ -18,7 +18,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.fedasync import AGES
+from hpc_fl.strategies.fedasync import STALENESS_DISCOUNTS
 from hpc_fl.strategies.specs import FedBuffSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 from hpc_fl.training.executor import Trained
@@ -38,7 +38,7 @@ class FedBuff(FedBuffSpec, Strategy):
     from_start: ClassVar[bool] = True
 
     def discount(self, staleness: int) -> float:
-        return AGES[self.staleness](staleness)
+        return STALENESS_DISCOUNTS[self.staleness](staleness)
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         for party, update in zip(trained.party_ids, trained.update, strict=True):

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from hpc_fl.state import PartyStates
-from hpc_fl.strategies.dual import WAY, Dual, held
+from hpc_fl.strategies.dual import WAY, Dual, proximal_dual_hook
 from hpc_fl.strategies.specs import FedDynSpec
 from hpc_fl.strategies.strategy import ServerState
 from hpc_fl.training.executor import StepHook
@@ -31,7 +31,7 @@ class FedDyn(FedDynSpec, Dual):
     """
 
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
-        return held(self.alpha, parties)
+        return proximal_dual_hook(self.alpha, parties)
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         state[WAY].add_(update, alpha=self.round.share)

@@ -10,7 +10,7 @@ from hpc_fl.state import PartyStates
 from hpc_fl.strategies.fedavg import FedAvg
 from hpc_fl.strategies.specs import FedProxSpec
 from hpc_fl.strategies.strategy import ServerState
-from hpc_fl.training.executor import Corrected, StepHook
+from hpc_fl.training.executor import GradientHook, StepHook
 
 
 @dataclass(frozen=True)
@@ -24,4 +24,4 @@ class FedProx(FedProxSpec, FedAvg):
     def hook(self, state: ServerState, parties: PartyStates) -> StepHook | None:
         if not self.mu:
             return None
-        return Corrected(lambda _, params, grads, received: grads.add_(params - received, alpha=self.mu))
+        return GradientHook(lambda _, params, grads, received: grads.add_(params - received, alpha=self.mu))

@@ -20,7 +20,7 @@ from torch import Tensor
 from hpc_fl.state import PartyStates
 from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import GradientTrackingSpec
-from hpc_fl.training.executor import Corrected, StepHook
+from hpc_fl.training.executor import GradientHook, StepHook
 
 _TRACKER: Final = "tracker"
 _CORRECTION: Final = "correction"
@@ -57,7 +57,7 @@ class GradientTracking(GradientTrackingSpec, Decentralised):
                 mine[_GRADIENTS].lerp_(row, 1.0 / mine[_STEPS].item())
                 row.add_(mine[_CORRECTION])
 
-        return Corrected(correct)
+        return GradientHook(correct)
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.model.add_(local.update)

@@ -1,7 +1,7 @@
 """Adapters that run strategies written for the interface of the first release (6520c21).
 
 That interface changed gradients through ``correction``, and had other method names for gossip strategies.
-:func:`agreed` and :func:`decentralised` wrap such a strategy in the current interface.
+:func:`adapt_global_strategy` and :func:`adapt_gossip_strategy` wrap such a strategy in the current interface.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar, cast
 from torch import Tensor
 
 from hpc_fl.state import PartyStates
-from hpc_fl.training.executor import Corrected, StepHook
+from hpc_fl.training.executor import GradientHook, StepHook
 
 S = TypeVar("S")
 Correction = Callable[[Sequence[int], Tensor, Tensor, Tensor], None]
@@ -51,7 +51,7 @@ class DecentralisedNames:
         cast(Any, self).after_mixing(own, mixed, rate)
 
 
-def agreed(strategy: S) -> S:
+def adapt_global_strategy(strategy: S) -> S:
     """Wrap a global-model strategy in an adapter if it uses the first release's interface."""
     last = [*signature(cast(Any, strategy).apply).parameters.values()][-1]
     old = _overrides_any(strategy, AgreedNames) or (
@@ -60,7 +60,7 @@ def agreed(strategy: S) -> S:
     return cast(S, _GlobalModelAdapter(strategy)) if old else strategy
 
 
-def decentralised(strategy: S) -> S:
+def adapt_gossip_strategy(strategy: S) -> S:
     """Wrap a gossip strategy in an adapter if it uses the first release's interface."""
     return cast(S, _GossipAdapter(strategy)) if _overrides_any(strategy, DecentralisedNames) else strategy
 
@@ -115,7 +115,7 @@ class _GossipAdapter(_Adapter):
 
 
 def _hook(correction: Correction | None) -> StepHook | None:
-    return None if correction is None else Corrected(correction)
+    return None if correction is None else GradientHook(correction)
 
 
 def _correction(hook: StepHook | None) -> Correction | None:

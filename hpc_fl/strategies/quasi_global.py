@@ -17,7 +17,7 @@ from torch import Tensor
 from hpc_fl.state import PartyStates
 from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import QuasiGlobalSpec
-from hpc_fl.training.executor import Corrected, StepHook
+from hpc_fl.training.executor import GradientHook, StepHook
 
 _MOMENTUM: Final = "momentum"
 _BEFORE: Final = "before"
@@ -43,7 +43,7 @@ class QuasiGlobal(QuasiGlobalSpec, Decentralised):
             for party, row in zip(party_ids, grads, strict=True):
                 row.add_(kept[party][_MOMENTUM], alpha=self.momentum)
 
-        return Corrected(add_momentum)
+        return GradientHook(add_momentum)
 
     def before_mixing(self, own: Own, local: LocalWorkResult) -> None:
         own.kept[_BEFORE].copy_(own.model)

@@ -22,7 +22,7 @@ from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.fedavg import FedAvg
 from hpc_fl.strategies.specs import ScaffoldSpec
 from hpc_fl.strategies.strategy import ServerState
-from hpc_fl.training.executor import Corrected, StepHook, Trained
+from hpc_fl.training.executor import GradientHook, StepHook, Trained
 
 _VARIATE: Final = "variate"
 
@@ -60,7 +60,7 @@ class Scaffold(ScaffoldSpec, FedAvg):
                 if own := parties.get(party):
                     row.sub_(own[_VARIATE])
 
-        return Corrected(control)
+        return GradientHook(control)
 
     def report(self, trained: Trained, state: ServerState, parties: PartyStates) -> Mapping[str, Tensor]:
         change = torch.empty_like(trained.update)

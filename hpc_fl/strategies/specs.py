@@ -7,7 +7,7 @@ This module imports neither NumPy nor torch, so that validating a configuration 
 from dataclasses import dataclass
 from typing import ClassVar, Final, Literal
 
-from hpc_fl.limits import Count, Fraction, NotNegative, Positive, Share, Whole
+from hpc_fl.limits import Count, Fraction, NonNegativeInt, NotNegative, Positive, Share
 
 Weighting = Literal["samples", "equal", "tokens"]
 """A party's weight in the mean: its number of samples, 1, or its number of labelled tokens."""
@@ -41,14 +41,14 @@ class StrategySpec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class AgreedSpec(StrategySpec):
+class GlobalModelSpec(StrategySpec):
     """The base specification of strategies with a global model. ``weighting`` sets the parties' weights."""
 
     weighting: Weighting = "samples"
 
 
 @dataclass(frozen=True)
-class FedAvgSpec(AgreedSpec):
+class FedAvgSpec(GlobalModelSpec):
     """Federated averaging."""
 
     lr: Positive = 1.0
@@ -58,7 +58,7 @@ class FedAvgSpec(AgreedSpec):
 
 
 @dataclass(frozen=True)
-class FedAvgMSpec(AgreedSpec):
+class FedAvgMSpec(GlobalModelSpec):
     """Federated averaging with server momentum."""
 
     lr: Positive = 1.0
@@ -74,7 +74,7 @@ class DiLoCoSpec(FedAvgMSpec):
     lr: Positive = 0.7
     nesterov: bool = True
     fragments: Count = 1
-    delay: Whole = 0
+    delay: NonNegativeInt = 0
     blend: Fraction = 0.0
 
     name, made_by = "diloco", "diloco:DiLoCo"
@@ -114,7 +114,7 @@ class FedNovaSpec(FedAvgMSpec):
 
 
 @dataclass(frozen=True)
-class FedDynSpec(AgreedSpec):
+class FedDynSpec(GlobalModelSpec):
     """FedDyn: dynamic regularisation aligns the local optima with the global one."""
 
     alpha: Positive = 0.1
@@ -125,7 +125,7 @@ class FedDynSpec(AgreedSpec):
 
 
 @dataclass(frozen=True)
-class AdmmSpec(AgreedSpec):
+class AdmmSpec(GlobalModelSpec):
     """Consensus ADMM, with an optional lasso penalty."""
 
     rho: Positive = 0.1
@@ -138,7 +138,7 @@ class AdmmSpec(AgreedSpec):
 
 
 @dataclass(frozen=True)
-class EasgdSpec(AgreedSpec):
+class EasgdSpec(GlobalModelSpec):
     """Elastic averaging: each party keeps its own model, which is pulled towards the global model."""
 
     rho: Positive = 1.0
@@ -149,7 +149,7 @@ class EasgdSpec(AgreedSpec):
 
 
 @dataclass(frozen=True)
-class EnsembleSpec(AgreedSpec):
+class EnsembleSpec(GlobalModelSpec):
     """An ensemble of the parties' models, whose outputs are averaged or vote."""
 
     combine: Literal["mean", "vote"] = "mean"
@@ -185,7 +185,7 @@ class DittoSpec(FedAvgSpec):
 
 
 @dataclass(frozen=True)
-class FedSgdSpec(AgreedSpec):
+class FedSgdSpec(GlobalModelSpec):
     """One gradient a round: synchronous SGD."""
 
     lr: Positive = 0.1
@@ -200,7 +200,7 @@ Ages = Literal["constant", "hinge", "polynomial"]
 
 
 @dataclass(frozen=True)
-class FedAsyncSpec(AgreedSpec):
+class FedAsyncSpec(GlobalModelSpec):
     """Asynchronous: each arrival pulls the model towards its own."""
 
     alpha: Share = 0.6
@@ -211,7 +211,7 @@ class FedAsyncSpec(AgreedSpec):
 
 
 @dataclass(frozen=True)
-class FedBuffSpec(AgreedSpec):
+class FedBuffSpec(GlobalModelSpec):
     """Asynchronous: every ``buffer`` arrivals make a version of the model."""
 
     buffer: Count = 8
@@ -224,7 +224,7 @@ class FedBuffSpec(AgreedSpec):
 
 
 @dataclass(frozen=True)
-class AdaptiveSpec(AgreedSpec):
+class AdaptiveSpec(GlobalModelSpec):
     """An adaptive server optimiser. ``tau`` bounds how much a small second moment can enlarge a step."""
 
     lr: Positive = 0.01
@@ -260,12 +260,12 @@ class FedYogiSpec(AdaptiveSpec):
 
 
 @dataclass(frozen=True)
-class MixedSpec(StrategySpec):
+class GossipSpec(StrategySpec):
     """The base specification of gossip strategies, which mix the parties' models over a topology."""
 
 
 @dataclass(frozen=True)
-class DpsgdSpec(MixedSpec):
+class DpsgdSpec(GossipSpec):
     """Train, then mix with the neighbours; ``overlap``: mix while training."""
 
     overlap: bool = False
@@ -274,21 +274,21 @@ class DpsgdSpec(MixedSpec):
 
 
 @dataclass(frozen=True)
-class SgpSpec(MixedSpec):
+class SgpSpec(GossipSpec):
     """Stochastic gradient push: for directed graphs of any kind."""
 
     name, made_by = "sgp", "sgp:SGP"
 
 
 @dataclass(frozen=True)
-class D2Spec(MixedSpec):
+class D2Spec(GossipSpec):
     """Exact diffusion: gossip that is not biased by non-IID data."""
 
     name, made_by = "d2", "d2:D2"
 
 
 @dataclass(frozen=True)
-class GradientTrackingSpec(MixedSpec):
+class GradientTrackingSpec(GossipSpec):
     """Every party follows an estimate of the mean gradient; twice the bytes."""
 
     name, made_by = "gradient_tracking", "gradient_tracking:GradientTracking"
@@ -297,7 +297,7 @@ class GradientTrackingSpec(MixedSpec):
 
 
 @dataclass(frozen=True)
-class QuasiGlobalSpec(MixedSpec):
+class QuasiGlobalSpec(GossipSpec):
     """Gossip with quasi-global momentum, which replaces the local optimiser's momentum."""
 
     momentum: Fraction = 0.9
@@ -308,7 +308,7 @@ class QuasiGlobalSpec(MixedSpec):
 
 
 @dataclass(frozen=True)
-class NoLoCoSpec(MixedSpec):
+class NoLoCoSpec(GossipSpec):
     """DiLoCo by gossip: many local steps, then an outer step on the neighbours' mean."""
 
     lr: Positive = 0.7
@@ -320,7 +320,7 @@ class NoLoCoSpec(MixedSpec):
 
 
 @dataclass(frozen=True)
-class AdpsgdSpec(MixedSpec):
+class AdpsgdSpec(GossipSpec):
     """Average with one neighbour at a time, in no order; one party a rank."""
 
     name, made_by = "adpsgd", "adpsgd:ADPSGD"

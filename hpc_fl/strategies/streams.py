@@ -28,7 +28,7 @@ from hpc_fl.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.strategies.diloco import DiLoCo
 
 
-def cut(segments: Sequence[Segment], fragments: int) -> list[Sequence[Segment]]:
+def split_into_fragments(segments: Sequence[Segment], fragments: int) -> list[Sequence[Segment]]:
     """Split the parameter tensors into ``fragments`` consecutive groups of about equal size.
 
     Raises:

@@ -51,7 +51,7 @@ def hierarchical(groups: Iterable[Sequence[int]], between: Callable[[int], Topol
     )
 
 
-def remaining(groups: Groups, present: frozenset[int]) -> Groups:
+def restrict_groups(groups: Groups, present: frozenset[int]) -> Groups:
     """Return the groups with only the nodes in ``present``. Some may be empty."""
     return tuple(tuple(node for node in group if node in present) for group in groups)
 
@@ -63,7 +63,7 @@ def group_graph(graph: Graph, groups: Groups) -> Graph:
     return Graph(len(groups), frozenset((g, h) for g, h in pairs if g != h))
 
 
-def expanded(between: MixingMatrix, groups: Groups, size: int) -> MixingMatrix:
+def expand_to_nodes(between: MixingMatrix, groups: Groups, size: int) -> MixingMatrix:
     """Expand a mixing matrix between groups to one between nodes. Ungrouped nodes get identity rows."""
     rows: list[dict[int, float]] = [{i: 1.0} for i in range(size)]
     for group, weights in zip(groups, between.rows, strict=True):
@@ -73,8 +73,8 @@ def expanded(between: MixingMatrix, groups: Groups, size: int) -> MixingMatrix:
     return MixingMatrix(tuple(rows))
 
 
-def contracted(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
-    """Invert :func:`expanded`, returning the matrix between groups. Empty groups get identity rows."""
+def contract_to_groups(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
+    """Invert :func:`expand_to_nodes`, returning the matrix between groups. Empty groups get identity rows."""
     rows = []
     for g, group in enumerate(groups):
         row = matrix.rows[group[0]] if group else {}

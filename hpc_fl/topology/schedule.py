@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.errors import TopologyError, listed
-from hpc_fl.topology.hierarchy import contracted, expanded, group_graph, remaining
+from hpc_fl.topology.hierarchy import contract_to_groups, expand_to_nodes, group_graph, restrict_groups
 from hpc_fl.topology.matrix import MixingMatrix, contraction, keeps_mean, second_eigenvalue, without_absent
 from hpc_fl.topology.topology import Groups, Topology
 from hpc_fl.topology.weights import Rule, auto, metropolis
@@ -100,8 +100,8 @@ class Schedule:
 
     def between(self, round_: int, present: frozenset[int] | None = None) -> MixingMatrix:
         """Return a round's mixing matrix between the group means. An absent group has an identity row."""
-        groups = remaining(self.groups, self._validate_present(present))
-        return contracted(self.matrix(round_, present), groups)
+        groups = restrict_groups(self.groups, self._validate_present(present))
+        return contract_to_groups(self.matrix(round_, present), groups)
 
     def components(self, present: frozenset[int] | None = None, round_: int = 0) -> Groups:
         """Return the connected components of the nodes in ``present``, over one window from ``round_``.
@@ -225,8 +225,8 @@ class Schedule:
             self._apply_weights(round_, present) if everybody else self._with_absent_nodes(round_, present)
         )
         if self._lazy and self.groups:
-            groups = remaining(self.groups, present)
-            return expanded(halved(contracted(matrix, groups)), groups, self.size)
+            groups = restrict_groups(self.groups, present)
+            return expand_to_nodes(halved(contract_to_groups(matrix, groups)), groups, self.size)
         return halved(matrix) if self._lazy else matrix
 
     def _with_absent_nodes(self, round_: int, present: frozenset[int]) -> MixingMatrix:
@@ -248,14 +248,14 @@ class Schedule:
             graph = graph.restricted(present)
         if not self.groups:
             return self._rule(self._target.tolist())(graph)
-        groups = remaining(self.groups, present)
+        groups = restrict_groups(self.groups, present)
         between, sizes = group_graph(graph, groups), list(map(len, groups))
         if len(set(sizes)) > 1 and not between.symmetric:
             raise TopologyError(
                 f"{self.name}: groups of {listed(sizes)} nodes over a directed graph; expected "
                 "groups of equal size, or an undirected graph between them"
             )
-        return expanded(self._rule(sizes)(between), groups, self.size)
+        return expand_to_nodes(self._rule(sizes)(between), groups, self.size)
 
     def _rule(self, shares: Sequence[float]) -> Rule:
         """Return the weight rule for a graph whose nodes have these ``shares`` of the mean."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.comm.measured import KeptAnswer, slowest
+from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data.parties import PartyStore
 from hpc_fl.errors import ModelError
@@ -43,7 +43,7 @@ _CACHE_VERSION: Final = 6
 
 
 @dataclass(frozen=True)
-class Choice:
+class ExecutorChoice:
     """The chosen executor, a one-line reason for the log, and ``threads`` = 1 if one thread is enough."""
 
     name: str
@@ -51,7 +51,7 @@ class Choice:
     threads: int | None = None
 
 
-def choose(
+def measure_fastest_executor(
     model: FlatModel,
     store: PartyStore,
     work: LocalWork,
@@ -61,10 +61,11 @@ def choose(
     rounds: int,
     sparing: bool = False,
     progress: bool = False,
-) -> Choice:
+) -> ExecutorChoice:
     """Return the faster executor for this run. Every rank must call this and gets the same choice.
 
-    The choice is cached (:class:`KeptAnswer`), so that repeating the run gives bitwise identical results.
+    The choice is cached (:class:`CachedMeasurement`), so that repeating the run gives bitwise identical
+    results.
 
     Args:
         model: The model. Its values are restored after the trials.
@@ -77,12 +78,14 @@ def choose(
         progress: Print a message when a measurement begins.
     """
     cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing))
-    kept = KeptAnswer(transport, "executor", cache_key)
+    kept = CachedMeasurement(transport, "executor", cache_key)
     known = kept.known
     if known is not None and (
         known["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
     ):
-        return Choice(**known | {"reason": f"{known['reason']} (measured earlier, kept in {kept.path})"})
+        return ExecutorChoice(
+            **known | {"reason": f"{known['reason']} (measured earlier, kept in {kept.path})"}
+        )
     if progress and transport.rank == 0:
         print_and_log(
             __name__,
@@ -103,7 +106,7 @@ def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport:
         VmapExecutor(model, store, work)
     except ModelError:
         refused = 1.0
-    return slowest(transport, refused) == 0
+    return max_over_ranks(transport, refused) == 0
 
 
 @dataclass(frozen=True)
@@ -125,7 +128,10 @@ class _ThreadTrial:
             torch.set_num_threads(1)
             one_thread = trial()
             torch.set_num_threads(self.most)
-        all_threads, one_thread = slowest(self.transport, seconds), slowest(self.transport, one_thread)
+        all_threads, one_thread = (
+            max_over_ranks(self.transport, seconds),
+            max_over_ranks(self.transport, one_thread),
+        )
         return (one_thread, 1) if one_thread <= _ONE_THREAD_TOLERANCE * all_threads else (all_threads, None)
 
 
@@ -137,7 +143,7 @@ def _measure(
     threads: _ThreadTrial,
     cohort: int,
     rounds: int,
-) -> Choice:
+) -> ExecutorChoice:
     """Time the executors, training from ``received``. This overwrites the model's values."""
     parties = store.party_ids[: max(1, cohort)]
     per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
@@ -149,24 +155,24 @@ def _measure(
     )
     if loop_seconds < WORTH_MEASURING:
         reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
-        return Choice("loop", reason, loop_threads)
+        return ExecutorChoice("loop", reason, loop_threads)
     if model.n * 4 * 2 > MAX_BYTES:
         reason = "two models of this size do not fit a group: vmap would train one at a time"
-        return Choice("loop", reason, loop_threads)
+        return ExecutorChoice("loop", reason, loop_threads)
     preparation, problem = math.inf, "the model cannot be batched on another rank"
     try:
         vmap = VmapExecutor(model, store, trial)
         preparation = _time_executor(vmap, parties, received)[0]
     except ModelError as error:
         problem = str(error).partition(";")[0]  # drop the advice to use loop, which now happens anyway
-    if not math.isfinite(slowest(threads.transport, preparation)):
-        return Choice("loop", problem, loop_threads)
+    if not math.isfinite(max_over_ranks(threads.transport, preparation)):
+        return ExecutorChoice("loop", problem, loop_threads)
     vmap_seconds, vmap_threads = threads.fewest(
         lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
     )
     reason = f"local training would take {loop_seconds:.3g} s by loop, {vmap_seconds:.3g} s by vmap"
     faster = vmap_seconds < _MARGIN * loop_seconds
-    return Choice("vmap" if faster else "loop", reason, vmap_threads if faster else loop_threads)
+    return ExecutorChoice("vmap" if faster else "loop", reason, vmap_threads if faster else loop_threads)
 
 
 def _with_steps(work: LocalWork, steps: int) -> LocalWork:
@@ -174,7 +180,7 @@ def _with_steps(work: LocalWork, steps: int) -> LocalWork:
     return replace(work, steps=replace(work.steps, steps=max(1, steps), each=None))
 
 
-def steps_a_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
+def measure_steps_per_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
     """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
     received = model.values.clone()
     executor = LoopExecutor(model, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(model))

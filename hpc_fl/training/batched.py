@@ -15,9 +15,17 @@ from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.state import PartyStates
 from hpc_fl.training.batches import LocalSteps, plan_batches
-from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, rows_of, samples_of, step_count
+from hpc_fl.training.executor import (
+    LocalWork,
+    Received,
+    StepHook,
+    Trained,
+    samples_of,
+    starting_rows,
+    step_count,
+)
 from hpc_fl.training.graph import PartySteps, check_batchable
-from hpc_fl.training.group import GroupBatches, Losses, RowGroup, SgdGroup, width_of
+from hpc_fl.training.group import GroupBatches, Losses, RowGroup, SgdGroup, padded_width
 from hpc_fl.training.upload import upload
 
 MAX_PARTIES: Final = 128
@@ -32,8 +40,9 @@ class VmapExecutor:
     """Trains groups of parties at once. It matches :class:`LoopExecutor` up to floating-point rounding.
 
     Parties are grouped by their number of steps, longest first, so that few rows idle. A step is traced once
-    for each width (number of rows). As parties finish, a group narrows to the next width of :func:`width_of`.
-    It uses about three float32 buffers (width, n), at most 3 x 32 MB unless a single model is larger.
+    for each width (number of rows). As parties finish, a group narrows to the next width of
+    :func:`padded_width`. It uses about three float32 buffers (width, n), at most 3 x 32 MB unless a single
+    model is larger.
 
     Raises:
         ModelError: If the model, the loss or the optimiser cannot be batched, or would give another result
@@ -74,7 +83,7 @@ class VmapExecutor:
         ):
             ids = [party_ids[i] for i in chosen]
             extents = starts[chosen], counts[chosen]
-            yield self._train_group(store, ids, extents, rows_of(received, chosen), round_, hook)
+            yield self._train_group(store, ids, extents, starting_rows(received, chosen), round_, hook)
 
     @torch.no_grad()
     def _train_group(
@@ -90,7 +99,7 @@ class VmapExecutor:
         plan = plan_batches(step_count(self._work, round_), counts, ids, self._work.seed, round_)
         if len(self._exact) < EXACT_WIDTHS:
             self._exact.add(len(ids))
-        width = len(ids) if len(ids) in self._exact else width_of(len(ids))
+        width = len(ids) if len(ids) in self._exact else padded_width(len(ids))
         plain = self._fused_sgd and hook is None
         # Inference mode makes each operation a tenth faster, but torch's optimisers cannot run in it.
         with torch.inference_mode() if plain else nullcontext():

@@ -22,7 +22,7 @@ _MAX_LOG_ODDS: Final = 16.0
 _CALIBRATION_BINS: Final = 10
 
 
-def counts_of(outputs: Tensor, targets: Tensor) -> Counts:
+def log_odds_histogram(outputs: Tensor, targets: Tensor) -> Counts:
     """Return the histogram (2, 4096) of log-odds for each true class, from logits (n, 2) and labels (n,)."""
     odds = (outputs[:, 1] - outputs[:, 0]).double().clamp(-_MAX_LOG_ODDS, _MAX_LOG_ODDS)
     bins = ((odds + _MAX_LOG_ODDS) * ((_BINS - 1) / (2 * _MAX_LOG_ODDS))).round().long()
@@ -31,7 +31,7 @@ def counts_of(outputs: Tensor, targets: Tensor) -> Counts:
 
 
 def auroc(counts: Counts) -> float | None:
-    """Return the area under the ROC curve of a :func:`counts_of` histogram, or None if a class is absent."""
+    """Return the area under the ROC curve of a :func:`log_odds_histogram`, or None if a class is absent."""
     negative, positive = counts
     pairs = float(negative.sum() * positive.sum())
     below = negative.cumsum() - negative / 2

@@ -36,7 +36,7 @@ class Cohort(Protocol):
         return base
 
 
-class Drawn(Cohort):
+class RandomCohort(Cohort):
     """Samples ``size`` parties per round without replacement.
 
     Weighted draws use exponential keys (Efraimidis, Spirakis: Weighted random sampling with a reservoir,
@@ -176,7 +176,7 @@ class Clustered(Cohort):
         return self._size
 
 
-class Listed(Cohort):
+class FixedCohort(Cohort):
     """Fixed cohorts: round r takes list r, and the lists repeat after the last one."""
 
     def __init__(self, rounds: Sequence[Sequence[int]]) -> None:

@@ -8,10 +8,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.models.ensemble import Combine, EnsembleModule, ballot, verdict
+from hpc_fl.models.ensemble import Combine, EnsembleModule, combine_contributions, member_contribution
 from hpc_fl.slots import as_bytes
 from hpc_fl.training.evaluate import Evaluator, Scores
-from hpc_fl.training.measure import Values, ratios, read_samples, scores_of, table_of
+from hpc_fl.training.measure import Values, ratios, read_samples, score_terms, scores_of
 
 
 @dataclass(eq=False, kw_only=True)
@@ -45,12 +45,14 @@ class EnsembleEvaluator(Evaluator):
             if party >= 0:
                 self.buffers.enter(party)
             outputs = torch.cat(list(self._measure.outputs(x)))
-            scores.append(scores_of(table_of(self.loss, outputs, y).sum(0).cpu().numpy())[:2])
-            found = ballot(outputs, self.combine)
+            scores.append(scores_of(score_terms(self.loss, outputs, y).sum(0).cpu().numpy())[:2])
+            found = member_contribution(outputs, self.combine)
             total = found if not len(total) else total + found
-        together = verdict(self._sum_over_ranks(total, x), max(1, int(members.sum())), self.combine)
+        together = combine_contributions(
+            self._sum_over_ranks(total, x), max(1, int(members.sum())), self.combine
+        )
         part = slice(self.transport.rank, None, self.transport.size)
-        sums = table_of(self.loss, together[part], y[part]).sum(0).cpu().numpy()
+        sums = score_terms(self.loss, together[part], y[part]).sum(0).cpu().numpy()
         own = self._own_sums() if self.spread else np.zeros((0, 2))
         losses = np.array([loss for loss, _ in scores])
         accuracies = np.array([accuracy for _, accuracy in scores if accuracy is not None])

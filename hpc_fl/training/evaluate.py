@@ -17,8 +17,16 @@ from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.binary_metrics import auroc
 from hpc_fl.training.executor import LocalBuffers
 from hpc_fl.training.losses import Loss
-from hpc_fl.training.measure import Measure, Spread, Values, ratios, read_samples, scores_of, share_of
-from hpc_fl.training.targets import Target, record_of, sums_of
+from hpc_fl.training.measure import (
+    Measure,
+    Spread,
+    Values,
+    rank_sample_indices,
+    ratios,
+    read_samples,
+    scores_of,
+)
+from hpc_fl.training.targets import Target, target_metrics, target_statistics
 
 _MIN_CHUNK: Final = 1 << 14
 _MAX_CHUNKS: Final = 64
@@ -114,7 +122,7 @@ class Evaluator:
         """Return the samples on which this rank evaluates the shared model."""
         if self.test is None:
             return self.store.x, self.store.y
-        return read_samples(self.test, share_of(self.test, self.transport), self.model.device)
+        return read_samples(self.test, rank_sample_indices(self.test, self.transport), self.model.device)
 
     @torch.no_grad()
     def __call__(self) -> Scores:
@@ -141,7 +149,7 @@ class Evaluator:
         sums = self._sums_of(*self._share)
         for one in sums:
             self._measure.reduce(one, "control")
-        return record_of(self.targets, sums)
+        return target_metrics(self.targets, sums)
 
     def _auroc_by_party(self) -> dict[str, float] | None:
         """Return the AUROC of each party's model on that party's samples (collective)."""
@@ -165,7 +173,7 @@ class Evaluator:
     def _sums_of(self, x: Tensor, y: Tensor) -> list[Values]:
         width = 2 if len(self.targets) == 1 and self.targets[0].positive else len(self.targets)
         outputs = [*self._measure.outputs(x)] if len(x) else [x.new_zeros(0, width)]
-        return sums_of(self.targets, torch.cat(outputs), y)
+        return target_statistics(self.targets, torch.cat(outputs), y)
 
     def module(self) -> nn.Module:
         """Return the evaluated module. Every rank must call this."""

@@ -74,7 +74,7 @@ class StepHook:
 
 
 @dataclass(frozen=True)
-class Corrected(StepHook):
+class GradientHook(StepHook):
     """A hook that only modifies gradients, by calling ``correct`` as its :meth:`gradient`."""
 
     correct: Callable[[Sequence[int], Tensor, Tensor, Tensor], object]
@@ -229,7 +229,7 @@ class Executor(Protocol):
         ...
 
 
-def rows_of(received: Received, parties: Sequence[int]) -> Tensor:
+def starting_rows(received: Received, parties: Sequence[int]) -> Tensor:
     """Return the starting parameters (B, n) of the parties at these positions. Do not write to them."""
     if isinstance(received, Tensor):
         return received.expand(len(parties), -1)

@@ -16,7 +16,7 @@ from hpc_fl.training.batches import BatchPlan
 from hpc_fl.training.executor import LocalWork, StepHook
 from hpc_fl.training.graph import PartySteps, flattened
 from hpc_fl.training.loop import clip_rows_
-from hpc_fl.training.optim import unmoved
+from hpc_fl.training.optim import preserve_values
 from hpc_fl.training.upload import upload
 
 KEEP_BYTES: Final = 8 << 20
@@ -59,7 +59,7 @@ class GroupBatches:
 
     def __getitem__(self, step: int) -> Batch:
         active = self._active[step]
-        width = min(self._width, width_of(active))
+        width = min(self._width, padded_width(active))
         if width == self._width:
             torch.index_select(self._store.x, 0, self._rows[step], out=self._samples)
             return Batch(self._x, self._by_step[step], active, width)
@@ -90,7 +90,7 @@ def _padded(
 
 
 @lru_cache(maxsize=256)
-def width_of(parties: int) -> int:
+def padded_width(parties: int) -> int:
     """Round a number of parties up to the next width 1, 2, 3, 4, 6, 8, 12, ..., so at most a third idles."""
     width = 1
     while width < parties:
@@ -203,7 +203,7 @@ class RowGroup:
             ]
             self.work.optimizer.set_rate(self._optimizer, self.round_, self._steps_taken)
             self._steps_taken += 1
-            with unmoved([self.values[active : batch.width]]):
+            with preserve_values([self.values[active : batch.width]]):
                 self._optimizer.step()
             for values, before, has_gradient in unused:
                 values.copy_(torch.where(has_gradient, values, before))

@@ -14,7 +14,7 @@ from hpc_fl.data.parties import PartyStore
 from hpc_fl.flat import FlatModel
 from hpc_fl.multidevice import parts_of
 from hpc_fl.rng import key
-from hpc_fl.slots import Share
+from hpc_fl.slots import ModelShare
 from hpc_fl.state import PartyStates, State
 from hpc_fl.training.batches import BatchPlan, plan_batches
 from hpc_fl.training.determinism import seed_generators
@@ -28,7 +28,7 @@ from hpc_fl.training.executor import (
     step_count,
 )
 from hpc_fl.training.losses import batch_loss, batch_weight
-from hpc_fl.training.optimizer_state import remembered, remind
+from hpc_fl.training.optimizer_state import extract_optimizer_state, load_optimizer_state
 from hpc_fl.training.seeding import Stream
 from hpc_fl.training.svrg import VarianceReduced
 
@@ -175,7 +175,7 @@ class LocalStepper:
         self._leaves = self._master_leaves() if self._gathers else list(model.parameters)
         lr = work.optimizer.learning_rate(self.round_)
         self._optimizer = work.optimizer.stepper(self._leaves, lr, model.hidden)
-        remind(self._optimizer, self._leaves, self.optimizer_state)
+        load_optimizer_state(self._optimizer, self._leaves, self.optimizer_state)
         if self.hook is not None:
             self.hook.start((self.party,), self._row(self.received))
             self._publish()
@@ -263,7 +263,7 @@ class LocalStepper:
 
     def remembered(self) -> dict[str, Tensor]:
         """Return the optimiser's state for the party's next round."""
-        return remembered(self._optimizer, self._leaves)
+        return extract_optimizer_state(self._optimizer, self._leaves)
 
     @torch.no_grad()
     def update(self) -> Tensor:
@@ -277,7 +277,7 @@ class LocalStepper:
 
 
 @torch.no_grad()
-def clip_rows_(grads: Tensor, norm: float, share: Share | None = None) -> None:
+def clip_rows_(grads: Tensor, norm: float, share: ModelShare | None = None) -> None:
     """Clip each row in place.
 
     Args:

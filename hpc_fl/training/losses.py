@@ -120,7 +120,7 @@ class CrossEntropy(Loss):
         return _sum_per_party(kept.gather(-1, index).mul_(minus_weight))
 
 
-class Balanced(CrossEntropy):
+class BalancedCrossEntropy(CrossEntropy):
     """Cross-entropy weighted by inverse class frequency, given the sample ``counts`` (C,) of the classes.
 
     ``plain`` is the unweighted loss, which evaluation uses.

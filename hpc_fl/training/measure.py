@@ -32,7 +32,7 @@ def read_samples(source: Source, indices: Int64Array, device: torch.device) -> t
     return x, y
 
 
-def share_of(source: Source, transport: Transport) -> Int64Array:
+def rank_sample_indices(source: Source, transport: Transport) -> Int64Array:
     """Return the indices of this rank's contiguous share of the samples."""
     return np.array_split(np.arange(len(source)), transport.size)[transport.rank]
 
@@ -60,7 +60,7 @@ class Measure:
             return np.zeros((0, 3, 2))
         found, first = [], 0
         for outputs in self.outputs(x):
-            found.append(table_of(self._loss, outputs, y[first : first + len(outputs)]))
+            found.append(score_terms(self._loss, outputs, y[first : first + len(outputs)]))
             first += len(outputs)
         table: Values = torch.cat(found).cpu().numpy()
         return table
@@ -145,7 +145,7 @@ def _activation_bytes(model: FlatModel, x: Tensor) -> int:
     return max(1, max(found) // len(x))
 
 
-def table_of(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
+def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return each sample's numerator and denominator (b, 3, 2) of loss, accuracy and F1, in float64."""
     found = torch.zeros(len(targets), 3, 2, dtype=torch.float64, device=outputs.device)
     shares = loss.shares(targets)
@@ -182,7 +182,7 @@ def _accuracy_and_f1_terms(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def scores_of(sums: Values) -> tuple[float, float | None, float | None]:
-    """Return loss, accuracy and micro F1 from the summed table (3, 2) of :func:`table_of`.
+    """Return loss, accuracy and micro F1 from the summed table (3, 2) of :func:`score_terms`.
 
     Accuracy and F1 are None if they do not apply.
     """

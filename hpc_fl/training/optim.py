@@ -72,7 +72,7 @@ _OWN_SGD: Final = frozenset(inspect.signature(Sgd).parameters) - {"parameters"}
 
 
 @contextmanager
-def unmoved(views: Sequence[Tensor]) -> Iterator[None]:
+def preserve_values(views: Sequence[Tensor]) -> Iterator[None]:
     """Restore the values of ``views`` when the block ends.
 
     An optimiser can then step a whole buffer without momentum or weight decay changing those parts.

@@ -14,7 +14,7 @@ from hpc_fl.training.optim import OptimizerSpec, Stepper
 _SIDE: Final = 4
 
 
-def remembered(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
+def extract_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
     """Return the optimiser's state tensors, not copies, under keys such as "0.exp_avg" (leaf index, name)."""
     return {
         f"{place}.{name}": value
@@ -24,14 +24,14 @@ def remembered(stepper: Stepper, leaves: Sequence[Tensor]) -> dict[str, Tensor]:
     }
 
 
-def remind(stepper: Stepper, leaves: Sequence[Tensor], state: Mapping[str, Tensor]) -> None:
-    """Load a copy of a result of :func:`remembered` into the optimiser."""
+def load_optimizer_state(stepper: Stepper, leaves: Sequence[Tensor], state: Mapping[str, Tensor]) -> None:
+    """Load a copy of a result of :func:`extract_optimizer_state` into the optimiser."""
     for key, tensor in state.items():
         place, _, name = key.partition(".")
         stepper.state.setdefault(leaves[int(place)], {})[name] = tensor.clone()
 
 
-def numbers_kept(optimizer: OptimizerSpec) -> int:
+def state_elements_per_parameter(optimizer: OptimizerSpec) -> int:
     """Return the number of state elements that the optimiser keeps for each element that it updates.
 
     Raises:
@@ -60,10 +60,10 @@ def _state_after_one_step(optimizer: OptimizerSpec, device: torch.device) -> dic
     leaf.grad = torch.ones_like(leaf)
     stepper = optimizer.stepper([leaf], optimizer.learning_rate(0), [True])
     stepper.step()
-    return substate(remembered(stepper, [leaf]), "0")
+    return substate(extract_optimizer_state(stepper, [leaf]), "0")
 
 
-def moved_by(optimizer: OptimizerSpec, model: FlatModel) -> list[tuple[OptimizerSpec, int]]:
+def parameter_counts(optimizer: OptimizerSpec, model: FlatModel) -> list[tuple[OptimizerSpec, int]]:
     """Return (optimiser, parameter count) pairs: one normally, or two if Muon has a second optimiser."""
     if optimizer.rest is None:
         return [(optimizer, model.trainable)]

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.training.binary_metrics import counts_of, scores
+from hpc_fl.training.binary_metrics import log_odds_histogram, scores
 
 Sums = NDArray[np.float64]
 
@@ -32,8 +32,8 @@ class Target:
     unit: float = 1.0
 
 
-def sums_of(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]:
-    """Return each target's sufficient statistics for :func:`record_of`, which can be summed over ranks.
+def target_statistics(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]:
+    """Return each target's sufficient statistics for :func:`target_metrics`, which can be summed over ranks.
 
     ``outputs`` has shape (n, 2) for a single binary target, and otherwise (n, targets).
     """
@@ -41,18 +41,18 @@ def sums_of(targets: Sequence[Target], outputs: Tensor, y: Tensor) -> list[Sums]
         return []
     outputs, y = outputs.cpu(), y.cpu()
     if len(targets) == 1 and targets[0].positive:
-        return [counts_of(outputs, y)]
+        return [log_odds_histogram(outputs, y)]
     columns = zip(outputs.reshape(len(y), -1).double().T, y.reshape(len(y), -1).T, strict=True)
     return [
-        counts_of(torch.stack([torch.zeros_like(found), found], 1), true)
+        log_odds_histogram(torch.stack([torch.zeros_like(found), found], 1), true)
         if target.positive
         else np.array([len(true), true.sum(), true.double().square().sum(), (found - true).square().sum()])
         for target, (found, true) in zip(targets, columns, strict=True)
     ]
 
 
-def record_of(targets: Sequence[Target], sums: Sequence[Sums]) -> dict[str, Any]:
-    """Return a record's metrics from :func:`sums_of`, under ``by_target`` if there are several targets."""
+def target_metrics(targets: Sequence[Target], sums: Sequence[Sums]) -> dict[str, Any]:
+    """Return the metrics of :func:`target_statistics`, under ``by_target`` for several targets."""
     found = {target.name: _metrics(target, one) for target, one in zip(targets, sums, strict=True)}
     return {"by_target": found} if len(found) > 1 else next(iter(found.values()), {})
 

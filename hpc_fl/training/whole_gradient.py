@@ -12,7 +12,7 @@ from hpc_fl.training.executor import Executor, LocalWork, Received, StepHook
 from hpc_fl.training.optim import OptimizerSpec
 
 
-def standing(work: LocalWork) -> LocalWork:
+def frozen_epoch(work: LocalWork) -> LocalWork:
     """Return ``work`` changed to one epoch at learning rate 0, as :class:`WholeGradients` needs it."""
     steps = replace(work.steps, epochs=1, steps=None, drop_last=False, each=None, stragglers=0.0)
     return replace(work, steps=steps, optimizer=OptimizerSpec("SGD", {"lr": 0.0}), clip_norm=None)
@@ -21,7 +21,7 @@ def standing(work: LocalWork) -> LocalWork:
 class WholeGradients(StepHook):
     """Computes each party's full gradient by accumulating its batch gradients over one epoch.
 
-    ``executor`` must run :func:`standing` work, and ``samples`` holds every party's sample count.
+    ``executor`` must run :func:`frozen_epoch` work, and ``samples`` holds every party's sample count.
     """
 
     def __init__(self, executor: Executor, work: LocalWork, samples: NDArray[np.int64]) -> None:

@@ -22,7 +22,7 @@ from hpc_fl.config.section import Named, name_of
 from hpc_fl.config.timing import Attack
 from hpc_fl.config.training import Training
 from hpc_fl.strategies.specs import SPECS as STRATEGIES
-from hpc_fl.strategies.specs import MixedSpec
+from hpc_fl.strategies.specs import GossipSpec
 
 BASE = yaml.safe_load("""
 rounds: 4
@@ -150,7 +150,7 @@ def codec_for(attribute, name):
 def strategy_cases():
     for name, spec in STRATEGIES.items():
         strategy = component("strategy", name)
-        if issubclass(spec, MixedSpec):
+        if issubclass(spec, GossipSpec):
             yield make_case(f"strategy-{name}", strategy=strategy, exchange={"topology": "ring"})
             continue
         for pace in spec.paces:

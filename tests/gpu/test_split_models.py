@@ -18,7 +18,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.multidevice import parts_of
 from hpc_fl.parallel import split
 from hpc_fl.parallel.capture import TRACING
-from hpc_fl.parallel.plan import Options
+from hpc_fl.parallel.plan import PipelineOptions
 from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.session import Session
@@ -193,7 +193,7 @@ def test_a_tied_weight_may_be_sharded_over_other_devices_than_its_bias():
 
 def test_cuts_leave_room_for_the_copy_of_a_tied_weight():
     module, workers = tied_embedding(), Workers.on([torch.device("cpu")] * 2)
-    options, ids = Options(2, workers.devices, balance="layers"), (torch.arange(4),)
+    options, ids = PipelineOptions(2, workers.devices, balance="layers"), (torch.arange(4),)
     room = 0.95 * make_plan(module, ids, options, workers).memory(1)
     assert make_plan(module, ids, options, workers, free=[math.inf, room]).memory(1) <= room
 

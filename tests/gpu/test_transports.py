@@ -15,7 +15,7 @@ from unit.comm.test_tls import NAMES, over_tls
 
 import hpc_fl
 from hpc_fl.collectives import allreduce
-from hpc_fl.collectives.collective import Lane
+from hpc_fl.collectives.collective import CollectiveQueue
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.tls.keys import make_keys
 from hpc_fl.errors import TransportError
@@ -167,7 +167,7 @@ def test_background_threads_inherit_the_device_the_streams_and_the_thread_count(
         return engine.wait(engine.start(CollectiveRequest("settings", (), job)))
 
     caller = threading.current_thread()
-    with closing(Lane("test")) as lane, closing(Engine(solo(), "test")) as engine:
+    with closing(CollectiveQueue("test")) as lane, closing(Engine(solo(), "test")) as engine:
         with torch.cuda.stream(torch.cuda.Stream(0)), torch.cuda.stream(torch.cuda.Stream(1)):
             assert in_background() == settings()
         assert in_background() == settings()

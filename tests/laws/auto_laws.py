@@ -8,13 +8,13 @@ import json
 import numpy as np
 import pytest
 import torch
-from laws.dense_laws import agree, inputs, summed
 
 from hpc_fl.collectives import AutoDense
 from hpc_fl.comm.control import allgather_bytes
-from hpc_fl.comm.measured import cache_path
+from hpc_fl.comm.measurement_cache import cache_path
 from hpc_fl.comm.transport import Transport
 from hpc_fl.telemetry.ledger import Ledger
+from laws.dense_laws import agree, inputs, summed
 
 
 def law_ranks_choose_alike(t: Transport) -> None:

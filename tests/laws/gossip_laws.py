@@ -9,8 +9,6 @@ from typing import Final
 import numpy as np
 import pytest
 import torch
-from laws.gossip_cases import Case
-from laws.reduction_laws import Counting
 from numpy.typing import NDArray
 
 from hpc_fl.comm.transport import Transport
@@ -19,7 +17,9 @@ from hpc_fl.errors import TransportError, WireError
 from hpc_fl.gossip import DenseMixer, HierarchicalMixer, Mixer, Placement, gossip_bytes
 from hpc_fl.telemetry import Ledger
 from hpc_fl.topology import MixingMatrix
-from hpc_fl.topology.hierarchy import expanded
+from hpc_fl.topology.hierarchy import expand_to_nodes
+from laws.gossip_cases import Case
+from laws.reduction_laws import Counting
 
 Matrix = NDArray[np.float64]
 
@@ -338,7 +338,7 @@ def groups_mix_as_their_matrix_says(transport: Transport) -> None:
     placement = PLACEMENTS["one a rank"](size)
     groups = tuple(tuple(range(first, min(first + 2, size))) for first in range(0, size, 2))
     matrix, before = (
-        expanded(MixingMatrix.from_dense(lopsided(len(groups))), groups, size),
+        expand_to_nodes(MixingMatrix.from_dense(lopsided(len(groups))), groups, size),
         everyones(1003, size),
     )
     mixer = HierarchicalMixer(transport, Ledger(), placement, groups, DenseMixer)
@@ -347,7 +347,7 @@ def groups_mix_as_their_matrix_says(transport: Transport) -> None:
     after = gathered(transport, placement, mine)
     np.testing.assert_allclose(after, matrix.dense() @ before.double().numpy(), atol=1e-4)
     large = torch.full((1, 9), 3e38)
-    mixer.mix(large, expanded(MixingMatrix.from_dense(ring(len(groups))), groups, size), 1)
+    mixer.mix(large, expand_to_nodes(MixingMatrix.from_dense(ring(len(groups))), groups, size), 1)
     np.testing.assert_allclose(large.numpy(), 3e38, rtol=1e-5)
     mixer.close()
 

@@ -16,7 +16,7 @@ import pytest
 from numpy.typing import NDArray
 
 from hpc_fl.backends.backend import Backend
-from hpc_fl.backends.chunks import code_bytes, sent
+from hpc_fl.backends.chunks import code_bytes, selected_count
 from hpc_fl.errors import HpcFlError
 
 Floats = NDArray[np.float32]
@@ -326,7 +326,7 @@ def check_chunks(
     shifts: tuple[int, int, int] = (0, 0, 0),
 ) -> None:
     """Check encoding and decoding. ``form`` is (size, keep, bits)."""
-    n, k = g.size, sent(g.size, *form[:2])
+    n, k = g.size, selected_count(g.size, *form[:2])
     c = None if keep == "none" else np.empty_like(g)
     codes, scales = np.empty(code_bytes(n, *form), np.uint8), np.empty(-(-n // form[0]), np.float32)
     steps = np.empty(k, np.int32)

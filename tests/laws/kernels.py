@@ -12,6 +12,10 @@ from typing import Final
 
 import numpy as np
 import pytest
+from numpy.typing import NDArray
+
+from hpc_fl.backends.chunks import code_bytes, selected_count
+from hpc_fl.errors import NotFiniteError, WireError
 from laws.kernel_checks import (
     GREATEST,
     REFERENCE,
@@ -35,10 +39,6 @@ from laws.kernel_checks import (
     check_sign_residual,
     same_bits,
 )
-from numpy.typing import NDArray
-
-from hpc_fl.backends.chunks import code_bytes, sent
-from hpc_fl.errors import NotFiniteError, WireError
 
 SIZES: Final = (0, 1, 7, 8, 9, 31, 32, 33, 255, 256, 257, 1000, 5003)
 
@@ -314,7 +314,7 @@ def hostile_chunks(subject: Subject) -> None:
     """Gaps that lead out of a chunk, or far beyond all of them."""
     random = np.random.default_rng(0)
     for n, form in ((5003, (4096, 64, 2)), (257, (64, 8, 8)), (100, (8, 8, 1))):
-        k = sent(n, *form[:2])
+        k = selected_count(n, *form[:2])
         codes = random.integers(0, 256, code_bytes(n, *form), dtype=np.uint8)
         scales = data_of("heavy", -(-n // form[0]))
         for far in (1, 2, 40, 2**31 // k):

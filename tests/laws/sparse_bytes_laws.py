@@ -5,14 +5,14 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from laws.sparse_laws import MAKERS, Make, buffer, random, reducing, same_everywhere, selected
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.sparse import SparseSum
-from hpc_fl.collectives.sparse.largest import ROUNDS
+from hpc_fl.collectives.sparse.global_topk import ROUNDS
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Payload, TopK
 from hpc_fl.telemetry import Ledger
+from laws.sparse_laws import MAKERS, Make, buffer, random, reducing, same_everywhere, selected
 
 
 def law_what_is_counted_is_what_is_sent(transport: Transport, make: Make) -> None:

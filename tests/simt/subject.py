@@ -5,12 +5,12 @@ from pathlib import Path
 from laws.kernel_checks import Subject
 from simt.interpreter import Interpreter, Order
 
-from hpc_fl.backends.backend import Checked, host_array
+from hpc_fl.backends.backend import CheckedBackend, host_array
 from hpc_fl.backends.cuda import Cuda
 
 
 def subject_on(launcher: Interpreter) -> Subject:
-    return Subject(Checked(Cuda(launcher), host_array), lambda x: x.copy(), lambda x: x)
+    return Subject(CheckedBackend(Cuda(launcher), host_array), lambda x: x.copy(), lambda x: x)
 
 
 def subject(folder: Path, order: Order = Order.FORWARD, seed: int = 1) -> Subject:

@@ -20,7 +20,7 @@ LIMIT = 150.0
 @pytest.mark.root
 @pytest.mark.usefixtures("mpi")
 def test_gossip_between_hosts(need: Callable[[object, str], None], tmp_path: Path) -> None:
-    reason = netns.why_not("none")
+    reason = netns.unavailable_reason("none")
     need(not reason, reason)
     command = [sys.executable, str(ROOT / "tests/system/gossip_hosts.py"), str(tmp_path)]
     path = os.pathsep.join((str(ROOT), str(ROOT / "tests")))

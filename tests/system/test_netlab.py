@@ -78,7 +78,7 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture(scope="module")
 def machine(need: Callable[[object, str], None]) -> None:
-    reason = netns.why_not()
+    reason = netns.unavailable_reason()
     need(not reason, reason)
 
 
@@ -300,7 +300,7 @@ def test_a_half_built_lab_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     lab = NetLab(3)
     build = netns._build_host
 
-    def broken(layout: netns.Layout, number: int, space: str, switch: str) -> None:
+    def broken(layout: netns.LabLayout, number: int, space: str, switch: str) -> None:
         build(layout, number, space, switch)
         if number == 2:
             raise HpcFlError("no more")

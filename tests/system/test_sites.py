@@ -102,7 +102,7 @@ def try_to_train(
 def test_sites_train_and_resume_without_a_common_file_system(
     tmp_path: Path, need: Callable[[object, str], None]
 ) -> None:
-    reason = netns.why_not()
+    reason = netns.unavailable_reason()
     need(not reason, reason)
     for number, site in enumerate(SITES):
         open_site(tmp_path, site, number)
@@ -128,7 +128,7 @@ def test_sites_train_and_resume_without_a_common_file_system(
 @pytest.mark.usefixtures("mpi")
 def test_secure_aggregation_runs_over_wireguard(tmp_path: Path, need: Callable[[object, str], None]) -> None:
     """Masked, sparse and noisy, with a key that all must have, over WireGuard."""
-    reason = netns.why_not()
+    reason = netns.unavailable_reason()
     need(not reason, reason)
     need(shutil.which("wireguard-go") and shutil.which("wg"), "wireguard-go and wireguard-tools")
     for number, site in enumerate(SITES):
@@ -160,7 +160,7 @@ def test_sites_without_open_ports_train_through_a_lead(
     tmp_path: Path, need: Callable[[object, str], None]
 ) -> None:
     """Over TLS, each with a file system of its own; the lead has no table."""
-    reason = netns.why_not()
+    reason = netns.unavailable_reason()
     need(not reason, reason)
     need(shutil.which("nft"), "nftables")
     (tmp_path / "firewall").write_text(NOBODY_IN)

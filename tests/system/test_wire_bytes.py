@@ -24,7 +24,7 @@ SERIES = [
 @pytest.mark.root
 @pytest.mark.usefixtures("mpi")
 def test_the_ledger_matches_the_interface_counters(need: Callable[[object, str], None]) -> None:
-    reason = netns.why_not("none")
+    reason = netns.unavailable_reason("none")
     need(not reason, reason)
     with NetLab(HOSTS, "none") as lab:
         found = run_worker(measure_all, *map(asdict, SERIES), where=lab, timeout=LIMIT)

@@ -57,7 +57,7 @@ def _places(opts: BenchmarkOptions) -> list[Place]:
         raise ConfigError(f"where: got {where!r}, expected lab, local or both")
     if where == "local":
         return [local]
-    if reason := netns.why_not(opts["rate"]):
+    if reason := netns.unavailable_reason(opts["rate"]):
         if where == "lab":
             raise ConfigError(reason)
         print(f"no virtual cluster, in shared memory only: {reason}", file=sys.stderr)

@@ -56,7 +56,7 @@ def draw(records: Sequence[Record], path: Path) -> None:
 
     Raises :class:`HpcFlError` if matplotlib is missing or the file cannot be written.
     """
-    from hpc_fl.report.canvas import grid, plotting, write_picture
+    from hpc_fl.report.canvas import grid, plotting, save_figure
 
     timed = [record for record in records if record.yardstick in PEERS and record.unit == "s"]
     timed = timed or [record for record in records if record.unit == "s"]
@@ -72,7 +72,7 @@ def draw(records: Sequence[Record], path: Path) -> None:
         _draw_bytes(axes[len(panels)], timed)
         for axis in axes[len(panels) + 1 :]:
             axis.remove()
-        write_picture(figure, path)
+        save_figure(figure, path)
 
 
 def _name(record: Record) -> str:

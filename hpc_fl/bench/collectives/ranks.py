@@ -14,7 +14,7 @@ import torch
 from hpc_fl.bench.collectives.cases import HOROVOD, MPI, OTHERS, Call, Case
 from hpc_fl.bench.processes import TIME_LIMIT, run_worker, worker
 from hpc_fl.bench.record import format_value
-from hpc_fl.comm.measured import slowest
+from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.netlab.namespaces import INTERFACE
@@ -171,7 +171,7 @@ class _CallTimer:
         start = time.perf_counter()
         for _ in range(self._series.repeats):
             subject.call(self._buffer)
-        seconds = slowest(self._transport, (time.perf_counter() - start) / self._series.repeats)
+        seconds = max_over_ranks(self._transport, (time.perf_counter() - start) / self._series.repeats)
         if record:
             subject.seconds.append(seconds)
             # All ranks have received their data, so the counters include the whole call.

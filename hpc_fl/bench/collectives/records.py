@@ -17,7 +17,7 @@ LONG: Final = 10_000_000
 """The smallest size in elements to which the time targets apply."""
 FORMULA: Final = "formula"
 COUNTED: Final = "interface - ledger"
-PAYS: Final = "break-even"
+BREAK_EVEN: Final = "break-even"
 ANY: Final = 1e6
 """The break-even bandwidth in Gbit/s that stands for infinity, when a scheme adds no time."""
 
@@ -77,7 +77,7 @@ class _Scheme:
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None
             record = Record.at_least(
-                f"{self.title}: {PAYS}", self._break_even_gbit, wanted or 1.0, "Gbit/s", **fields
+                f"{self.title}: {BREAK_EVEN}", self._break_even_gbit, wanted or 1.0, "Gbit/s", **fields
             )
             yield record if wanted else replace(record, bar=None, holds=None)
         if timing.off is not None and timing.n > SMALL:

@@ -12,9 +12,9 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.catalog import TUNE_OPTIONS
 from hpc_fl.bench.collectives.cases import transformer_shapes
 from hpc_fl.bench.processes import worker
+from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import CodecChoice, Shapes, choose_codec
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.collectives.world import ClusterModel
 from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import load_config

@@ -31,7 +31,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the parts that ``where`` selects."""
     opts = BenchmarkOptions("gossip", options, jobs=str(len(os.sched_getaffinity(0))), config=str(DIGITS))
     places = opts.names("where", _PLACES)
-    if "lab" in places and (reason := netns.why_not(opts["rate"])):
+    if "lab" in places and (reason := netns.unavailable_reason(opts["rate"])):
         raise ConfigError(f"where: no virtual cluster: {reason}; expected where=digits,small")
     for place in places:
         yield from _PLACES[place](opts)

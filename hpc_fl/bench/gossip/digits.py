@@ -17,7 +17,7 @@ from hpc_fl.telemetry.track import track
 
 PARTIES: Final = 8
 CORRECTED: Final = ("tracking", "quasi-global")
-ABOVE: Final = {"skewed-plain": -1.0, "skewed": None}
+CORRECTED_MARGINS: Final = {"skewed-plain": -1.0, "skewed": None}
 """The margin of the better :data:`CORRECTED` method against each baseline. -1 requires a one-point lead."""
 
 
@@ -80,9 +80,9 @@ def records_of(cases: Sequence[str], runs: Runs, jobs: int) -> Iterator[list[Rec
         if case.baseline and name in cases:
             reference = CASES[case.baseline].title, results[case.baseline]
             yield [runs.compared(f"{case.title}, {runs.rounds} rounds", some, reference, case.margin)]
-    if {*ABOVE, *CORRECTED} <= results.keys():
+    if {*CORRECTED_MARGINS, *CORRECTED} <= results.keys():
         best = max(CORRECTED, key=lambda name: sum(run["accuracy"] for run in results[name]))
-        for plain, margin in ABOVE.items():
+        for plain, margin in CORRECTED_MARGINS.items():
             reference = CASES[plain].title, results[plain]
             suffix = f"the better one, against {CASES[plain].title.rpartition(', ')[2]}"
             title = f"{CASES[best].title}, {runs.rounds} rounds, {suffix}"

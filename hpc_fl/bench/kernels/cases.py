@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.backends import Backend
 from hpc_fl.backends.choice import cuda
-from hpc_fl.backends.chunks import code_bytes, sent
+from hpc_fl.backends.chunks import code_bytes, selected_count
 from hpc_fl.backends.library import load
 from hpc_fl.backends.native import Native
 from hpc_fl.bench.record import timed
@@ -245,7 +245,7 @@ def chunks(update: Update, backend: Backend) -> Operation:
     """Build ``chunks`` encoding with error feedback: 64 of 4,096 elements, 2 bits, Rice-coded indices."""
     m, n, form = update.machine, update.n, (4096, 64, 2)
     codes = m.array(np.zeros(code_bytes(n, *form), np.uint8))
-    steps = m.array(np.zeros(sent(n, 4096, 64), np.int32))
+    steps = m.array(np.zeros(selected_count(n, 4096, 64), np.int32))
     scales, unary = m.array(np.zeros(-(-n // 4096), np.float32)), m.array(np.zeros(n // 128 + 32, np.uint8))
     g, e, y = m.tensor(update.g), m.tensor(update.e), m.tensor(update.out)
     rows = y[: n // 4096 * 4096].view(-1, 4096)

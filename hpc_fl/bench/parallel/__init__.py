@@ -49,7 +49,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected cases."""
     opts = BenchmarkOptions("parallel", options)
     cases = opts.names("case", _CASES)
-    if "exchange" in cases and (reason := netns.why_not(opts["rate"])):
+    if "exchange" in cases and (reason := netns.unavailable_reason(opts["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave exchange out")
     for name in track({name: name for name in cases}):
         yield _CASES[name](opts)
@@ -136,7 +136,9 @@ def _torch(opts: BenchmarkOptions) -> list[Record]:
     for _ in range(_TURNS):
         for schedule in _TARGETS:
             results.setdefault(schedule, []).append(run_worker(pipelines.ours, schedule, *numbers))
-        results.setdefault("torch", []).append(run_worker(pipelines.torchs, *numbers, where=numbers[0]))
+        results.setdefault("torch", []).append(
+            run_worker(pipelines.torch_step_seconds, *numbers, where=numbers[0])
+        )
     theirs, fields = median(results.pop("torch")), {"threads": numbers[0]}
     baseline = "torch.distributed.pipelining"
     return [

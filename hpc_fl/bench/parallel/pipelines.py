@@ -74,7 +74,7 @@ def ours(schedule: str, stages: int, microbatches: int, depth: int, batch: int, 
     return interleave(partial(timed, lambda: model.backward(x, y, loss_of)), times=times, warmup=2)[0]
 
 
-def torchs(stages: int, microbatches: int, depth: int, batch: int, times: int) -> float:
+def torch_step_seconds(stages: int, microbatches: int, depth: int, batch: int, times: int) -> float:
     """Return the median seconds of a step of torch's 1F1B pipeline. One process per stage must call this."""
     from torch import distributed
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B

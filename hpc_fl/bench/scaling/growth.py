@@ -19,7 +19,7 @@ _WARMUP: Final = 2
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     """Yield how far each scheme's growth in time with the host count is from its growth in bytes."""
-    if reason := netns.why_not(opts["rate"]):
+    if reason := netns.unavailable_reason(opts["rate"]):
         raise ConfigError(f"case=growth: no virtual cluster: {reason}; leave the case out")
     schemes = opts.names("schemes", {name: case for name, case in SCHEMES.items() if case.formula})
     n, times = opts.number("n", 8), opts.number("times")

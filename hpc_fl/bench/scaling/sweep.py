@@ -19,7 +19,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
 from hpc_fl.collectives.intranode import host_names
-from hpc_fl.comm.measured import slowest
+from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 from hpc_fl.netlab import namespaces as netns
@@ -155,7 +155,7 @@ def _points(opts: BenchmarkOptions) -> list[Point]:
     words: list[list[Any]] = [opts[name].split(",") for name in ("codec", "collective", "topology", "link")]
     for link in words[-1]:
         netns.bits_per_second(link)  # Raises for an invalid rate.
-        if link != _NONE and (reason := netns.why_not(link)):
+        if link != _NONE and (reason := netns.unavailable_reason(link)):
             raise ConfigError(f"link: {reason}")
     points, refused = [], {}
     for scaling, count, parties, params, *exchange in product(kinds, *numbers, *words):
@@ -192,7 +192,7 @@ def measure(fields: Row, rounds: int, accuracy: int) -> dict[str, Any]:
         session.federation.begin()
         for _ in range(rounds):
             session.federation.report(*session.federation.step(), None)
-        needed, n = slowest(transport, resident()["VmHWM"] - before), session.federation.model.n
+        needed, n = max_over_ranks(transport, resident()["VmHWM"] - before), session.federation.model.n
         hosts = len(set(host_names(transport)))
         again = Session(config, transport, run_dir=folder / "again") if accuracy else None
         learned = nan if again is None else _seconds_to(accuracy, again)
@@ -252,7 +252,7 @@ def draw(rows: Rows, path: Path) -> None:
                 values = [value(rows, points[0], point) for point in points]
                 canvas.curve(axis, [point.ranks for point in points], values, color=colour, label=name)
             axis.set(xlabel="ranks", ylabel=title, ylim=(0, None))
-            canvas.whole_rounds(axis)
+            canvas.integer_ticks(axis)
         last = {name: rows[points[-1]] for name, points in lines.items()}
         ends = [0.0] * len(last)
         for phase, colour in zip(PHASES, canvas.STACK, strict=False):
@@ -264,4 +264,4 @@ def draw(rows: Rows, path: Path) -> None:
         for axis in (legend, rest):
             axis.axis("off")
         legend.legend(*axes[0].get_legend_handles_labels(), loc="center")
-        canvas.write_picture(figure, path)
+        canvas.save_figure(figure, path)

@@ -12,7 +12,7 @@ import torch
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record, interleave
-from hpc_fl.comm.measured import slowest
+from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.session import Session
@@ -105,7 +105,7 @@ def _timed(world: Transport, session: Session, *, takes_part: bool) -> Callable[
             session.federation.report(*session.federation.step(), None)
         seconds = time.perf_counter() - start if takes_part else 0.0
         _sleeping_barrier(world)
-        return slowest(world, seconds)
+        return max_over_ranks(world, seconds)
 
     return turn
 

@@ -32,7 +32,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected cases."""
     opts = BenchmarkOptions("step", options)
     cases = opts.names("case", _CASES)
-    if (in_lab := {"lab", "hidden"} & {*cases}) and (reason := netns.why_not(opts["rate"])):
+    if (in_lab := {"lab", "hidden"} & {*cases}) and (reason := netns.unavailable_reason(opts["rate"])):
         raise ConfigError(f"case: no virtual cluster: {reason}; leave out {', '.join(sorted(in_lab))}")
     for name in track({name: name for name in cases}):
         yield _CASES[name](opts, name)

@@ -108,7 +108,7 @@ def _powersgd(model: nn.Module, batch: Batch) -> Step:
     return _step(whole, _sgd(model), batch)
 
 
-class Found(NamedTuple):
+class StepTiming(NamedTuple):
     """A subject's median step time and final loss."""
 
     seconds: float
@@ -148,7 +148,7 @@ def _running(name: str) -> Iterator[None]:
     theirs.shutdown()
 
 
-def measure(transport: Transport, kind: str, names: list[str], times: int) -> dict[str, Found]:
+def measure(transport: Transport, kind: str, names: list[str], times: int) -> dict[str, StepTiming]:
     """Time the steps of the subjects ``names`` on model ``kind``, alternately. Every rank must call this."""
     steps: dict[str, Step] = {}
     results: dict[str, list[tuple[float, ...]]] = {name: [] for name in names}
@@ -163,7 +163,7 @@ def measure(transport: Transport, kind: str, names: list[str], times: int) -> di
             with _running(name):
                 step()
                 results[name] += [_timed(transport, step) for _ in range(_STEPS)]
-    return {name: Found.of(several) for name, several in results.items()}
+    return {name: StepTiming.of(several) for name, several in results.items()}
 
 
 def _timed(transport: Transport, step: Step) -> tuple[float, ...]:
@@ -179,7 +179,7 @@ def _timed(transport: Transport, step: Step) -> tuple[float, ...]:
     return tuple(np.abs(slowest).tolist())
 
 
-def latency(transport: Transport, names: list[str]) -> dict[str, Found]:
+def latency(transport: Transport, names: list[str]) -> dict[str, StepTiming]:
     """Return each subject's median time of back-to-back 4 KB allreduces, as the OSU benchmarks measure it."""
     results = {}
     for name in names:
@@ -192,7 +192,7 @@ def latency(transport: Transport, names: list[str]) -> dict[str, Found]:
                 calls.append(time.perf_counter() - start)
             total = np.array([median(calls[_CALLS // 10 :])])
             transport.allreduce(total)
-            results[name] = Found(float(total[0]) / transport.size)
+            results[name] = StepTiming(float(total[0]) / transport.size)
     return results
 
 

@@ -11,9 +11,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives.collective import Handle, Lane
+from hpc_fl.collectives.collective import CollectiveQueue, Handle
 from hpc_fl.collectives.dense.chunked import ChunkedStaging
-from hpc_fl.comm.buffers import DeviceBufferError, host_array, is_device_buffer, is_split, unusable
+from hpc_fl.comm.buffers import (
+    DeviceBufferError,
+    host_array,
+    is_device_buffer,
+    is_split,
+    unusable_buffer_error,
+)
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.staging import on_host
 from hpc_fl.comm.transport import Request, Transport
@@ -96,7 +102,7 @@ class Algorithm(ABC):
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
         self._transport, self._ledger = transport, ledger
-        self._lane = Lane(self.name)
+        self._lane = CollectiveQueue(self.name)
         self._staging = ChunkedStaging(transport)
 
     def allreduce(self, buffer: Tensor) -> None:
@@ -111,7 +117,7 @@ class Algorithm(ABC):
             array = floats(buffer)
         except DeviceBufferError:
             if device_tensor(buffer).dtype != torch.float32:
-                raise unusable(buffer, _NOT_FLOAT32) from None
+                raise unusable_buffer_error(buffer, _NOT_FLOAT32) from None
         else:
             if len(array) <= self._staging.chunk:
                 return lambda: self._sum(array)
@@ -139,7 +145,7 @@ def floats(buffer: Tensor) -> Floats:
     """Return a flat NumPy view of a float32 CPU tensor. Raise :class:`TransportError` for other buffers."""
     array = host_array(buffer, written=True)
     if array.dtype != np.float32:
-        raise unusable(buffer, _NOT_FLOAT32)
+        raise unusable_buffer_error(buffer, _NOT_FLOAT32)
     return array.reshape(-1)
 
 
@@ -164,7 +170,7 @@ def wait_all(*requests: Request | None) -> None:
 
 
 @contextmanager
-def kept_if_it_fails(*in_flight: object) -> Iterator[None]:
+def keep_alive_on_error(*in_flight: object) -> Iterator[None]:
     """Keep ``in_flight`` alive forever if the block raises, because MPI may still use its buffers."""
     try:
         yield

@@ -17,13 +17,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.collective import Collective, Handle, Lane
+from hpc_fl.collectives.collective import Collective, CollectiveQueue, Handle
 from hpc_fl.collectives.dense.algorithm import DenseAllreduce
 from hpc_fl.collectives.dense.doubling import Doubling
 from hpc_fl.collectives.dense.ring import Ring
 from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.intranode import host_names
-from hpc_fl.comm.measured import KeptAnswer, slowest
+from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -76,7 +76,7 @@ class AutoDense:
         self._ledger = ledger
         self._native = DenseAllreduce(transport, ledger)
         self._transport = transport.dup()
-        self._lane = Lane("dense allreduce")
+        self._lane = CollectiveQueue("dense allreduce")
         hosts = host_names(transport)
         self._share_machines = len(set(hosts)) < len(hosts)
         self._choices = Choices(self._transport, hosts, self._measure)
@@ -173,7 +173,7 @@ def _medians(transport: Transport, candidates: Mapping[str, Collective], n: int)
         transport.barrier()
         start = time.perf_counter()
         candidate.allreduce(buffer)
-        return slowest(transport, time.perf_counter() - start)
+        return max_over_ranks(transport, time.perf_counter() - start)
 
     for candidate in candidates.values():  # Warm up memory and connections.
         seconds(candidate)
@@ -208,7 +208,7 @@ class Choices:
             "settings": sorted(kv for kv in os.environ.items() if kv[0].startswith(_SETTINGS)),
             "version": metadata.version("hpc_fl"),
         }
-        self._kept = KeptAnswer(transport, "allreduce", facts)
+        self._kept = CachedMeasurement(transport, "allreduce", facts)
         self._known = [DenseChoice(**choice) for choice in self._kept.known or ()]
 
     def at(self, index: int) -> DenseChoice:

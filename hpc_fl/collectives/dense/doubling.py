@@ -11,7 +11,7 @@ With six ranks::
 
 import numpy as np
 
-from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, kept_if_it_fails
+from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, keep_alive_on_error
 
 
 def doubling_bytes(n: int, ranks: int, rank: int) -> int:
@@ -76,7 +76,7 @@ class Doubling(Algorithm):
     def _exchange(self, sent: Floats | None, received: Floats | None, rank: int) -> None:
         receive = None if received is None else self._receive(received, rank)
         send = None if sent is None else self._send(sent, rank)
-        with kept_if_it_fails(self, receive, send):
+        with keep_alive_on_error(self, receive, send):
             for request in (receive, send):
                 if request is not None:
                     request.wait()  # Sleeping between polls would take longer than the messages.

@@ -21,7 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, cut, kept_if_it_fails, length, wait_all
+from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, cut, keep_alive_on_error, length, wait_all
 from hpc_fl.collectives.dense.chunked import ChunkedStaging
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
@@ -53,7 +53,7 @@ def ring_bytes(n: int, ranks: int, rank: int, itemsize: int = 4) -> int:
     return itemsize * (2 * n - sum(length(chunk) for chunk in once))
 
 
-class Course:
+class RingPlan:
     """One rank's message schedule in a ring. Item k is segment ``k % segments`` of step ``k // segments``.
 
     A rank sends and receives ``items`` items. The first ``added`` are partial sums (the reduce-scatter), and
@@ -108,16 +108,16 @@ class Ring(Algorithm):
             plan = self._plan(len(array))
             self._run_items(array, plan, range(plan.items))
 
-    def _plan(self, n: int) -> Course:
+    def _plan(self, n: int) -> RingPlan:
         """Return the message schedule for ``n`` elements, and count its bytes in the ledger."""
         transport = self._transport
         chunk = -(-n // transport.size)
         # Use several segments per chunk, or neighbours would wait for each other at every step.
         segments = max(1, -(-chunk // self._segment), min(self._ahead, chunk * 4 // self._segment))
         self._ledger.add("allreduce", ring_bytes(n, transport.size, transport.rank, self.itemsize))
-        return Course(n, transport.size, transport.rank, segments)
+        return RingPlan(n, transport.size, transport.rank, segments)
 
-    def _run_items(self, array: NDArray[Any], plan: Course, items: range) -> None:
+    def _run_items(self, array: NDArray[Any], plan: RingPlan, items: range) -> None:
         """Send and receive ``items``, which must cover a whole number of steps."""
         left, right = (plan.rank - 1) % plan.ranks, (plan.rank + 1) % plan.ranks
         ahead = min(self._ahead, plan.segments)
@@ -131,7 +131,7 @@ class Ring(Algorithm):
 
         # A segment leaves a step after it arrived, which is ``ahead`` items later or more. It is received
         # where it was sent from, P - 1 steps earlier: that message is complete by then.
-        with kept_if_it_fails(self, receives, sends):
+        with keep_alive_on_error(self, receives, sends):
             for item in items[:ahead]:
                 begin(item)
             for item in items:
@@ -143,23 +143,23 @@ class Ring(Algorithm):
                 if item + ahead < items.stop:
                     begin(item + ahead)
 
-    def _target(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+    def _target(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
         """Return an item's receive buffer: scratch memory for a partial sum, or ``array`` for a final one."""
         part = plan.received(item)
         return self._slot(item, part) if item < plan.added else array[part]
 
-    def _source(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+    def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
         """Return an item's send buffer."""
         return array[plan.sent(item)]
 
-    def _on_received(self, array: NDArray[Any], plan: Course, item: int) -> None:
+    def _on_received(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
         """Add a received partial sum to ``array``."""
         if item < plan.added:
             part = plan.received(item)
             mine = array[part]
             np.add(mine, self._slot(item, part), out=mine)
 
-    def _on_sent(self, array: NDArray[Any], plan: Course, item: int) -> None:
+    def _on_sent(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
         """Do nothing. Subclasses may reuse an item's memory here, because its send has completed."""
 
     def _slot(self, item: int, part: slice) -> NDArray[Any]:
@@ -207,10 +207,10 @@ class Halves(Ring):
         self._halves: list[Tensor] = []
         self._wide = torch.empty(0)
 
-    def _target(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+    def _target(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
         return _wire(self._half(item % self._ahead, plan.received(item)))
 
-    def _source(self, array: NDArray[Any], plan: Course, item: int) -> NDArray[Any]:
+    def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
         part = plan.sent(item)
         mine, half = torch.from_numpy(array[part]), self._half(self._ahead + item % self._ahead, part)
         half.copy_(torch.clamp(mine, -self._largest, self._largest, out=self._wide[: len(mine)]))
@@ -219,7 +219,7 @@ class Halves(Ring):
         # Final values were received in 16 bits, so rounding them again changes nothing.
         return _wire(half)
 
-    def _on_received(self, array: NDArray[Any], plan: Course, item: int) -> None:
+    def _on_received(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
         part = plan.received(item)
         mine, half = torch.from_numpy(array[part]), self._half(item % self._ahead, part)
         if item < plan.added:

@@ -20,13 +20,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.agreement import compare
-from hpc_fl.collectives.compressed import CollectiveCall, Compressed, too_large
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.collectives.compressed import CollectiveCall, Compressed, sum_overflow_error
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.sparse.output import output_for
-from hpc_fl.collectives.sparse.scheme import Load, Peers, SparseScheme
+from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
-from hpc_fl.collectives.sparse.vector import SparseVector, growth_of
+from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
 from hpc_fl.compression.arrays import HOST
 from hpc_fl.compression.sparse import Sparse, sparse_parts
@@ -80,7 +80,7 @@ class SparseSum(Compressed):
             raise CodecError(f"sparse: refresh = {self.refresh} given; 1 or more expected")
         super().__post_init__()
         options = ("scheme", "global_k", "refresh", "link")
-        compare(self._transport, {option: getattr(self, option) for option in options})
+        handshake(self._transport, {option: getattr(self, option) for option in options})
         self._growth = 1.0
         self._peers = Peers(self._transport, self.ledger)
         split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
@@ -93,16 +93,16 @@ class SparseSum(Compressed):
         selected, code = self._selected(x, call)
         counts = self._peers.allgather(code)[:, 0].tolist()
         if _TOO_LARGE in counts:
-            raise too_large()
+            raise sum_overflow_error()
         left_out = tuple(one for one, count in enumerate(counts) if count == _NOT_FINITE)
         sizes = tuple(max(0, count) for count in counts)
-        load = Load(x.numel(), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
+        load = SparseCall(x.numel(), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
         if any(load.counts):
             scaled = selected.scaled(call.shares(left_out)[rank])
             union = self.choose(load).reduce(scaled, load, output.put)
             output.flush()
             if union is not None:
-                self._growth = growth_of(union, load.most, load.ranks)
+                self._growth = growth_exponent(union, load.most, load.ranks)
         else:
             x.zero_()
         if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
@@ -128,7 +128,7 @@ class SparseSum(Compressed):
             return none, _TOO_LARGE
         return mine, len(mine)
 
-    def choose(self, load: Load) -> SparseScheme:
+    def choose(self, load: SparseCall) -> SparseScheme:
         """Return the cheapest scheme for ``load``. Every rank makes the same choice."""
         return min(self._schemes.values(), key=lambda scheme: scheme.seconds(load, self.link))
 

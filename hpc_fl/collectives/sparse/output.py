@@ -13,7 +13,7 @@ from torch import Tensor
 from hpc_fl.backends import backend_of, upload
 from hpc_fl.backends.tensor_array import spans_of, split_indices
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.sparse.vector import SparseVector, joined, write
+from hpc_fl.collectives.sparse.vector import SparseVector, concat_vectors, write
 from hpc_fl.compression.arrays import as_array, as_tensor
 from hpc_fl.multidevice import MultiDeviceTensor
 
@@ -63,7 +63,7 @@ class DeviceOutput:
             for position, term in enumerate(terms):
                 layers[position].append(term.placed(piece, self._buffer.numel()))
         for layer in layers.values():
-            vector = joined(layer)
+            vector = concat_vectors(layer)
             for part, inside, local in split_indices(self._buffer, vector.indices):
                 indices, values = upload([local, vector.values[inside]], part)
                 backend_of(part).scatter_add(indices, values, 1.0, part)

@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 
 from hpc_fl.backends import Array
 from hpc_fl.collectives.allgather import allgather_bytes_sent
-from hpc_fl.collectives.compressed import too_large
+from hpc_fl.collectives.compressed import sum_overflow_error
 from hpc_fl.collectives.dense.algorithm import cut, dense_bytes
-from hpc_fl.collectives.messages import Arrival, Link, others, send_payload, sent_by
+from hpc_fl.collectives.messages import Link, PendingPayload, other_ranks, send_payload, sent_by
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.vector import SparseVector, sparse_size
 from hpc_fl.comm.control import allgather_integers
@@ -27,7 +27,7 @@ _PIECES: Final = 4
 
 
 @dataclass(frozen=True)
-class Load:
+class SparseCall:
     """The description of a sparse allreduce call that all ranks share.
 
     Attributes:
@@ -35,7 +35,7 @@ class Load:
         counts: The number of elements that each rank selected.
         number: The call's number.
         growth: The exponent with which the union grows in the number of ranks. See
-            :func:`hpc_fl.collectives.sparse.vector.growth_of`.
+            :func:`hpc_fl.collectives.sparse.vector.growth_exponent`.
         keep: The number of largest elements of the sum to keep, or None for all.
     """
 
@@ -71,19 +71,19 @@ class Peers:
 
     def __init__(self, transport: Transport, ledger: Ledger) -> None:
         self._transport, self._ledger = transport, ledger
-        self.rank, self.size, self.others = transport.rank, transport.size, others(transport)
+        self.rank, self.size, self.others = transport.rank, transport.size, other_ranks(transport)
 
     def send(self, vector: SparseVector | None, ranks: Sequence[int]) -> list[Request]:
         """Start sending ``vector`` to each of ``ranks``. None signals a sum that is not finite."""
         payload = vector.payload() if vector is not None and ranks else None
         return send_payload(self._transport, self._ledger, payload, ranks, "allreduce")
 
-    def expect(self, source: int, n: int, most: int) -> Arrival:
+    def expect(self, source: int, n: int, most: int) -> PendingPayload:
         """Post a receive for a vector of length ``n`` with at most ``most`` entries."""
-        return Arrival.expect(self._transport, source, n, sparse_size(min(n, most), n))
+        return PendingPayload.expect(self._transport, source, n, sparse_size(min(n, most), n))
 
     @staticmethod
-    def receive(arrival: Arrival, like: Array) -> SparseVector | None:
+    def receive(arrival: PendingPayload, like: Array) -> SparseVector | None:
         """Wait for a vector, or None for an empty message. Raise :class:`WireError` for a corrupt one."""
         payload = arrival.payload()
         if payload is None:
@@ -113,11 +113,11 @@ class SparseScheme(ABC):
 
     @staticmethod
     @abstractmethod
-    def seconds(load: Load, link: Link) -> float:
+    def seconds(load: SparseCall, link: Link) -> float:
         """Estimate the time of one call."""
 
     @abstractmethod
-    def reduce(self, mine: SparseVector, load: Load, put: Put) -> int | None:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int | None:
         """Sum ``mine`` over the ranks and pass each piece of the sum to ``put``. Every rank must call this.
 
         Returns:
@@ -138,9 +138,9 @@ def pieces_for(nbytes: int) -> int:
     return max(1, min(_PIECES, nbytes // PIECE))
 
 
-def sound(parts: Sequence[SparseVector | None]) -> list[SparseVector]:
+def require_finite_parts(parts: Sequence[SparseVector | None]) -> list[SparseVector]:
     """Return ``parts``, or raise :class:`NotFiniteError` if any is None, which signals an overflow."""
     found = [part for part in parts if part is not None]
     if len(found) < len(parts):
-        raise too_large()
+        raise sum_overflow_error()
     return found

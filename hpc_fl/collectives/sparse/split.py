@@ -18,12 +18,20 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.collectives.compressed import too_large
+from hpc_fl.collectives.compressed import sum_overflow_error
 from hpc_fl.collectives.messages import Link, progress, wait_for
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.sparse.largest import ROUNDS, Largest, gathered
-from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Peers, Put, SparseScheme, equal_parts, pieces_for
-from hpc_fl.collectives.sparse.vector import SparseVector, added, sparse_size
+from hpc_fl.collectives.sparse.global_topk import ROUNDS, GlobalTopK, allgather_selected
+from hpc_fl.collectives.sparse.scheme import (
+    TOUCH,
+    Peers,
+    Put,
+    SparseCall,
+    SparseScheme,
+    equal_parts,
+    pieces_for,
+)
+from hpc_fl.collectives.sparse.vector import SparseVector, sparse_size, sum_vectors
 from hpc_fl.comm.transport import Request
 
 REFRESH: Final = 32
@@ -37,7 +45,7 @@ class SplitScheme(SparseScheme):
 
     def __init__(self, peers: Peers, refresh: int = REFRESH) -> None:
         super().__init__(peers)
-        self._largest, self._refresh = Largest(peers), refresh
+        self._largest, self._refresh = GlobalTopK(peers), refresh
         self._bounds: list[int] = []
         self._n = -1
 
@@ -54,7 +62,7 @@ class SplitScheme(SparseScheme):
         self._largest.threshold = threshold if fits and threshold >= 0 else None
 
     @staticmethod
-    def seconds(load: Load, link: Link) -> float:
+    def seconds(load: SparseCall, link: Link) -> float:
         others, union = load.ranks - 1, load.union(load.ranks)
         spread = union if load.keep is None else min(union, load.keep)
         nbytes = sparse_size(load.most, load.n) + sparse_size(spread, load.n)
@@ -62,7 +70,7 @@ class SplitScheme(SparseScheme):
         touched = load.most * load.ranks.bit_length() / load.ranks + spread
         return link.seconds(rounds, others * nbytes / load.ranks) + TOUCH * touched
 
-    def reduce(self, mine: SparseVector, load: Load, put: Put) -> int:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int:
         shards = self._shards(mine, load)
         if load.keep is not None:
             return self._reduce_topk(mine, shards, load, put, exact=True)
@@ -94,19 +102,19 @@ class SplitScheme(SparseScheme):
                     put(pieces[rank], [part])
         wait_for([*sends, *(send for _, scattering in scattered for send in scattering)])
         if not finite:
-            raise too_large()
+            raise sum_overflow_error()
         return union
 
-    def _refresh_due(self, load: Load) -> bool:
+    def _refresh_due(self, load: SparseCall) -> bool:
         return load.number % self._refresh == 0
 
-    def _shards(self, mine: SparseVector, load: Load) -> list[Piece]:
+    def _shards(self, mine: SparseVector, load: SparseCall) -> list[Piece]:
         """Return each rank's shard, chosen so that all hold about the same number of selected elements."""
         if self._refresh_due(load) or self._n != load.n:
             self._n, self._bounds = load.n, self._quantiles(mine, load)
         return [Piece(low, high) for low, high in pairwise([0, *self._bounds, load.n])]
 
-    def _quantiles(self, mine: SparseVector, load: Load) -> list[int]:
+    def _quantiles(self, mine: SparseVector, load: SparseCall) -> list[int]:
         """Return the shard bounds, the mean of the ranks' index quantiles. Every rank must call this."""
         means = np.zeros(load.ranks, np.float64)
         if len(mine):
@@ -118,19 +126,19 @@ class SplitScheme(SparseScheme):
         return [int(place / means[-1]) for place in means[:-1].tolist()]
 
     def _reduce_topk(
-        self, mine: SparseVector, pieces: Sequence[Piece], load: Load, put: Put, *, exact: bool
+        self, mine: SparseVector, pieces: Sequence[Piece], load: SparseCall, put: Put, *, exact: bool
     ) -> int:
         """Pass the largest elements of the sum to ``put``, and return the size of the union."""
         keep = load.most if load.keep is None else load.keep
         merge, scattering = self._scatter(mine, pieces, load)
         chosen, counts, union = self._largest.choose(merge(), keep, exact=exact)
-        kept = gathered(self._peers, chosen.placed(pieces[self._peers.rank], load.n), counts, keep)
+        kept = allgather_selected(self._peers, chosen.placed(pieces[self._peers.rank], load.n), counts, keep)
         wait_for(scattering)
         put(Piece(0, load.n), [kept])
         return union
 
     def _scatter(
-        self, mine: SparseVector, pieces: Sequence[Piece], load: Load
+        self, mine: SparseVector, pieces: Sequence[Piece], load: SparseCall
     ) -> tuple[Callable[[], SparseVector | None], list[Request]]:
         """Start sending ``pieces[r]`` of ``mine`` to each rank r.
 
@@ -150,7 +158,7 @@ class SplitScheme(SparseScheme):
             found = {rank: peers.receive(arrival, mine.values) for rank, arrival in arrivals.items()}
             found[peers.rank] = cut[peers.rank]
             parts = [part for _, part in sorted(found.items()) if part is not None]
-            sum_ = added(parts)
+            sum_ = sum_vectors(parts)
             return sum_ if len(parts) == len(found) and sum_.is_finite() else None
 
         return merge, sends
@@ -159,9 +167,9 @@ class SplitScheme(SparseScheme):
 class Regions(SplitScheme):
     """Ok-Topk: approximately the k largest elements of the sum, selected with a cached threshold.
 
-    Every ``refresh`` calls, or in every call with :attr:`Load.keep`, the threshold is the exact k-th largest
-    magnitude. In between it is reused while k/2 to 2k elements pass it. Those elements are rebalanced if
-    needed and sent to all ranks. The others return to the residuals of the ranks that sent them.
+    Every ``refresh`` calls, or in every call with :attr:`SparseCall.keep`, the threshold is the exact k-th
+    largest magnitude. In between it is reused while k/2 to 2k elements pass it. Those elements are rebalanced
+    if needed and sent to all ranks. The others return to the residuals of the ranks that sent them.
 
     If the ranks' indices are distributed alike, a rank sends at most 24k (P-1)/P bytes plus a few counts,
     which is bounded for any P. Li, Hoefler: Near-Optimal Sparse Allreduce for Distributed Deep Learning
@@ -171,11 +179,11 @@ class Regions(SplitScheme):
     name = "regions"
 
     @staticmethod
-    def seconds(load: Load, link: Link) -> float:
+    def seconds(load: SparseCall, link: Link) -> float:
         others = load.ranks - 1
         nbytes = 2 * others * sparse_size(load.most, load.n) / load.ranks
         return link.seconds(2 * others, nbytes) + TOUCH * load.most * (load.ranks.bit_length() + 1)
 
-    def reduce(self, mine: SparseVector, load: Load, put: Put) -> int:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int:
         exact = self._refresh_due(load) or load.keep is not None
         return self._reduce_topk(mine, self._shards(mine, load), load, put, exact=exact)

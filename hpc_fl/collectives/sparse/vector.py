@@ -13,14 +13,14 @@ from hpc_fl.backends import Array, backend_of
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.compression import Identity, Payload, TopK
 from hpc_fl.compression.arrays import CHUNK, all_finite
-from hpc_fl.compression.indices import most_bytes
-from hpc_fl.compression.reading import parts_of, require_id, require_values
+from hpc_fl.compression.indices import max_index_bytes
+from hpc_fl.compression.reading import require_id, require_values, validated_parts
 from hpc_fl.compression.sparse import sparse_parts, sparse_payload
 
 
 def sparse_size(k: int, n: int) -> int:
     """Return an upper bound on the payload bytes for ``k`` of ``n`` elements. It never exceeds 4n."""
-    return min(4 * n, 4 * k + most_bytes(k, n))
+    return min(4 * n, 4 * k + max_index_bytes(k, n))
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,7 +41,7 @@ class SparseVector:
         That happens from 31/32 n elements on, where an index costs one bit of a mask.
         """
         k = indices.size
-        if k == n or 4 * n > 4 * k + most_bytes(k, n):
+        if k == n or 4 * n > 4 * k + max_index_bytes(k, n):
             return cls(n, indices, values)
         dense = np.zeros(n, np.float32)
         dense[indices] = values
@@ -57,7 +57,7 @@ class SparseVector:
     def read(cls, payload: Payload, like: Array) -> Self:
         """Parse the result of :meth:`payload`. Raise :class:`WireError` for any other payload."""
         if payload.codec == Identity.id and not payload.meta:
-            (values,) = parts_of(payload, like, ("float32", payload.n))
+            (values,) = validated_parts(payload, like, ("float32", payload.n))
             require_values(values, payload)
             return cls(payload.n, np.arange(payload.n, dtype="int32"), values)
         require_id(payload, TopK.id, TopK.name)
@@ -127,7 +127,7 @@ class SparseVector:
         return edges
 
 
-def added(parts: Sequence[SparseVector]) -> SparseVector:
+def sum_vectors(parts: Sequence[SparseVector]) -> SparseVector:
     """Sum one or more vectors in a pairwise tree, so that each element is copied only log2(P) times."""
     while len(parts) > 1:
         pairs = zip(parts[::2], parts[1::2], strict=False)
@@ -135,7 +135,7 @@ def added(parts: Sequence[SparseVector]) -> SparseVector:
     return parts[0]
 
 
-def joined(parts: Sequence[SparseVector]) -> SparseVector:
+def concat_vectors(parts: Sequence[SparseVector]) -> SparseVector:
     """Concatenate one or more vectors of the same buffer whose indices ascend from one to the next."""
     indices = np.concatenate([part.indices for part in parts])
     return SparseVector(parts[0].n, indices, np.concatenate([part.values for part in parts]))
@@ -146,7 +146,7 @@ def sum_is_finite(parts: Sequence[SparseVector]) -> bool:
     # Half of the float32 range leaves a margin for rounding.
     safe = sum(part.peak() for part in parts) < float(np.finfo(np.float32).max) / 2
     with np.errstate(over="ignore", invalid="ignore"):
-        return safe or not parts or added(parts).is_finite()
+        return safe or not parts or sum_vectors(parts).is_finite()
 
 
 def write(parts: Sequence[SparseVector], out: Array) -> None:
@@ -165,7 +165,7 @@ def write(parts: Sequence[SparseVector], out: Array) -> None:
                 backend_of(out).scatter_add(some.indices, some.values, 1.0, out)
 
 
-def growth_of(union: int, one: int, ranks: int) -> float:
+def growth_exponent(union: int, one: int, ranks: int) -> float:
     """Return the exponent g in ``union = one * ranks ** g``: 0 for equal selections, 1 for disjoint ones."""
     if ranks < 2 or one < 1 or union <= one:
         return 0.0

@@ -15,11 +15,25 @@ for Machine Learning, SC 2019 (SSAR_Recursive_double).
 
 from typing import Final
 
-from hpc_fl.collectives.compressed import too_large
+from hpc_fl.collectives.compressed import sum_overflow_error
 from hpc_fl.collectives.messages import Link, progress, wait_for
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.collectives.sparse.scheme import TOUCH, Load, Put, SparseScheme, equal_parts, pieces_for, sound
-from hpc_fl.collectives.sparse.vector import SparseVector, added, joined, sparse_size, sum_is_finite
+from hpc_fl.collectives.sparse.scheme import (
+    TOUCH,
+    Put,
+    SparseCall,
+    SparseScheme,
+    equal_parts,
+    pieces_for,
+    require_finite_parts,
+)
+from hpc_fl.collectives.sparse.vector import (
+    SparseVector,
+    concat_vectors,
+    sparse_size,
+    sum_is_finite,
+    sum_vectors,
+)
 
 _COUNT_EVERY: Final = 32
 """The number of calls between counts of the union, whose size decides which scheme is cheapest."""
@@ -31,11 +45,11 @@ class Gather(SparseScheme):
     name = "gather"
 
     @staticmethod
-    def seconds(load: Load, link: Link) -> float:
+    def seconds(load: SparseCall, link: Link) -> float:
         others = load.ranks - 1
         return link.seconds(others, others * sparse_size(load.most, load.n)) + TOUCH * load.ranks * load.most
 
-    def reduce(self, mine: SparseVector, load: Load, put: Put) -> int | None:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int | None:
         peers = self._peers
         pieces = equal_parts(0, load.n, pieces_for(sparse_size(load.most, load.n)))
         sources = [rank for rank in peers.others if load.counts[rank]]
@@ -53,18 +67,18 @@ class Gather(SparseScheme):
             found = {source: peers.receive(arrival, own.values) for source, arrival in coming.items()}
             found[peers.rank] = own
             # Every rank builds the same list, because it fixes the order of additions.
-            parts = sound([found[rank] for rank, count in enumerate(load.counts) if count])
+            parts = require_finite_parts([found[rank] for rank, count in enumerate(load.counts) if count])
             finite = finite and sum_is_finite(parts)
             if count_union:
-                parts = [added(parts)]
+                parts = [sum_vectors(parts)]
                 sums.append(parts[0].placed(piece, load.n))
             if finite and load.keep is None:
                 put(piece, parts)
         wait_for(sends)
         if not finite:
-            raise too_large()
+            raise sum_overflow_error()
         if load.keep is not None:
-            put(Piece(0, load.n), [joined(sums).largest(load.keep)])
+            put(Piece(0, load.n), [concat_vectors(sums).largest(load.keep)])
         return sum(map(len, sums)) if count_union else None
 
 
@@ -74,7 +88,7 @@ class SparseDoubling(SparseScheme):
     name = "doubling"
 
     @staticmethod
-    def seconds(load: Load, link: Link) -> float:
+    def seconds(load: SparseCall, link: Link) -> float:
         steps = load.ranks.bit_length() - 1
         unions = [load.union(1 << step) for step in range(steps)]
         if 1 << steps != load.ranks:
@@ -83,7 +97,7 @@ class SparseDoubling(SparseScheme):
         # A step begins when the one before has come: its latency is not hidden by another message's.
         return link.seconds(len(unions), nbytes) + TOUCH * (2 * sum(unions) + load.union(load.ranks))
 
-    def reduce(self, mine: SparseVector, load: Load, put: Put) -> int:
+    def reduce(self, mine: SparseVector, load: SparseCall, put: Put) -> int:
         peers = self._peers
         core = 1 << (peers.size.bit_length() - 1)
         extra = [peers.rank + core] if peers.rank + core < peers.size else []
@@ -100,12 +114,12 @@ class SparseDoubling(SparseScheme):
                 step *= 2
             wait_for(peers.send(sum_, extra))
         if sum_ is None:
-            raise too_large()
+            raise sum_overflow_error()
         put(Piece(0, load.n), [sum_ if load.keep is None else sum_.largest(load.keep)])
         return len(sum_)
 
     def _exchange_and_add(
-        self, sum_: SparseVector | None, like: SparseVector, load: Load, step: int, core: int
+        self, sum_: SparseVector | None, like: SparseVector, load: SparseCall, step: int, core: int
     ) -> SparseVector | None:
         """Swap partial sums with the partner at distance ``step``, and return their sum."""
         partner = self._peers.rank ^ step

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
 
-from hpc_fl.comm.transport import Buffer, Calls, wait_until
+from hpc_fl.comm.transport import Buffer, CallCounters, wait_until
 from hpc_fl.errors import ConfigError, TransportError
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def start_horovod(comm: "MPI.Comm") -> Any:
     try:
         hvd.init(comm=comm, process_sets="dynamic")
     except ValueError as error:
-        raise failed("Horovod's start", error) from None
+        raise horovod_error("Horovod's start", error) from None
     return hvd
 
 
@@ -77,7 +77,7 @@ def flat_tensor(buf: Buffer, word: str | None = None) -> "Tensor":
     return flat if word is None else flat.view(getattr(torch, word))
 
 
-def failed(what: str, error: Exception) -> TransportError:
+def horovod_error(what: str, error: Exception) -> TransportError:
     """Return a TransportError for the operation `what`, with the first line of Horovod's error."""
     return TransportError(f"{what} failed: {str(error).strip().partition(chr(10))[0]}")
 
@@ -90,7 +90,7 @@ class HorovodRequest:
     """
 
     hvd: Any
-    calls: Calls
+    calls: CallCounters
     handle: int | None
     what: str
     limit: float | None
@@ -123,6 +123,6 @@ class HorovodRequest:
             self.failure = error
             raise
         except (RuntimeError, ValueError) as error:  # ValueError: Horovod was shut down, and forgot it
-            self.failure = failed(self.what, error)
+            self.failure = horovod_error(self.what, error)
             raise self.failure from None
         return True

@@ -9,10 +9,26 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from hpc_fl.comm import buffers
 from hpc_fl.comm.control import allgather_integers, broadcast_bytes
-from hpc_fl.comm.horovod.engine import WORDS, Finish, HorovodRequest, failed, flat_tensor, start_horovod
+from hpc_fl.comm.horovod.engine import (
+    WORDS,
+    Finish,
+    HorovodRequest,
+    flat_tensor,
+    horovod_error,
+    start_horovod,
+)
 from hpc_fl.comm.mpi.operations import Messages, TooLarge, pieces
 from hpc_fl.comm.staging import on_host, stages_device_buffers
-from hpc_fl.comm.transport import Buffer, Calls, Counts, ReduceOp, Repeated, Request, Several, Transport
+from hpc_fl.comm.transport import (
+    Buffer,
+    CallCounters,
+    Counts,
+    ReduceOp,
+    RepeatedAllreduce,
+    Request,
+    RequestGroup,
+    Transport,
+)
 from hpc_fl.errors import TransportError
 
 if TYPE_CHECKING:
@@ -72,7 +88,7 @@ class HorovodTransport:
         self.window, self.abort = mpi.window, mpi.abort
         self._set = sets[members]
         self._operations, self._children = count(), count()
-        self._calls = Calls(broadcast_bytes(mpi, os.urandom(8)).hex())
+        self._calls = CallCounters(broadcast_bytes(mpi, os.urandom(8)).hex())
         self._root = self._closed = False
 
     def _child(self, mpi: Transport, members: Members) -> "HorovodTransport":
@@ -89,7 +105,7 @@ class HorovodTransport:
         try:
             handle = call(*args, name=name, process_set=self._set, **more)
         except (RuntimeError, ValueError, NotImplementedError) as error:
-            raise failed(what, error) from None
+            raise horovod_error(what, error) from None
         self._calls.collectives += 1
         return HorovodRequest(self._hvd, self._calls, handle, what, self.timeout, finish)
 
@@ -102,7 +118,7 @@ class HorovodTransport:
         try:
             self._messages.reduced(buf)
         except TooLarge:
-            return Several([self.iallreduce(piece, op) for piece in pieces(buf)])
+            return RequestGroup([self.iallreduce(piece, op) for piece in pieces(buf)])
         if buffers.dtype_name(buf) not in _REDUCED:
             return self._mpi.iallreduce(buf, op)
         return self._submit(
@@ -124,10 +140,12 @@ class HorovodTransport:
         with on_host(buf) as host:
             self._messages.reduced(host)
             if buffers.dtype_name(host) not in ("float32", "float64"):
-                raise buffers.unusable(buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32")
+                raise buffers.unusable_buffer_error(
+                    buf, "Adasum takes 32- and 64-bit floats; convert it, e.g. to float32"
+                )
             self._submit("adasum", self._hvd.allreduce_async_, flat_tensor(host), op=self._hvd.Adasum).wait()
 
-    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
+    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> RepeatedAllreduce:
         return Transport.repeated_allreduce(self, buf, op)
 
     @stages_device_buffers
@@ -196,7 +214,7 @@ class HorovodTransport:
                 if ranks not in self._sets and list(ranks) == sorted(ranks):
                     self._sets[ranks] = self._hvd.add_process_set(list(ranks))
             except ValueError as error:
-                raise failed(f"rank {self.rank}: split", error) from None
+                raise horovod_error(f"rank {self.rank}: split", error) from None
         mpi = self._mpi.split(color, key)
         return self._child(mpi, members[color]) if members[color] in self._sets else mpi
 

@@ -16,20 +16,28 @@ import numpy as np
 from mpi4py import MPI
 
 from hpc_fl.comm.buffers import (
-    NUMBERS,
+    MISMATCH_HINT,
+    NUMERIC_KINDS,
     REDUCIBLE,
-    UNLIKE,
     check_length,
     check_reducible,
     elements,
     host_array,
     is_split,
     is_tensor,
-    unusable,
+    unusable_buffer_error,
 )
-from hpc_fl.comm.transport import Buffer, Calls, Counts, Persistent, Repeated, Shorter, wait_until
+from hpc_fl.comm.transport import (
+    Buffer,
+    CallCounters,
+    Counts,
+    Persistent,
+    RepeatedAllreduce,
+    Shorter,
+    wait_until,
+)
 from hpc_fl.errors import DeadRanksError, TransportError
-from hpc_fl.launch.liveness import named
+from hpc_fl.launch.liveness import format_ranks
 
 Message = tuple[Any, ...]
 
@@ -40,7 +48,9 @@ _abandoned: Final[list[object]] = []
 """Requests whose wait failed or timed out. They are kept alive because MPI may still use their buffers."""
 MAX_ELEMENTS: Final = 2**31 - 1
 """The largest count of one MPI call. Larger allreduces and broadcasts are chunked; other calls raise."""
-DEATHS: Final = {MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED} - {MPI.ERR_UNKNOWN}
+RANK_FAILURE_ERRORS: Final = {MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED} - {
+    MPI.ERR_UNKNOWN
+}
 """The MPI error classes that mean a rank died. Empty without ULFM, where all three are ERR_UNKNOWN."""
 
 
@@ -71,7 +81,7 @@ class Messages:
             return self._tensor(buf, self._moved)
         dtype, flags = buf.dtype, buf.flags
         usable = flags.carray if written else flags.c_contiguous
-        if not usable or dtype.kind not in NUMBERS or buf.size > MAX_ELEMENTS:
+        if not usable or dtype.kind not in NUMERIC_KINDS or buf.size > MAX_ELEMENTS:
             raise self._buffer_error(buf, written=written)
         return buf, _MOVED[dtype.itemsize]
 
@@ -117,8 +127,10 @@ class Messages:
         if reduced:
             check_reducible(buf)
         if isinstance(buf, np.ndarray) and not buf.flags.aligned:
-            return unusable(buf, "its memory is not aligned; pass x.copy()")
-        return TooLarge(str(unusable(buf, "an MPI message holds at most 2**31 - 1 elements; split it")))
+            return unusable_buffer_error(buf, "its memory is not aligned; pass x.copy()")
+        return TooLarge(
+            str(unusable_buffer_error(buf, "an MPI message holds at most 2**31 - 1 elements; split it"))
+        )
 
 
 def pieces(buf: Buffer) -> Iterator[Buffer]:
@@ -128,7 +140,7 @@ def pieces(buf: Buffer) -> Iterator[Buffer]:
         yield flat[start : start + MAX_ELEMENTS]
 
 
-def in_parts(message: Message, counts: Counts) -> Message:
+def with_displacements(message: Message, counts: Counts) -> Message:
     """Add per-rank counts and contiguous displacements to a message, for allgatherv and alltoallv."""
     memory, datatype = message
     return memory, counts, list(accumulate(counts[:-1], initial=0)), datatype
@@ -138,17 +150,17 @@ def failure(comm: MPI.Comm, what: str, error: MPI.Exception) -> TransportError:
     """Convert an MPI exception to a TransportError, or to a DeadRanksError that names the dead ranks."""
     text = f"rank {MPI.COMM_WORLD.Get_rank()}: {what} failed: "
     if error.Get_error_class() == MPI.ERR_TRUNCATE:
-        return TransportError(f"{text}{error.Get_error_string()}; {UNLIKE}")
-    if error.Get_error_class() not in DEATHS:
+        return TransportError(f"{text}{error.Get_error_string()}; {MISMATCH_HINT}")
+    if error.Get_error_class() not in RANK_FAILURE_ERRORS:
         return TransportError(text + error.Get_error_string())
     dead = comm.Get_failed()
     here, everywhere = (dead.Translate_ranks(None, of.Get_group()) for of in (comm, MPI.COMM_WORLD))
-    died = f"{named(list(everywhere))} died ({error.Get_error_string()})"
+    died = f"{format_ranks(list(everywhere))} died ({error.Get_error_string()})"
     return DeadRanksError(text + (died if len(here) else error.Get_error_string()), here)
 
 
 @contextmanager
-def collective(comm: MPI.Comm, calls: Calls, what: str) -> Iterator[None]:
+def collective(comm: MPI.Comm, calls: CallCounters, what: str) -> Iterator[None]:
     """Record a slow communicator operation for the stall detector, and convert its MPI errors."""
     try:
         with calls.collective(what):
@@ -161,7 +173,7 @@ def collective(comm: MPI.Comm, calls: Calls, what: str) -> Iterator[None]:
         raise failure(comm, what, error) from None
 
 
-class Length:
+class ExpectedLength:
     """The expected length of a receive, checked on completion. See `Transport.recv` for `shorter`."""
 
     __slots__ = ("_datatype", "_elements", "_shorter", "_source", "status")
@@ -184,12 +196,12 @@ class MpiRequest:
     """A Request for one nonblocking MPI operation. It keeps the buffers alive until completion."""
 
     comm: MPI.Comm
-    calls: Calls
+    calls: CallCounters
     request: MPI.Request
     what: str
     limit: float | None
     buffers: object
-    length: Length | None = None
+    length: ExpectedLength | None = None
     """For a receive, the length to check on completion."""
 
     def wait(self, timeout: float | None = None) -> None:
@@ -232,9 +244,9 @@ class MpiRequest:
 
 def persistent(
     comm: MPI.Comm,
-    calls: Calls,
+    calls: CallCounters,
     what: str,
-    incoming: list[tuple[MPI.Prequest, Length]],
+    incoming: list[tuple[MPI.Prequest, ExpectedLength]],
     outgoing: list[MPI.Prequest],
 ) -> Persistent:
     """Wrap persistent MPI requests in a Persistent that starts the receives, then the sends, and waits."""
@@ -263,7 +275,7 @@ def persistent(
     return Persistent(run, close)
 
 
-def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> Repeated:
+def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> RepeatedAllreduce:
     """Wrap a persistent MPI allreduce request in a Repeated.
 
     The caller records the wait for the stall detector, which would take longer here than the allreduce.
@@ -280,4 +292,4 @@ def repeated(comm: MPI.Comm, timeout: float | None, request: MPI.Prequest) -> Re
 
     done = convert_errors(request.Test)
     wait = convert_errors(request.Wait) if timeout is None else lambda: wait_until(done, timeout, "allreduce")
-    return Repeated(convert_errors(request.Start), done, wait, request.Free)
+    return RepeatedAllreduce(convert_errors(request.Start), done, wait, request.Free)

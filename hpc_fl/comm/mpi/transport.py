@@ -22,13 +22,13 @@ from hpc_fl.comm.staging import StagedTransport, mpi_takes_device_memory, stages
 from hpc_fl.comm.transport import (
     Addressed,
     Buffer,
-    Calls,
+    CallCounters,
     Counts,
     Persistent,
     ReduceOp,
-    Repeated,
+    RepeatedAllreduce,
     Request,
-    Several,
+    RequestGroup,
     Shorter,
     Transport,
 )
@@ -76,7 +76,7 @@ class MpiTransport(Transport):
         self._groups: WeakSet[MpiTransport] = WeakSet()
         group = bytearray(os.urandom(8))
         comm.Bcast(group)
-        self.calls = Calls(group.hex())
+        self.calls = CallCounters(group.hex())
 
     def _collective(self, what: str, call: str, *args: object) -> None:
         """Count a collective and run the communicator's method named `call`."""
@@ -104,7 +104,7 @@ class MpiTransport(Transport):
         start: Callable[..., MPI.Request],
         *args: object,
         keep: Buffer | None = None,
-        length: operations.Length | None = None,
+        length: operations.ExpectedLength | None = None,
     ) -> Request:
         try:
             request = start(*args)
@@ -131,7 +131,7 @@ class MpiTransport(Transport):
             message = self._moved(buf, written=True)
         except DeviceBufferError:
             return StagedTransport(self).irecv(buf, source, tag, shorter)
-        length = operations.Length(buf, message[1], source, shorter)
+        length = operations.ExpectedLength(buf, message[1], source, shorter)
         what = f"receive from rank {source}"
         return self._start(what, self.comm.Irecv, message, source, tag, keep=buf, length=length)
 
@@ -144,11 +144,11 @@ class MpiTransport(Transport):
             return super().persistent(sends, receives, tag, shorter)
         ranks = sorted({rank for _, rank in (*sends, *receives)})
         what = f"exchange with ranks {', '.join(map(str, ranks))}"
-        incoming: list[tuple[MPI.Prequest, operations.Length]] = []
+        incoming: list[tuple[MPI.Prequest, operations.ExpectedLength]] = []
         try:
             for buf, source in receives:
                 message = self._moved(buf, written=True)
-                length = operations.Length(buf, message[1], source, shorter)
+                length = operations.ExpectedLength(buf, message[1], source, shorter)
                 incoming.append((self.comm.Recv_init(message, source, tag), length))
             outgoing = [self.comm.Send_init(self._moved(buf), to, tag) for buf, to in sends]
         except MPI.Exception as error:
@@ -181,12 +181,12 @@ class MpiTransport(Transport):
         try:
             message = self._reduced(buf)
         except operations.TooLarge:
-            return Several([self.iallreduce(piece, op) for piece in operations.pieces(buf)])
+            return RequestGroup([self.iallreduce(piece, op) for piece in operations.pieces(buf)])
         operation = _OPS[op]
         self.calls.collectives += 1
         return self._start("allreduce", self.comm.Iallreduce, MPI.IN_PLACE, message, operation, keep=buf)
 
-    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> Repeated:
+    def repeated_allreduce(self, buf: Buffer, op: ReduceOp = "sum") -> RepeatedAllreduce:
         if is_device_buffer(buf):
             return StagedTransport(self).repeated_allreduce(buf, op)
         try:
@@ -208,7 +208,7 @@ class MpiTransport(Transport):
     @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         gather_counts(send, recv, counts, self.rank, self.size)
-        parts = self._moved(send), operations.in_parts(self._moved(recv, written=True), counts)
+        parts = self._moved(send), operations.with_displacements(self._moved(recv, written=True), counts)
         self._collective("allgather", "Allgatherv", *parts)
 
     @stages_device_buffers
@@ -228,7 +228,10 @@ class MpiTransport(Transport):
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         check_alltoall(send, send_counts, recv, recv_counts, self.size)
         source, target = self._moved(send), self._moved(recv, written=True)
-        parts = operations.in_parts(source, send_counts), operations.in_parts(target, recv_counts)
+        parts = (
+            operations.with_displacements(source, send_counts),
+            operations.with_displacements(target, recv_counts),
+        )
         self._collective("alltoall", "Alltoallv", *parts)
 
     @stages_device_buffers
@@ -277,7 +280,7 @@ class MpiTransport(Transport):
                 try:
                     return self.comm.Agree(flags)
                 except MPI.Exception as error:
-                    if error.Get_error_class() not in operations.DEATHS:
+                    if error.Get_error_class() not in operations.RANK_FAILURE_ERRORS:
                         raise  # otherwise another rank has just died, and all survivors retry
 
     def shrink(self) -> "MpiTransport":

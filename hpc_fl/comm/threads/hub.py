@@ -10,7 +10,7 @@ import numpy as np
 
 from hpc_fl.comm.window import Floats, Window
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
-from hpc_fl.launch.liveness import named
+from hpc_fl.launch.liveness import format_ranks
 
 Key: TypeAlias = tuple[Hashable, ...]
 """The address of a message in the hub: the group's name, then the fields that identify the operation."""
@@ -68,7 +68,7 @@ class Hub:
             raise TransportError(self.failure)
         dead = self._dead_ranks(key[0])
         if any(rank in dead and rank not in messages for rank in ranks):
-            raise DeadRanksError(f"{named(dead)} died", dead)
+            raise DeadRanksError(f"{format_ranks(dead)} died", dead)
         return False
 
     def living(self, key: Key, rank: int, message: Any) -> dict[int, Any]:
@@ -87,7 +87,7 @@ class Hub:
 
 
 @dataclass(slots=True)
-class Pending:
+class HubRequest:
     """A request that completes when all `ranks` have posted a message under `key`.
 
     `finish` is called once with the messages in rank order. The last receiver deletes them from the hub.
@@ -125,7 +125,7 @@ class Pending:
 
 
 @dataclass
-class Shelf:
+class WindowMemory:
     """One rank's memory in a window, and its lock."""
 
     memory: Floats
@@ -136,7 +136,7 @@ class InProcessWindow(Window):
     """A Window between threads. `memories` has one entry per rank, and `close` calls the barrier `leave`."""
 
     def __init__(
-        self, rank: int, memories: Sequence[Shelf], limit: float | None, leave: Callable[[], None]
+        self, rank: int, memories: Sequence[WindowMemory], limit: float | None, leave: Callable[[], None]
     ) -> None:
         super().__init__(rank, [shelf.memory.size for shelf in memories])
         self._memories, self._own, self._limit, self._leave = memories, memories[rank].memory, limit, leave

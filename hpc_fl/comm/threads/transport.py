@@ -20,8 +20,8 @@ import numpy.typing as npt
 
 from hpc_fl.comm import buffers
 from hpc_fl.comm.staging import stages_device_buffers
-from hpc_fl.comm.threads.hub import Hub, InProcessWindow, Key, Pending, Shelf
-from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, Several, Shorter, Transport
+from hpc_fl.comm.threads.hub import Hub, HubRequest, InProcessWindow, Key, WindowMemory
+from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
 from hpc_fl.errors import TransportError, TransportTimeout
 
 T = TypeVar("T")
@@ -65,7 +65,7 @@ class InProcessTransport(Transport):
 
     def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
         self.send(buf, dest, tag)
-        return Several([])
+        return RequestGroup([])
 
     @stages_device_buffers
     def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
@@ -80,9 +80,11 @@ class InProcessTransport(Transport):
             buffers.check_length(what, data.size, target.size, shorter)
             target[: data.size] = data
 
-        return Pending(self._hub, (self._group, source, self.rank, tag, number), (source,), what, finish)
+        return HubRequest(self._hub, (self._group, source, self.rank, tag, number), (source,), what, finish)
 
-    def _start_collective(self, kind: str, message: object, finish: Callable[[list[Any]], None]) -> Pending:
+    def _start_collective(
+        self, kind: str, message: object, finish: Callable[[list[Any]], None]
+    ) -> HubRequest:
         """Post this rank's message to all ranks. On completion, `finish` gets all messages in rank order."""
         key = (self._group, next(self._collectives))
         what = f"rank {self.rank}: {kind}"
@@ -94,7 +96,7 @@ class InProcessTransport(Transport):
             finish([value for _, value in messages])
 
         self._hub.put(key, self.rank, (kind, message))
-        return Pending(self._hub, key, range(self.size), what, check)
+        return HubRequest(self._hub, key, range(self.size), what, check)
 
     def _allgather_objects(self, kind: str, message: object) -> list[Any]:
         """Post this rank's message, wait, and return all ranks' messages in rank order."""
@@ -108,7 +110,7 @@ class InProcessTransport(Transport):
         combine = _OPS[op]
         buffers.check_reducible(buf)
         if self.size == 1:
-            return Several([])
+            return RequestGroup([])
 
         def finish(parts: list[Array]) -> None:
             np.copyto(array, parts[0])
@@ -184,7 +186,7 @@ class InProcessTransport(Transport):
         return self.split(0)
 
     def window(self, elements: int) -> InProcessWindow:
-        memories = self._allgather_objects("window", Shelf(np.zeros(elements, np.float32)))
+        memories = self._allgather_objects("window", WindowMemory(np.zeros(elements, np.float32)))
         return InProcessWindow(self.rank, memories, self._hub.timeout, self.barrier)
 
     def leave(self) -> None:

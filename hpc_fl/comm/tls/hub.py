@@ -19,7 +19,7 @@ from importlib.metadata import version
 from typing import Any, Final
 
 from hpc_fl.comm.threads.hub import Hub, Key
-from hpc_fl.comm.tls.serialization import packed, unpacked
+from hpc_fl.comm.tls.serialization import pack_fields, unpack_fields
 from hpc_fl.errors import TransportError
 
 RELEASE: Final = f"{version('hpc_fl')}+protocol.2"
@@ -27,16 +27,16 @@ RELEASE: Final = f"{version('hpc_fl')}+protocol.2"
 _LENGTH_BYTES: Final = 8
 _POINT_TO_POINT_KEY_LENGTH: Final = 5
 """The number of fields in the key of a point-to-point message; see InProcessTransport."""
-AGAIN: Final = 2.0
+RETRY_SECONDS: Final = 2.0
 """Seconds between a site's attempts to reach the lead."""
-PATIENCE: Final = 20.0
+CONNECT_TIMEOUT: Final = 20.0
 """Seconds after which an unanswered connection attempt is given up."""
 BUFFER: Final = 1 << 24
 
 Say = Callable[[str], object]
 
 
-class DistantHub(Hub, ABC):
+class RemoteHub(Hub, ABC):
     """A Hub that exchanges its messages with other processes over TLS, in a thread of its own.
 
     ``rank`` is this process's rank, and ``who`` its name in messages.
@@ -66,7 +66,7 @@ class DistantHub(Hub, ABC):
 
     def _send(self, ranks: Sequence[int], **fields: object) -> None:
         if others := [rank for rank in ranks if rank != self.rank]:
-            message = packed(to=others, **fields)
+            message = pack_fields(to=others, **fields)
             self._loop.call_soon_threadsafe(self._write, others, message)
 
     def receivers(self, ranks: Sequence[int]) -> int:
@@ -113,7 +113,7 @@ class DistantHub(Hub, ABC):
         try:
             while True:
                 message = await received(reader)
-                fields = unpacked(message)
+                fields = unpack_fields(message)
                 if fields.get("over"):
                     return
                 if self.rank in fields["to"]:
@@ -146,7 +146,7 @@ class DistantHub(Hub, ABC):
         """Closes the connections."""
 
 
-def framed(message: bytes) -> bytes:
+def frame_message(message: bytes) -> bytes:
     """Prefix a message with its length in 8 bytes."""
     return len(message).to_bytes(_LENGTH_BYTES) + message
 
@@ -172,6 +172,6 @@ async def closed(writer: asyncio.StreamWriter) -> None:
     if writer.is_closing():
         return
     with suppress(OSError, ssl.SSLError):  # the peer closed first
-        writer.write(framed(packed(over=True)))
+        writer.write(frame_message(pack_fields(over=True)))
         writer.close()
         await writer.wait_closed()

@@ -81,7 +81,7 @@ def _write(path: Path, authority: Path | None, name: str) -> None:
         file.write(private + certificate.public_bytes(serialization.Encoding.PEM) + authority_certificate)
 
 
-def context(path: Path, *, leads: bool) -> ssl.SSLContext:
+def tls_context(path: Path, *, leads: bool) -> ssl.SSLContext:
     """Return an SSL context for mutual TLS 1.3 from a key file, as the server if ``leads`` is set.
 
     It trusts only the consortium's authority. Raises ConfigError if ``path`` is not a valid key file.

@@ -11,26 +11,26 @@ from pathlib import Path
 from typing import Any, Final
 
 from hpc_fl.comm.tls.hub import (
-    AGAIN,
     BUFFER,
-    PATIENCE,
+    CONNECT_TIMEOUT,
     RELEASE,
-    DistantHub,
+    RETRY_SECONDS,
+    RemoteHub,
     Say,
     closed,
-    framed,
+    frame_message,
     keep_alive,
     received,
 )
-from hpc_fl.comm.tls.keys import context
-from hpc_fl.comm.tls.serialization import packed
+from hpc_fl.comm.tls.keys import tls_context
+from hpc_fl.comm.tls.serialization import pack_fields
 from hpc_fl.errors import ConfigError, few
 
 _MAX_CLOCK_SKEW: Final = 60.0
 """The difference in seconds between a site's clock and the lead's above which a warning is printed."""
 
 
-class LeadHub(DistantHub):
+class LeadHub(RemoteHub):
     """The hub of rank 0, which listens for the sites and relays their messages.
 
     Args:
@@ -58,10 +58,12 @@ class LeadHub(DistantHub):
         fewest: int = 2,
         returned: Say = lambda _: None,
     ) -> None:
-        self._tls, self.who = context(key, leads=True), "the lead"
+        self._tls, self.who = tls_context(key, leads=True), "the lead"
         super().__init__(timeout)
         self._sites, self._welcome, self._say, self._returned = sites, told, say, returned
-        self._within = None if within is None else max(within, 3 * AGAIN)  # sites retry at different times
+        self._within = (
+            None if within is None else max(within, 3 * RETRY_SECONDS)
+        )  # sites retry at different times
         self._min_sites = fewest
         self._waiting: dict[str, asyncio.StreamWriter] = {}
         self._ranks: dict[str, int] = {}
@@ -106,7 +108,9 @@ class LeadHub(DistantHub):
         self.size = len(here) + 1
         for rank, site in enumerate(here, 1):
             self._ranks[site], self._writers[rank] = rank, self._waiting.pop(site)
-            self._writers[rank].write(framed(packed(rank=rank, size=self.size, told=self._welcome)))
+            self._writers[rank].write(
+                frame_message(pack_fields(rank=rank, size=self.size, told=self._welcome))
+            )
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         subject = writer.get_extra_info("peercert")["subject"]
@@ -124,7 +128,7 @@ class LeadHub(DistantHub):
             refused = f"the lead has hpc_fl {RELEASE}, and this site {release}: install the same version"
         if refused:
             self._say(f"refused: {refused}")
-            writer.write(framed(packed(refused=refused)))
+            writer.write(frame_message(pack_fields(refused=refused)))
             writer.close()
             return
         if abs(ahead := float(clock) - time.time()) > _MAX_CLOCK_SKEW:
@@ -154,9 +158,9 @@ class LeadHub(DistantHub):
     async def _is_alive(self, rank: int) -> bool:
         """Whether a site that has connected is still there: its machine may have lost the line, or sleep."""
         self._alive[rank] = asyncio.Event()
-        self._write([rank], packed(to=[rank], asked=True))
+        self._write([rank], pack_fields(to=[rank], asked=True))
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._alive[rank].wait(), PATIENCE / 2)
+            await asyncio.wait_for(self._alive[rank].wait(), CONNECT_TIMEOUT / 2)
         return self._alive.pop(rank).is_set()
 
     def _handle(self, message: dict[str, Any]) -> None:
@@ -171,7 +175,7 @@ class LeadHub(DistantHub):
     def _write(self, ranks: Sequence[int], message: bytes) -> None:
         for rank in ranks:
             if rank in self._writers and not self._writers[rank].is_closing():
-                self._writers[rank].write(framed(message))
+                self._writers[rank].write(frame_message(message))
 
     def _forward(self, ranks: Sequence[int], message: bytes) -> None:
         self._write([rank for rank in ranks if rank != self.rank], message)

@@ -13,7 +13,7 @@ from hpc_fl.errors import TransportError
 _HEAD = 4
 
 
-def packed(**fields: object) -> bytes:
+def pack_fields(**fields: object) -> bytes:
     """Serialise named fields as a JSON header followed by the raw contents of their arrays and bytes."""
     buffers: list[bytes] = []
     head = json.dumps({name: _encode(value, buffers) for name, value in fields.items()}).encode()
@@ -35,8 +35,8 @@ def _encode(value: object, buffers: list[bytes]) -> object:
     raise TransportError(f"cannot send a {type(value).__name__} over TLS")
 
 
-def unpacked(data: bytes) -> dict[str, Any]:
-    """Deserialise the output of :func:`packed`. Raises TransportError if ``data`` is malformed."""
+def unpack_fields(data: bytes) -> dict[str, Any]:
+    """Deserialise the output of :func:`pack_fields`. Raises TransportError if ``data`` is malformed."""
     start = _HEAD + int.from_bytes(data[:_HEAD])
     try:
         reader = _Reader(data, start)

@@ -12,25 +12,25 @@ from pathlib import Path
 from typing import Final
 
 from hpc_fl.comm.tls.hub import (
-    AGAIN,
     BUFFER,
-    PATIENCE,
+    CONNECT_TIMEOUT,
     RELEASE,
-    DistantHub,
+    RETRY_SECONDS,
+    RemoteHub,
     Say,
     closed,
-    framed,
+    frame_message,
     keep_alive,
     received,
 )
-from hpc_fl.comm.tls.keys import LEAD, context
-from hpc_fl.comm.tls.serialization import unpacked
+from hpc_fl.comm.tls.keys import LEAD, tls_context
+from hpc_fl.comm.tls.serialization import unpack_fields
 from hpc_fl.errors import ConfigError
 
 _FIREWALL_HINT: Final = ". Is a firewall blocking it? Ask for outgoing TCP connections to {}"
 
 
-class SiteHub(DistantHub):
+class SiteHub(RemoteHub):
     """The hub of a site. Construction connects to the lead, with retries, and blocks until the run begins.
 
     The attribute ``told`` then holds the lead's text for the sites. Raises ConfigError if the host is
@@ -38,7 +38,7 @@ class SiteHub(DistantHub):
     """
 
     def __init__(self, address: tuple[str, int], key: Path, say: Say, timeout: float | None = None) -> None:
-        self._address, self._tls, self.told = address, context(key, leads=False), ""
+        self._address, self._tls, self.told = address, tls_context(key, leads=False), ""
         self.who = key.stem
         super().__init__(timeout)
         self._readers: list[asyncio.Task[None]] = []
@@ -61,7 +61,7 @@ class SiteHub(DistantHub):
                 self._stop()
                 raise ConfigError(f"--lead: cannot resolve host {address[0]!r} ({error.strerror})") from error
             except (OSError, EOFError) as error:
-                if time.monotonic() - began > AGAIN:
+                if time.monotonic() - began > RETRY_SECONDS:
                     why = (
                         ""
                         if isinstance(error, ConnectionRefusedError | EOFError)
@@ -69,7 +69,7 @@ class SiteHub(DistantHub):
                     )
                     say(f"no lead at {where} yet ({str(error) or type(error).__name__}); trying again{why}")
                     began = float("inf")
-                time.sleep(AGAIN)
+                time.sleep(RETRY_SECONDS)
 
     def tell(self, what: str) -> None:
         """Send a status line for the lead to print."""
@@ -77,11 +77,11 @@ class SiteHub(DistantHub):
 
     async def _connect(self, say: Say) -> None:
         opening = asyncio.open_connection(*self._address, ssl=self._tls, server_hostname=LEAD, limit=BUFFER)
-        reader, self._writer = await asyncio.wait_for(opening, PATIENCE)
+        reader, self._writer = await asyncio.wait_for(opening, CONNECT_TIMEOUT)
         keep_alive(self._writer)
-        self._writer.write(framed(f"{RELEASE} {time.time()}".encode()))
+        self._writer.write(frame_message(f"{RELEASE} {time.time()}".encode()))
         say("connected to the lead; waiting for the other sites")
-        answer = unpacked(await received(reader))
+        answer = unpack_fields(await received(reader))
         if why := answer.get("refused"):
             raise ConfigError(f"the lead says: {why}")
         if answer.get("over"):
@@ -91,7 +91,7 @@ class SiteHub(DistantHub):
 
     def _write(self, ranks: Sequence[int], message: bytes) -> None:
         if not self._writer.is_closing():
-            self._writer.write(framed(message))
+            self._writer.write(frame_message(message))
 
     async def _close_connections(self) -> None:
         await closed(self._writer)

@@ -55,7 +55,7 @@ def decimal_mark(cell: str) -> tuple[str, bool]:
     return (signs[-1], True) if signs.count(signs[-1]) == 1 else ("", False)
 
 
-def numbers(words: Sequence[str], decimal: str) -> tuple[list[float], str]:
+def parse_numbers(words: Sequence[str], decimal: str) -> tuple[list[float], str]:
     """Parse cells as numbers with the given decimal mark.
 
     Returns:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 import numpy as np
 
 from hpc_fl.data.tables.cells import decimal_mark
-from hpc_fl.data.tables.form import Form, Row, find_form, is_beside
-from hpc_fl.data.tables.names import choose, plain
+from hpc_fl.data.tables.layout import Row, TableLayout, detect_layout, is_blank_or_comment
+from hpc_fl.data.tables.names import normalise_name, select_columns
 from hpc_fl.data.tables.table import Columns, Table, has_fractions
-from hpc_fl.data.tables.text import Text, read_text, single_spaced
+from hpc_fl.data.tables.text import TextFile, read_text, single_spaced
 from hpc_fl.errors import DataError
 
 if TYPE_CHECKING:
@@ -53,13 +53,13 @@ def open_delimited(
         The columns, and remarks on what was assumed to read them.
     """
     text = read_text(path, target)
-    form = find_form(text, target)
-    chosen = choose(path, form.names, target, features)
+    form = detect_layout(text, target)
+    chosen = select_columns(path, form.names, target, features)
     if not form.sample:
         raise DataError(f"{path} has no rows")
     proven: dict[int, str] = {}
     mark, remarks = _infer_decimal(path, form, chosen, form.sample, proven, decimal)
-    text_columns = frozenset(place for place in chosen if plain(form.names[place]) in as_text)
+    text_columns = frozenset(place for place in chosen if normalise_name(form.names[place]) in as_text)
     content = _parse(text, form, chosen, mark or ".", text_columns)
     if not mark and any(map(has_fractions, content.columns)):
         mark, remarks = _infer_decimal(path, form, chosen, _data_rows(text, form), proven)
@@ -77,7 +77,7 @@ def open_delimited(
 
 def _infer_decimal(
     path: Path,
-    form: Form,
+    form: TableLayout,
     chosen: Sequence[int],
     rows: Iterable[Row],
     proven: dict[int, str],
@@ -140,8 +140,8 @@ class _Utf8Stream:
 
 
 def _parse(
-    text: Text,
-    form: Form,
+    text: TextFile,
+    form: TableLayout,
     chosen: Sequence[int],
     decimal: str,
     text_columns: Collection[int] = (),
@@ -175,7 +175,7 @@ def _parse(
                     delimiter=form.mark,
                     newlines_in_values=text.quotes,
                     invalid_row_handler=lambda row: (
-                        "skip" if is_beside(row.text.split(form.mark), 0) else "error"
+                        "skip" if is_blank_or_comment(row.text.split(form.mark), 0) else "error"
                     ),
                 ),
                 csv.ConvertOptions(
@@ -196,7 +196,9 @@ def _parse(
     return _parse(text, form, chosen, decimal, text_columns, assume_numeric=False)
 
 
-def _without_blank_rows(text: Text, form: Form, chosen: Sequence[int], content: pa.Table) -> pa.Table:
+def _without_blank_rows(
+    text: TextFile, form: TableLayout, chosen: Sequence[int], content: pa.Table
+) -> pa.Table:
     """Drop the rows that are empty in every column of the file, not only in the ``chosen`` columns."""
 
     def blank(table: pa.Table) -> Any:
@@ -211,14 +213,14 @@ def _without_blank_rows(text: Text, form: Form, chosen: Sequence[int], content: 
     return content.filter(~empty)
 
 
-def _data_rows(text: Text, form: Form) -> Iterator[Row]:
+def _data_rows(text: TextFile, form: TableLayout) -> Iterator[Row]:
     """Yield (line number, cells) for each data row, skipping the header, comments and blank rows."""
     rows = text.rows(form.mark)
     width = len(form.names)
-    return ((line, row) for line, row in rows if line > form.start and not is_beside(row, width))
+    return ((line, row) for line, row in rows if line > form.start and not is_blank_or_comment(row, width))
 
 
-def _describe_ragged_row(text: Text, form: Form) -> str:
+def _describe_ragged_row(text: TextFile, form: TableLayout) -> str:
     """Describe the first row whose length differs from the header's, or return "" if there is none."""
     names = len(form.names)
     for line, row in _data_rows(text, form):

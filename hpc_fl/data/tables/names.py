@@ -21,17 +21,17 @@ ALL = ("*",)
 """The value of ``features`` that selects every column but the target, including row numbers and ids."""
 
 
-def is_number(name: str) -> bool:
+def is_id_name(name: str) -> bool:
     """Return whether a column name suggests an identifier, such as ``patient_id``."""
     return bool(_ID_NAME.fullmatch(name) or _CAMEL_CASE_ID_NAME.fullmatch(name))
 
 
-def plain(name: str) -> str:
+def normalise_name(name: str) -> str:
     """Normalise a name for comparison: fold its case, and drop extra whitespace, quotes and a leading "#"."""
     return _clean(name.lstrip("#").casefold())
 
 
-def as_named(names: Sequence[str]) -> tuple[str, ...]:
+def display_names(names: Sequence[str]) -> tuple[str, ...]:
     """Clean up column names for display. Placeholder names become empty strings."""
     shown = map(_clean, names)
     return tuple("" if _NAMELESS.fullmatch(name) else name for name in shown)
@@ -42,7 +42,7 @@ def _clean(name: str) -> str:
     return " ".join(name.strip(" \"'").split())
 
 
-def choose(path: Path, present: Sequence[str], target: str, features: Sequence[str]) -> list[int]:
+def select_columns(path: Path, present: Sequence[str], target: str, features: Sequence[str]) -> list[int]:
     """Return the column indices of the features, followed by that of the target.
 
     If ``features`` is empty or :data:`ALL`, every column but the target is a feature.
@@ -56,7 +56,7 @@ def _column_index(path: Path, present: Sequence[str], name: str) -> int:
     """Return the index of the column ``name``: an exact match, or else the only match after normalisation."""
     for found in (
         [index for index, other in enumerate(present) if other == name],
-        [index for index, other in enumerate(present) if plain(other) == plain(name)],
+        [index for index, other in enumerate(present) if normalise_name(other) == normalise_name(name)],
     ):
         if len(found) > 1:
             places = " and ".join(str(index + 1) for index in found)

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 Kind = Literal["number", "date", "text"]
-Order = Literal["ymd", "dmy", "mdy", ""]
+DateOrder = Literal["ymd", "dmy", "mdy", ""]
 """The order of year, month and day in a column's dates, or "" if it is unknown."""
 
 
@@ -32,7 +32,7 @@ class RawColumn:
     kind: Kind
     values: NDArray[np.float64]
     words: tuple[str, ...] = ()
-    order: Order = ""
+    order: DateOrder = ""
     remark: str = ""
 
     @property
@@ -87,8 +87,8 @@ class RawTable:
 
 
 @dataclass(frozen=True)
-class Known:
+class KnownType:
     """A column's type and date order, given to the reader so that it does not infer them."""
 
     kind: Kind
-    order: Order = ""
+    order: DateOrder = ""

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from hpc_fl.data.source import Array
-from hpc_fl.data.tables.cells import numbers
-from hpc_fl.data.tables.names import as_named, choose, is_number
+from hpc_fl.data.tables.cells import parse_numbers
+from hpc_fl.data.tables.names import display_names, is_id_name, select_columns
 from hpc_fl.errors import DataError
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-Place = Callable[[int, int], tuple[str, str]]
+CellLocator = Callable[[int, int], tuple[str, str]]
 """Maps a zero-based (row, column) to its location for error messages, such as "line 7", and its text."""
 _ADVICE: Final = (
     "encode text as numbers, and fill in or drop missing values, the same way at every site; "
@@ -70,7 +70,7 @@ class Columns:
     chosen: Sequence[int]
     asked: bool
     content: pa.Table
-    place: Place
+    place: CellLocator
     decimal: str = "."
     decimals: Mapping[int, str] = field(default_factory=dict)
 
@@ -93,8 +93,8 @@ class Columns:
                 )
                 continue
             values, remark = self._values(column)
-            numbered = len(others) > 1 and is_number(self._header_name(column))
-            if not self.asked and (id_evidence := numbering(values, numbered)):
+            numbered = len(others) > 1 and is_id_name(self._header_name(column))
+            if not self.asked and (id_evidence := describe_id_values(values, numbered)):
                 no_feature = numbered and id_evidence != REPEATS
                 leave_out = "and is no feature" if no_feature else "(data.features leaves it out)"
                 notes.append(f"{self.name(column)} {id_evidence} {leave_out}")
@@ -110,7 +110,7 @@ class Columns:
         x = x[:, : len(names)]
         self.refuse_totals(x, y)
         guessed = not self.asked and any(
-            not name or is_number(name) for name in map(self._header_name, others)
+            not name or is_id_name(name) for name in map(self._header_name, others)
         )
         return Table(tuple(names), x, y, tuple(notes), guessed, frozenset(map(self.sign, (*others, target))))
 
@@ -140,7 +140,7 @@ class Columns:
             return _EMPTY
         if name := self._header_name(column):
             all_differ = len(content) >= _MIN_ROWS and len(content.unique()) == len(content)
-            names_rows = is_number(name) and str(content.type) == "string" and all_differ
+            names_rows = is_id_name(name) and str(content.type) == "string" and all_differ
             return "has another text in each row and is no feature" if names_rows else ""
         if str(content.type) == "string":
             first, last = content[0].as_py() or "", content[-1].as_py() or ""
@@ -160,7 +160,7 @@ class Columns:
             content = content.cast(content.type.value_type)
         if types.is_string(content.type) or types.is_large_string(content.type):
             coded = content.fill_null("").dictionary_encode().unify_dictionaries()
-            parsed, remark = numbers(coded.chunk(0).dictionary.to_pylist(), self.sign(column))
+            parsed, remark = parse_numbers(coded.chunk(0).dictionary.to_pylist(), self.sign(column))
             values = np.array(parsed)[np.concatenate([chunk.indices.to_numpy() for chunk in coded.chunks])]
         elif types.is_temporal(content.type):
             values = np.full(len(content), np.nan)
@@ -195,7 +195,7 @@ def has_fractions(column: pa.ChunkedArray) -> bool:
     return bool((values[np.isfinite(values)] % 1 != 0).any())
 
 
-def numbering(values: Array, named: bool) -> str:
+def describe_id_values(values: Array, named: bool) -> str:
     """Describe why the values look like row numbers or ids, or return "" if they do not.
 
     ``named`` says whether the column's name suggests an identifier.
@@ -219,8 +219,8 @@ def open_parquet(
 
     try:
         present = parquet.read_schema(path).names
-        names = as_named(present)
-        chosen = choose(path, names, target, features)
+        names = display_names(present)
+        chosen = select_columns(path, names, target, features)
         content = parquet.read_table(path, columns=[present[place] for place in chosen])
     except (ArrowException, OSError) as error:
         raise DataError(f"{path} cannot be read as Parquet ({error}): write it again") from error

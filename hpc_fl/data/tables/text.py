@@ -34,7 +34,7 @@ _ACCENTS: Final = re.compile(r"[^\x00-\x7f°µ²³€]+")
 
 
 @dataclass(frozen=True)
-class Text:
+class TextFile:
     """A text file with a known encoding.
 
     Attributes:
@@ -72,7 +72,7 @@ def single_spaced(line: str) -> str:
     return " ".join(line.split()) + "\n"
 
 
-def read_text(path: Path, target: str) -> Text:
+def read_text(path: Path, target: str) -> TextFile:
     """Open a text file with its detected encoding, or a workbook's sheet as CSV text.
 
     ``target`` is a column name that selects the sheet. Raise DataError if the file is compressed or is not
@@ -82,12 +82,12 @@ def read_text(path: Path, target: str) -> Text:
         start = file.read(8)
     if is_workbook(start):
         content, remark = as_csv(path, target)
-        return Text(path, lambda: io.StringIO(content), '"' in content, remark)
+        return TextFile(path, lambda: io.StringIO(content), '"' in content, remark)
     if packed := next((name for magic, name in _COMPRESSED.items() if start.startswith(magic)), ""):
         raise DataError(f"{path} is packed ({packed}): unpack it")
     encoding, quotes = _detect_encoding(path, start)
     remark = "" if encoding.startswith("utf") else f"encoded as {encoding}"
-    return Text(path, lambda: path.open(encoding=encoding), quotes, remark)
+    return TextFile(path, lambda: path.open(encoding=encoding), quotes, remark)
 
 
 def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:

@@ -11,8 +11,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.data.tables.cells import numbers
-from hpc_fl.data.tables.raw import Kind, Known, Order, RawColumn
+from hpc_fl.data.tables.cells import parse_numbers
+from hpc_fl.data.tables.raw import DateOrder, Kind, KnownType, RawColumn
 from hpc_fl.errors import DataError
 
 _MISSING: Final = frozenset(("", "na", "n/a", "n.a.", "#n/a", "nan", "null", "?", "missing", "k.a.", "k. a."))
@@ -33,7 +33,7 @@ _MONTHS: Final = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep",
 
 
 @dataclass(frozen=True)
-class Words:
+class UntypedColumn:
     """A dictionary-encoded text column whose type is to be inferred. Cell i is ``words[places[i]]``."""
 
     path: str
@@ -43,7 +43,7 @@ class Words:
     decimal: str
     is_target: bool
 
-    def read(self, known: Known | None) -> RawColumn:
+    def read(self, known: KnownType | None) -> RawColumn:
         """Parse the column as its ``known`` type, or else as the type that nearly all its cells have."""
         kind = None if known is None else known.kind
         present = [word for word in self.words if word.casefold() not in _MISSING | _MISSING_NUMBER]
@@ -82,7 +82,7 @@ class Words:
         bare = [_LIMIT.sub("", word, count=1) for word in present]
         if len(units) == 1:
             bare = [match["number"] if (match := _UNIT.fullmatch(word)) else word for word in bare]
-        found, remark = numbers(bare, self.decimal)
+        found, remark = parse_numbers(bare, self.decimal)
         if remark.endswith(" as 1"):  # yes/no stays categorical, because sites use different languages
             return None
         values, filled = self._values(present, found), self._filled(present)
@@ -108,7 +108,7 @@ class Words:
             )
         return None
 
-    def _dates(self, present: Sequence[str], order: Order) -> RawColumn | None:
+    def _dates(self, present: Sequence[str], order: DateOrder) -> RawColumn | None:
         """Parse the column as dates, or return None if too few cells are. Raise DataError if ambiguous."""
         named = {
             word: (int(m[3]), _month(m[2]), int(m[1])) for word in present if (m := _MONTH.fullmatch(word))
@@ -139,7 +139,7 @@ class Words:
         return self._date_column(present, {word: parts(match) for word, match in found.items()}, order)
 
     def _date_column(
-        self, present: Sequence[str], dates: Mapping[str, tuple[int, ...]], order: Order
+        self, present: Sequence[str], dates: Mapping[str, tuple[int, ...]], order: DateOrder
     ) -> RawColumn | None:
         """Build a date column from each text's (year, month, day), or None if too many are invalid."""
         values = self._values(present, [_days(*dates[word]) if word in dates else np.nan for word in present])
@@ -191,9 +191,9 @@ def parse_cell(path: str, column: str, word: str, kind: Kind, decimal: str) -> f
     if word.casefold() in _MISSING | _MISSING_NUMBER:
         return float("nan")
     if kind == "date":
-        cell = Words(path, column, [word], np.zeros(1, np.int32), decimal, is_target=False)
-        return float(cell.read(Known("date")).values[0])
-    [value], _ = numbers([_LIMIT.sub("", word, count=1)], decimal)
+        cell = UntypedColumn(path, column, [word], np.zeros(1, np.int32), decimal, is_target=False)
+        return float(cell.read(KnownType("date")).values[0])
+    [value], _ = parse_numbers([_LIMIT.sub("", word, count=1)], decimal)
     if np.isnan(value):
         raise DataError(
             f"{path}, column {column!r}: got {word!r}, expected a number with {decimal!r} as its decimal "

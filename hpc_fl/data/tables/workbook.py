@@ -5,7 +5,7 @@ import io
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.data.tables.names import plain
+from hpc_fl.data.tables.names import normalise_name
 from hpc_fl.errors import DataError, few
 
 _ZIP: Final = b"PK\x03\x04"
@@ -48,7 +48,7 @@ def as_csv(path: Path, target: str) -> tuple[str, str]:
     with_target = [
         name
         for name, rows in filled.items()
-        if any(plain(target) in map(plain, map(str, row)) for row in rows)
+        if any(normalise_name(target) in map(normalise_name, map(str, row)) for row in rows)
     ]
     sheet = max(
         with_target or filled, key=lambda name: sum(cell != "" for row in filled[name] for cell in row)

@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives.collective import for_rank
+from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.rounds.asynchronous.background import BackgroundResult, BackgroundTrainer
 from hpc_fl.rounds.asynchronous.scheduler import Arrivals, ArrivalScheduler, MakeHook
 from hpc_fl.state import PartyStates
@@ -65,7 +65,7 @@ class OverlapScheduler(ArrivalScheduler):
             if round_ not in self._results:
                 start = self.stale_models[max(0, round_ - 1)]
                 mine = [party for party in self(round_) if party in self._hosted]
-                work = for_rank(self._work)
+                work = with_thread_context(self._work)
                 self._results[round_] = self._thread.submit(work, mine, round_, start, make_hook())
 
     def _work(

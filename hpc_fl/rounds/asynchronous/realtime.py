@@ -23,9 +23,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.collective import for_rank
+from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.comm.control import allgather_bytes
-from hpc_fl.comm.transport import Transport, naps
+from hpc_fl.comm.transport import Transport, backoff_delays
 from hpc_fl.rounds.asynchronous.background import BackgroundResult, BackgroundTrainer, Interrupted
 from hpc_fl.rounds.asynchronous.push_pull import PushPullExecutor
 from hpc_fl.rounds.asynchronous.repeats import UpdateMerger
@@ -114,7 +114,9 @@ class RealTimeScheduler(ArrivalScheduler):
         self._error: BaseException | None = None
         self._created = time.perf_counter()
         self._latest: tuple[int, Arrivals] | None = None
-        self._thread = threading.Thread(target=for_rank(self._work), name="hpc_fl parties", daemon=True)
+        self._thread = threading.Thread(
+            target=with_thread_context(self._work), name="hpc_fl parties", daemon=True
+        )
 
     def register_state(self, registry: StateRegistry, placement: Placement) -> None:
         """Register the update counts, on which the SSP bound and the order of the parties depend."""
@@ -230,7 +232,7 @@ class RealTimeScheduler(ArrivalScheduler):
     def _wait_for_buffer(self) -> None:
         """Poll the other ranks until enough updates have arrived, or some background thread has failed."""
         counts = np.zeros(2, np.int64)
-        for interval in naps(_LONGEST_POLL_INTERVAL):
+        for interval in backoff_delays(_LONGEST_POLL_INTERVAL):
             with self._changed:
                 counts[:] = self._pending_count(), self._error is not None
             self._transport.allreduce(counts)

@@ -21,7 +21,7 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.exchange import ExchangeResult
-from hpc_fl.privacy.account import Account, Guarantee, decode_calls, encode_calls, times, worst_epsilon
+from hpc_fl.privacy.account import Account, Guarantee, decode_calls, encode_calls, scale_calls, worst_epsilon
 from hpc_fl.privacy.record import Calls, Event, Group, PrivacyRecord
 from hpc_fl.rounds.callbacks.base import Callback
 from hpc_fl.rounds.callbacks.privacy_store import AccountStore, snapshot_of
@@ -239,8 +239,8 @@ class PrivacyCallback(Callback):
         if not self.background:
             return self._forecast
         # In a round, a party can finish one update and start another, but it is never two updates ahead.
-        left = times(self._forecast, self._rounds + 2) - self._session
-        return self._forecast | (times(self._forecast, 2) & left)
+        left = scale_calls(self._forecast, self._rounds + 2) - self._session
+        return self._forecast | (scale_calls(self._forecast, 2) & left)
 
     def _epsilon_with(self, more: Calls) -> float:
         return worst_epsilon(self.account.calls + self._by_unit(more), self.delta)
@@ -286,7 +286,9 @@ class PrivacyCallback(Callback):
             self._shared, self._shared_forecast = calls, forecast
             if more or less:
                 self._forecast = (
-                    self._forecast + times(more, self.local_rounds) - times(less, self.local_rounds)
+                    self._forecast
+                    + scale_calls(more, self.local_rounds)
+                    - scale_calls(less, self.local_rounds)
                 )
             if new:
                 self._session += new

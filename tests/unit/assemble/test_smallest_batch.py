@@ -12,7 +12,7 @@ from torch import nn
 import hpc_fl
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.models import resnet18
-from hpc_fl.models.checks import try_out
+from hpc_fl.models.checks import trial_forward
 
 
 def normed() -> nn.Module:
@@ -56,5 +56,5 @@ def test_the_smallest_batch_is_two_only_for_models_that_need_it() -> None:
         (nn.Sequential(nn.Embedding(4, 5), nn.Flatten(), nn.BatchNorm1d(10)), torch.zeros(2, 2).long(), 2),
     ):
         before = [buffer.clone() for buffer in module.buffers()]
-        assert try_out(module, like).smallest_batch == expected
+        assert trial_forward(module, like).smallest_batch == expected
         assert all(torch.equal(a, b) for a, b in zip(before, module.buffers(), strict=True))

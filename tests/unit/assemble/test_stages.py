@@ -14,7 +14,7 @@ from hpc_fl.assemble import plan_stages
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
-from hpc_fl.parallel import picture
+from hpc_fl.parallel import display
 from hpc_fl.report import write_report
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
@@ -24,15 +24,15 @@ def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
     plan, whole = plan_stages(config(**SMALL, parallel={"stages": 2, "microbatches": 3}))
     assert sum(sum(cost.parameters for cost in stage) for stage in plan.stages) == 5 * 9 + 9 + 80 + 63 + 24
     assert [plan.memory(stage) > 0 for stage in range(2)] == [True, True]
-    table = picture.table(plan)
+    table = display.table(plan)
     assert table.row_count == 2
     assert Console().measure(table).maximum < 80
-    assert [line[:9] for line in picture.layers(plan)] == ["stage 0  ", "stage 1  "]
-    first, second = picture.lines(picture.planned(plan))
+    assert [line[:9] for line in display.layers(plan)] == ["stage 0  ", "stage 1  "]
+    first, second = display.lines(display.planned(plan))
     assert first.startswith("device 0  0")
     assert "c" in second.removeprefix("device 1  .")
-    assert "Warning" in picture.advice(plan, plan.step_seconds / 2)
-    assert "2.00x as fast" in picture.advice(plan, 2 * plan.step_seconds)
+    assert "Warning" in display.advice(plan, plan.step_seconds / 2)
+    assert "2.00x as fast" in display.advice(plan, 2 * plan.step_seconds)
     assert whole > 0
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpc_fl.backends import backend_of, choice, library
-from hpc_fl.backends.backend import Backend, Checked, host_array
+from hpc_fl.backends.backend import Backend, CheckedBackend, host_array
 from hpc_fl.backends.bits import uniform
 from hpc_fl.backends.cupy_launcher import source
 from hpc_fl.backends.library import find_library, kernels_folder
@@ -18,7 +18,7 @@ from hpc_fl.backends.native import Native
 from hpc_fl.errors import CodecError, ConfigError
 
 BACKENDS = {
-    "reference": Checked(Backend(), host_array),
+    "reference": CheckedBackend(Backend(), host_array),
     "native": Native(),
 }
 

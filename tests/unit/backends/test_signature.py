@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 import torch
 
-from hpc_fl.backends.backend import SIGNATURES, Backend, Checked, host_array
+from hpc_fl.backends.backend import SIGNATURES, Backend, CheckedBackend, host_array
 from hpc_fl.backends.native import Native
 from hpc_fl.errors import CodecError, HpcFlError, NotFiniteError
 
 NATIVE: Final = Native()
-SLOW: Final = Checked(NATIVE, host_array)
+SLOW: Final = CheckedBackend(NATIVE, host_array)
 """The same kernels, but the signature looks at the arguments of every call."""
 N: Final = 24
 Arguments = dict[str, Any]
@@ -159,7 +159,9 @@ def test_compiled_kernels_accept_the_same_calls_as_the_signature(kernel: str) ->
 
 
 @pytest.mark.parametrize("kernel", SIGNATURES)
-@pytest.mark.parametrize("backend", [NATIVE, Checked(Backend(), host_array)], ids=["native", "reference"])
+@pytest.mark.parametrize(
+    "backend", [NATIVE, CheckedBackend(Backend(), host_array)], ids=["native", "reference"]
+)
 def test_outputs_that_may_not_be_written_are_refused(backend: Backend, kernel: str) -> None:
     fresh = calls()[kernel]
     before = {name: x.tobytes() for name, x in fresh.items() if isinstance(x, np.ndarray)}

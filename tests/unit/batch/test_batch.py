@@ -10,10 +10,10 @@ import pytest
 from typer.testing import CliRunner
 
 from hpc_fl.batch import slurm
-from hpc_fl.batch.allocation import AllocationRequest, settle
-from hpc_fl.batch.defaults import ClusterDefaults, read_site
+from hpc_fl.batch.allocation import AllocationRequest, resolve_request
+from hpc_fl.batch.defaults import ClusterDefaults, read_cluster_defaults
 from hpc_fl.batch.script import BODY, render
-from hpc_fl.batch.slurm import Nodes, seconds
+from hpc_fl.batch.slurm import NodeGroup, parse_time_limit
 from hpc_fl.batch.status import print_progress
 from hpc_fl.batch.submission import find
 from hpc_fl.batch.sweep import read_sweep
@@ -63,13 +63,13 @@ def test_an_invalid_sweep_is_refused(text: str) -> None:
     ],
 )
 def test_times_are_read_as_slurm_reads_them(text: str, expected: float | None) -> None:
-    assert seconds(text) == expected
+    assert parse_time_limit(text) == expected
 
 
 CLUSTER = [
-    Nodes("cpu", True, 4, 8, 0, "infinite"),
-    Nodes("mixed", False, 2, 8, 4, "1:00:00"),
-    Nodes("mixed", False, 2, 64, 0, "1:00:00"),
+    NodeGroup("cpu", True, 4, 8, 0, "infinite"),
+    NodeGroup("mixed", False, 2, 8, 4, "1:00:00"),
+    NodeGroup("mixed", False, 2, 64, 0, "1:00:00"),
 ]
 
 
@@ -105,11 +105,11 @@ def test_cluster_defaults_expand_environment_variables(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "slurm.yaml"
-    assert read_site(file) == ClusterDefaults()
+    assert read_cluster_defaults(file) == ClusterDefaults()
     monkeypatch.setenv("PROJECT", "p1")
     monkeypatch.setenv("EMPTY", "")
     file.write_text("account: $PROJECT\nsbatch: {mem: 4G, exclusive: true}\nprolog: ['echo $HOME']\n")
-    assert read_site(file) == ClusterDefaults(
+    assert read_cluster_defaults(file) == ClusterDefaults(
         account="p1", sbatch={"mem": "4G", "exclusive": True}, prolog=("echo $HOME",)
     )
     for text, words in {
@@ -122,7 +122,7 @@ def test_cluster_defaults_expand_environment_variables(
     }.items():
         file.write_text(text)
         with pytest.raises(ConfigError) as caught:
-            read_site(file)
+            read_cluster_defaults(file)
         (line,) = str(caught.value).splitlines()
         assert line.startswith(f"{file}: {words}")
 
@@ -189,21 +189,21 @@ def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Desk:
 def test_cancel_affects_only_the_named_job_or_task(desk: Desk) -> None:
     desk.jobs({"8_0": "RUNNING", "8_1": "PENDING", "8_2": "PENDING", "9": "PENDING", "7": "COMPLETED"})
     for number in ("8_1", "9", "8"):
-        slurm.end(number, now=False)
-    slurm.end("8_0", now=True)
+        slurm.cancel_job(number, now=False)
+    slurm.cancel_job("8_0", now=True)
     # With --state=PENDING Slurm 22.05 ends all tasks that wait; to signal a job that waits is an error.
     assert desk.ended.read_text().splitlines() == ["8_1", "9", "8_1 8_2", "--signal=TERM --batch 8_0", "8_0"]
     with pytest.raises(ConfigError, match="job 7 is over already"):
-        slurm.end("7", now=False)
+        slurm.cancel_job("7", now=False)
 
 
 def test_a_suspended_job_cannot_be_cancelled_gracefully(desk: Desk) -> None:
     """It hears no signal, and scancel would wait for it."""
     desk.jobs({"8_0": "RUNNING", "8_1": "SUSPENDED", "8_2": "SIGNALING", "8_3": "REQUEUE_HOLD"})
     with pytest.raises(ConfigError, match=r"job 8_1 is suspended.*hpc-fl cancel --now 8_1"):
-        slurm.end("8", now=False)
+        slurm.cancel_job("8", now=False)
     assert desk.ended.read_text().splitlines() == ["8_3", "--signal=TERM --batch 8_0 8_2"]
-    slurm.end("8_1", now=True)
+    slurm.cancel_job("8_1", now=True)
     assert desk.ended.read_text().splitlines()[-1] == "8_1"
 
 
@@ -308,12 +308,12 @@ def test_the_command_line_overrides_cluster_defaults() -> None:
     )
     given: dict[str, bool | int | str | None]
     given = {"mem": "8G", "ntasks-per-node": "3", "nodes": 3, "time": None, "partition": "b"}
-    request, rest = settle(site, given.items())
+    request, rest = resolve_request(site, given.items())
     assert request == AllocationRequest(nodes=3, ntasks_per_node=3, time="0:07:00", partition="b")
     assert rest.sbatch == {"mem": "8G", "exclusive": True}
     for wrong in ("ntasks", "nodes"):
         with pytest.raises(ConfigError, match=f"^{wrong}: "):
-            settle(site, [(wrong, "2-4")])
+            resolve_request(site, [(wrong, "2-4")])
 
 
 @pytest.mark.parametrize("template", TEMPLATES, ids=lambda path: path.name)

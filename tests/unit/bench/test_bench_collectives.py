@@ -24,9 +24,9 @@ from hpc_fl.bench.collectives.display import draw
 from hpc_fl.bench.collectives.ranks import SETTINGS, Series, Timing, timings_of
 from hpc_fl.bench.collectives.records import (
     ANY,
+    BREAK_EVEN,
     COUNTED,
     FORMULA,
-    PAYS,
     SMALL,
     Place,
     break_even,
@@ -135,7 +135,7 @@ def test_break_even_uses_the_fastest_dense_allreduce() -> None:
         sample(GLOO, 0.010),
     ]
     records = records_of(LOCAL, samples, PEERS)
-    pays = {r.case.partition(",")[0]: r for r in records if r.case.endswith(PAYS)}
+    pays = {r.case.partition(",")[0]: r for r in records if r.case.endswith(BREAK_EVEN)}
     assert pays["onebit"].seconds == pytest.approx(148e6 * 8 / 0.010 / 1e9)  # gloo is TCP, no shared memory
     assert pays["onebit"].holds
     assert pays["topk 1%"].seconds == ANY

@@ -15,7 +15,7 @@ from hpc_fl.bench.collectives.ranks import Series, Timing
 from hpc_fl.bench.collectives.records import Place, records_of
 from hpc_fl.bench.gossip import cases, digits
 from hpc_fl.bench.gossip.cases import LAB, SHORT, sent
-from hpc_fl.bench.gossip.digits import ABOVE, CASES, CORRECTED, PARTIES
+from hpc_fl.bench.gossip.digits import CASES, CORRECTED, CORRECTED_MARGINS, PARTIES
 from hpc_fl.bench.record import Record
 from hpc_fl.compression import TopK
 from hpc_fl.config.load import DIGITS, load_config
@@ -72,7 +72,7 @@ def test_accuracy_target_is_a_margin_below_the_baseline(
 def test_the_better_algorithm_is_above_plain_gossip(
     best: float, holds: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    means = dict(zip((*ABOVE, *CORRECTED), (0.95, 0.96, best, 0.90), strict=True))
+    means = dict(zip((*CORRECTED_MARGINS, *CORRECTED), (0.95, 0.96, best, 0.90), strict=True))
     better = [record for case, record in told(monkeypatch, means).items() if "the better one" in case]
     assert [(record.yardstick, record.holds) for record in better] == [
         (CASES["skewed-plain"].title, holds),

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from hpc_fl.bench.accuracy import Runs
-from hpc_fl.bench.language import WAYS, computing, run
+from hpc_fl.bench.language import METHODS, computing, run
 
 
 def test_each_method_is_compared_with_an_exchange_after_every_step(
@@ -20,7 +20,7 @@ def test_each_method_is_compared_with_an_exchange_after_every_step(
     figure = tmp_path / "ways.png"
     found = [*run({"case": "quality", "seeds": "0,1", "figure": str(figure)})]
     records = {record.case: record for some in found for record in some}
-    assert len(records) == 2 * len(WAYS)
+    assert len(records) == 2 * len(METHODS)
     bits = records["diloco, 150 rounds of 30 steps: bits per byte"]
     assert bits.ratio == pytest.approx(2.53 / 2.5)
     assert bits.holds is False

@@ -102,7 +102,7 @@ def test_benchmark_parses_the_declared_defaults(name, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "key", "cases"),
     [
-        ("accuracy", "case", accuracy.BARS),
+        ("accuracy", "case", accuracy.TARGETS),
         ("collectives", "schemes", SCHEMES),
         ("dp_sgd", "model", dp_sgd.MODELS),
         ("gossip", "case", digits.CASES),
@@ -110,7 +110,7 @@ def test_benchmark_parses_the_declared_defaults(name, monkeypatch):
         ("language", "case", language._CASES),
         ("pace", "case", pace.CASES),
         ("parallel", "case", parallel._CASES),
-        ("robust", "lie", robust.LIES),
+        ("robust", "lie", robust.ATTACKS),
         ("robust", "rule", robust.RULES),
         ("round", "shape", SHAPES),
         ("step", "case", step._CASES),

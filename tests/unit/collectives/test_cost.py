@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpc_fl.collectives.cluster_model import ClusterModel, Kernel
 from hpc_fl.collectives.cost import CANDIDATES, RANK, WORTH, choose_codec, forecasts
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.probe import measure_world
-from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 

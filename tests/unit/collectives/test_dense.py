@@ -11,8 +11,8 @@ from laws import auto_laws, dense_laws
 
 from hpc_fl.collectives import Halves, Ring, intranode
 from hpc_fl.collectives.dense.auto import SIZES, Choices
-from hpc_fl.collectives.dense.ring import Course
-from hpc_fl.collectives.intranode import Node, SharedNode, make_common, node_of
+from hpc_fl.collectives.dense.ring import RingPlan
+from hpc_fl.collectives.intranode import Node, SharedNode, make_shared_buffers, node_of
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError, TransportTimeout
@@ -43,7 +43,7 @@ def test_auto_choice_property(
 @pytest.mark.parametrize("n", [0, 1, 4, 5, 100])
 def test_every_rank_sends_what_its_neighbour_expects(ranks: int, n: int) -> None:
     """A received segment is forwarded one step later, and each rank sends all but two chunks twice."""
-    courses = [Course(n, ranks, rank, 3) for rank in range(ranks)]
+    courses = [RingPlan(n, ranks, rank, 3) for rank in range(ranks)]
     for rank, course in enumerate(courses):
         assert course.items == 2 * (ranks - 1) * 3
         for item in range(course.items):
@@ -125,7 +125,7 @@ def test_shared_memory_buffers_are_summed(ranks: int, n: int) -> None:
     """Repeated calls work, and each rank's result is private memory."""
 
     def sums(transport: Transport) -> list[list[float]]:
-        common, found = make_common(transport, n), []
+        common, found = make_shared_buffers(transport, n), []
         assert common is not None
         for turn in range(20):
             common.mine[:] = np.arange(n) + transport.rank + turn
@@ -157,7 +157,7 @@ def test_falls_back_to_messages_without_shared_memory(
     assert run_ranks(2, lambda t: intranode.open_shared(t, free // 2 + (1 << 30), tmp_path)) == [None, None]
     monkeypatch.setattr("os.posix_fallocate", full)
     assert run_ranks(2, lambda t: intranode.open_shared(t, 8, tmp_path)) == [None, None]
-    assert run_ranks(2, lambda t: make_common(t, 8)) == [None, None]
+    assert run_ranks(2, lambda t: make_shared_buffers(t, 8)) == [None, None]
     assert not list(tmp_path.iterdir())
 
 

@@ -18,8 +18,15 @@ from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse import EXACT as EXACT_SCHEMES
 from hpc_fl.collectives.sparse import SCHEMES, SparseSum
 from hpc_fl.collectives.sparse import scheme as sparse_scheme
-from hpc_fl.collectives.sparse.scheme import Load
-from hpc_fl.collectives.sparse.vector import SparseVector, added, growth_of, joined, sparse_size, write
+from hpc_fl.collectives.sparse.scheme import SparseCall
+from hpc_fl.collectives.sparse.vector import (
+    SparseVector,
+    concat_vectors,
+    growth_exponent,
+    sparse_size,
+    sum_vectors,
+    write,
+)
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import OneBit, Payload, TopK
@@ -89,7 +96,7 @@ def formed(some: SparseVector) -> NDArray[np.float32]:
 @given(lists_of_elements)
 def test_sums_are_those_of_the_dense_buffers(parts: list[SparseVector]) -> None:
     expected = np.sum([formed(part) for part in parts], axis=0)
-    assert np.array_equal(formed(added(parts)), expected)
+    assert np.array_equal(formed(sum_vectors(parts)), expected)
     out = np.full(parts[0].n, np.nan, np.float32)
     write(parts, out)
     assert np.array_equal(out, expected)
@@ -109,7 +116,7 @@ def test_cut_and_placed_round_trip(parts: list[SparseVector], bounds: list[int])
     pieces = [Piece(low, high) for low, high in pairwise(edges)]
     cut = whole.cut(pieces)
     assert [part.n for part in cut] == [len(piece) for piece in pieces]
-    again = joined([part.placed(piece, whole.n) for part, piece in zip(cut, pieces, strict=True)])
+    again = concat_vectors([part.placed(piece, whole.n) for part, piece in zip(cut, pieces, strict=True)])
     assert np.array_equal(formed(again), formed(whole))
 
 
@@ -145,15 +152,15 @@ def test_a_union_is_dense_from_where_it_takes_no_more_bytes() -> None:
 @pytest.mark.parametrize("growth", [0.0, 0.5, 1.0])
 def test_growth_exponent_of_the_union(growth: float) -> None:
     union = round(100 * 8**growth)
-    assert growth_of(union, 100, 8) == pytest.approx(growth, abs=1e-2)
-    assert Load(10_000, (100,) * 8, growth=growth).union(8) == pytest.approx(union, abs=1)
+    assert growth_exponent(union, 100, 8) == pytest.approx(growth, abs=1e-2)
+    assert SparseCall(10_000, (100,) * 8, growth=growth).union(8) == pytest.approx(union, abs=1)
 
 
 def test_auto_chooses_the_cheapest_scheme() -> None:
     """Latency counts for small ones, bytes for large ones, the overlap with many ranks."""
     fast, slow = Link(latency=1e-3, bandwidth=1e10), Link(latency=1e-6, bandwidth=1e6)
 
-    def chosen(link: Link, load: Load, global_k: bool = False) -> str:
+    def chosen(link: Link, load: SparseCall, global_k: bool = False) -> str:
         reduction = SparseSum(solo(), Ledger(), TopK(k=1), feedback=True, link=link, global_k=global_k)
         costs = {name: one.seconds(load, link) for name, one in EXACT_SCHEMES.items()}
         name = reduction.choose(load).name
@@ -161,11 +168,15 @@ def test_auto_chooses_the_cheapest_scheme() -> None:
         return name
 
     n = 25_000_000
-    assert chosen(fast, Load(n, (10,) * 16)) == "doubling"
-    assert chosen(slow, Load(n, (n // 100,) * 4, growth=0.1)) == "split"
-    assert chosen(slow, Load(n, (n // 100,) * 64, growth=0.5)) == "split"
-    assert chosen(slow, Load(n, (n // 100,) * 64, keep=n // 100), global_k=True) == "split"
-    assert chosen(Link(), Load(n, (n // 100,) * 4)) == chosen(Link(), Load(n, (n // 1000,) * 4)) == "gather"
+    assert chosen(fast, SparseCall(n, (10,) * 16)) == "doubling"
+    assert chosen(slow, SparseCall(n, (n // 100,) * 4, growth=0.1)) == "split"
+    assert chosen(slow, SparseCall(n, (n // 100,) * 64, growth=0.5)) == "split"
+    assert chosen(slow, SparseCall(n, (n // 100,) * 64, keep=n // 100), global_k=True) == "split"
+    assert (
+        chosen(Link(), SparseCall(n, (n // 100,) * 4))
+        == chosen(Link(), SparseCall(n, (n // 1000,) * 4))
+        == "gather"
+    )
 
 
 def test_auto_learns_how_much_the_ranks_overlap() -> None:

@@ -10,7 +10,7 @@ from laws.training_laws import config, params_of, run
 from typer.testing import CliRunner
 
 from hpc_fl.cli import app
-from hpc_fl.comm.consortium import VARIABLE, prove
+from hpc_fl.comm.consortium import VARIABLE, verify_shared_key
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError
@@ -34,7 +34,7 @@ def answers(paths: list[Path | None]) -> list[str]:
 
     def rank(transport: Transport) -> str:
         try:
-            prove(transport, paths[transport.rank])
+            verify_shared_key(transport, paths[transport.rank])
         except ConfigError as error:
             return str(error)
         return ""

@@ -10,7 +10,7 @@ import torch
 
 from hpc_fl.comm.horovod.engine import HorovodRequest, flat_tensor, load_horovod
 from hpc_fl.comm.runtime import TRANSPORTS, check_installed, start
-from hpc_fl.comm.transport import Calls
+from hpc_fl.comm.transport import CallCounters
 from hpc_fl.config.schema import Comm
 from hpc_fl.errors import ConfigError, TransportError, TransportTimeout
 
@@ -34,7 +34,7 @@ class FakeHorovod:
 
 
 def request(hvd: FakeHorovod, limit: float | None = None, finish: Any = None) -> HorovodRequest:
-    return HorovodRequest(hvd, Calls("made up"), 7, "rank 0: something", limit, finish)
+    return HorovodRequest(hvd, CallCounters("made up"), 7, "rank 0: something", limit, finish)
 
 
 def test_the_finish_callback_runs_once() -> None:

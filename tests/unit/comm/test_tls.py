@@ -119,7 +119,7 @@ def test_foreign_and_invalid_keys_are_refused(keys: Path, tmp_path: Path) -> Non
 def test_a_reconnecting_site_replaces_its_dead_connection(
     silent: bool, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hpc_fl.comm.tls.lead.PATIENCE", 2.0)
+    monkeypatch.setattr("hpc_fl.comm.tls.lead.CONNECT_TIMEOUT", 2.0)
     said: list[str] = []
     lead = LeadHub((HERE, 0), keys / "lead.key", NAMES[:1], "", said.append, 5.0)
     made: list[SiteHub] = []
@@ -145,7 +145,7 @@ def test_a_reconnecting_site_replaces_its_dead_connection(
 
 
 def test_the_lead_begins_without_absent_sites(keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpc_fl.comm.tls.lead.AGAIN", 0.1)
+    monkeypatch.setattr("hpc_fl.comm.tls.lead.RETRY_SECONDS", 0.1)
     said: list[str] = []
     later: list[str] = []
     lead = LeadHub(

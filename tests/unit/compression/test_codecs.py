@@ -24,7 +24,7 @@ from hpc_fl.compression import (
     TopK,
     decode,
 )
-from hpc_fl.compression.indices import most_bytes
+from hpc_fl.compression.indices import max_index_bytes
 
 ALL = pytest.mark.parametrize("case", CASES)
 
@@ -104,7 +104,7 @@ def bytes_by_formula(codec: Codec, n: int) -> int:
         block = codec.block
     known = {"n": n, "k": k, "S": s, "w": getattr(codec, "width", 0), "B": block}
     formula = re.sub(r"\b(\d+|w) ?(?=[a-zA-Z])", r"\1*", codec.formula)
-    return int(eval(formula, {**known, "ceil": math.ceil, "I": lambda k: most_bytes(k, n)}))
+    return int(eval(formula, {**known, "ceil": math.ceil, "I": lambda k: max_index_bytes(k, n)}))
 
 
 @pytest.mark.parametrize(

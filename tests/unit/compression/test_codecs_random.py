@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from laws.codec_laws import CASES, buffers
 
 from hpc_fl.compression import QSGD, Chain, LowRank, Payload, RandomK, Ternary, TopK, WarmUp, decode
-from hpc_fl.compression.randomk import chosen
+from hpc_fl.compression.randomk import random_indices
 from hpc_fl.rng import key
 
 
 @given(st.integers(0, 5000), st.floats(0, 1), st.integers(0, 2**64 - 1))
 def test_chosen_elements_are_distinct_and_ascend_below_n(n: int, share: float, name: int) -> None:
     k = round(share * n)
-    indices = chosen(name, n, k)
+    indices = random_indices(name, n, k)
     assert indices.size == k
     assert indices.dtype == np.int32
     assert (np.diff(indices) > 0).all()
@@ -29,7 +29,7 @@ def test_every_element_is_chosen_as_often_as_any_other(n: int, k: int) -> None:
     rounds = 2000
     counts = np.zeros(n)
     for round_ in range(rounds):
-        counts[chosen(key(1, round_), n, k)] += 1
+        counts[random_indices(key(1, round_), n, k)] += 1
     share = k / n
     assert (np.abs(counts / rounds - share) <= 4 * np.sqrt(share * (1 - share) / rounds)).all()
 

@@ -12,7 +12,7 @@ from laws.codec_laws import CASES, Floats, buffers
 from numpy.typing import NDArray
 
 from hpc_fl.compression import Payload, accumulate, decode
-from hpc_fl.compression.indices import most_bytes, read_indices, write_indices
+from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.errors import WireError
 
@@ -147,7 +147,7 @@ def test_the_smallest_coding_is_chosen_and_read_back(n: int, share: float, seed:
     gaps = np.diff(indices, prepend=-1) - 1
     bytes_of_gaps = k + sum(int((gaps >= 1 << shift).sum()) for shift in (7, 14, 21, 28))
     assert part.nbytes == min(4 * k, -(-n // 8), bytes_of_gaps)
-    assert part.nbytes <= most_bytes(k, n)
+    assert part.nbytes <= max_index_bytes(k, n)
     np.testing.assert_array_equal(read_indices(coding, part, k, Payload(3, n, ())), indices)
 
 
@@ -155,8 +155,8 @@ def test_the_bound_on_index_bytes_is_attained() -> None:
     n, k = 129 * 50, 50
     coding, part = write_indices(np.arange(128, n, 129, dtype=np.int32), n)
     assert (coding, part.nbytes) == (2, 100)
-    assert most_bytes(k, n) == 100
-    assert most_bytes(3, 2**31 - 1) == 12
+    assert max_index_bytes(k, n) == 100
+    assert max_index_bytes(3, 2**31 - 1) == 12
 
 
 def test_index_coding_depends_on_density() -> None:

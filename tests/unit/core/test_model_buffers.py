@@ -15,7 +15,7 @@ from hpc_fl.assemble import make_model
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.errors import HpcFlError, ModelError
 from hpc_fl.flat import FlatModel
-from hpc_fl.models.checks import try_out
+from hpc_fl.models.checks import trial_forward
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
 
@@ -224,7 +224,7 @@ class Moving(nn.Module):
 
 def test_a_reassigned_buffer_is_still_tracked() -> None:
     module = Moving()
-    changing = try_out(module, torch.full((2, FEATURES), 3.0)).changing
+    changing = trial_forward(module, torch.full((2, FEATURES), 3.0)).changing
     assert (set(changing), module.scale.item()) == ({"scale"}, 1.0)
     model = FlatModel(module, changing=changing)
     module(torch.full((2, FEATURES), 11.0))

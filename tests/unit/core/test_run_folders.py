@@ -26,7 +26,7 @@ from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.report import write_report
 from hpc_fl.report.groups import read_groups
 from hpc_fl.resilience import CheckpointStore, Snapshot
-from hpc_fl.rundir import RunDir, continued
+from hpc_fl.rundir import RunDir, config_for_resume
 from hpc_fl.session import Session
 
 RELEASED = Path(__file__).parents[2] / "released"
@@ -125,7 +125,7 @@ def test_runs_of_a_release_get_every_key_that_came_later(release: Path) -> None:
             name, _, chosen = part.rstrip("]").partition("[")
             holder[name] = holder = {"name": chosen}
         holder.update({name: None for name in there if name != "name"})
-        found = migrations.config_of_today(tree, since=format_)
+        found = migrations.migrate_config(tree, since=format_)
         for part in filter(None, section.split(".")):
             found = found[part.partition("[")[0]]
         missing += [key] if there and last not in found else []
@@ -140,7 +140,7 @@ def test_a_run_with_a_patient_number_as_a_feature_keeps_it(tmp_path: Path) -> No
         "data": {"name": "files", "train": str(tmp_path / "a.csv"), "holdout": 0.2}, "parties": 1,
         "partition": "shuffle", "model": "logistic", "rounds": 1,
     }  # fmt: skip
-    old = migrations.config_of_today(asked, since=2)
+    old = migrations.migrate_config(asked, since=2)
     assert run(solo(), tmp_path / "run", **old).site.parties.dataset.train.shape == (2,)
     resumed = run(solo(), tmp_path / "run", resume=True, **(asked | {"rounds": 2}))
     assert resumed.site.parties.dataset.train.shape == (2,)
@@ -158,7 +158,7 @@ def test_buffers_stored_in_the_format_1_parameter_vector_are_recovered(tmp_path:
     former.tensors["params"] = torch.cat([parameters, mask, statistics])
     for state in former.parties.values():
         state["own.model"] = torch.cat([state["own.model"], mask, state.pop("own.statistics")])
-    migrations.checkpoint_of_today(former, session.site.model)
+    migrations.migrate_checkpoint(former, session.site.model)
     assert torch.equal(former.tensors["params"], today.tensors["params"])
     for party, state in today.parties.items():
         assert former.parties[party].keys() == state.keys()
@@ -203,7 +203,7 @@ def test_the_file_that_a_run_was_started_with_still_describes_it() -> None:
     """Null may mean something else today."""
     overrides = ["checkpoint.every=2", "exchange.topology=ring", "exchange.codec=topk"]
     asked = load_config(RELEASED.parents[1] / "configs" / "breast_cancer.yaml", overrides)
-    assert continued(RunDir(FIRST / "choco"), asked).exchange.gossip.step == "codec"
+    assert config_for_resume(RunDir(FIRST / "choco"), asked).exchange.gossip.step == "codec"
 
 
 @pytest.mark.parametrize("key", ["rounds", "training.epochs", "exchange.gossip.step"])

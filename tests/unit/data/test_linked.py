@@ -17,8 +17,8 @@ from torch.nn import functional
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.data import LinkedTable
-from hpc_fl.data.linked import alike
+from hpc_fl.data import VerticalTable
+from hpc_fl.data.vertical_table import normalise_id
 from hpc_fl.errors import ConfigError, DataError, ModelError
 from hpc_fl.models import Towers
 from hpc_fl.privacy.psi import intersect
@@ -216,7 +216,7 @@ def test_long_numbers_and_dates_are_ids_too(tmp_path: Path) -> None:
     ids = np.arange(2**60, 2**60 + 40)
     table = pa.table({"patient": ids, "a": np.arange(40.0), "outcome": np.arange(40) % 2})
     parquet.write_table(table, tmp_path / "ward.parquet")
-    linked = LinkedTable.read("ward", tmp_path / "ward.parquet", "patient", "outcome")
+    linked = VerticalTable.read("ward", tmp_path / "ward.parquet", "patient", "outcome")
     assert linked.ids == [str(one) for one in ids]
     assert [one.name for one in linked.features] == ["a"]
 
@@ -224,13 +224,13 @@ def test_long_numbers_and_dates_are_ids_too(tmp_path: Path) -> None:
 def test_ids_are_found_however_programs_write_them(tmp_path: Path) -> None:
     """Zeros at the head, decimals where there are gaps, blanks, letters in two forms of Unicode."""
     for written in ("0012 345", "12345.0", "12345,0", " 12345"):
-        assert alike(written) == "12345"
-    assert alike("Mu\u0308ller-7") == alike("M\u00fcller-7")
-    assert alike("1.5") != alike("15")
+        assert normalise_id(written) == "12345"
+    assert normalise_id("Mu\u0308ller-7") == normalise_id("M\u00fcller-7")
+    assert normalise_id("1.5") != normalise_id("15")
     ids = [float(10**10 + row) for row in range(30)]
     table = pa.table({"patient": [*ids, None], "a": np.arange(31.0), "outcome": np.arange(31) % 2})
     parquet.write_table(table, tmp_path / "ward.parquet")
-    linked = LinkedTable.read("ward", tmp_path / "ward.parquet", "patient", "outcome")
+    linked = VerticalTable.read("ward", tmp_path / "ward.parquet", "patient", "outcome")
     assert linked.ids == [str(int(one)) for one in ids]
 
 
@@ -293,7 +293,7 @@ def test_added_rows_keep_the_split_and_outliers_are_reported(tmp_path: Path) -> 
     found = {}
     for rows in (300, 541):
         (tmp_path / "ward.csv").write_text("\n".join(lines[:rows]))
-        table = LinkedTable.read("ward", tmp_path / "ward.csv", "patient", "outcome")
+        table = VerticalTable.read("ward", tmp_path / "ward.csv", "patient", "outcome")
         sides = table.sides(np.arange(rows - 1))
         assert 0.1 < (sides == 1).mean() < 0.3
         found[rows] = dict(zip(table.ids, sides.tolist(), strict=True))

@@ -23,12 +23,12 @@ from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.data.preprocessing import order_of
+from hpc_fl.data.preprocessing import sorted_categories
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.rundir import RunDir
 from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
-from hpc_fl.training.binary_metrics import counts_of, scores
+from hpc_fl.training.binary_metrics import log_odds_histogram, scores
 
 SITES = ("mayo", "charite", "hug")
 PENALTY = 0.01
@@ -397,12 +397,12 @@ def test_metrics_from_histograms_match_those_from_exact_probabilities() -> None:
     y = rng.random(2000) < 0.3
     odds = rng.normal(size=2000) + 1.5 * y
     outputs = torch.from_numpy(np.stack([np.zeros(2000), odds], 1))
-    counts = counts_of(outputs, torch.from_numpy(y).long())
+    counts = log_odds_histogram(outputs, torch.from_numpy(y).long())
     told = scores(counts)
     assert told["auroc"] == pytest.approx(roc_auc_score(y, odds), abs=1e-3)
     assert told["average_precision"] == pytest.approx(average_precision_score(y, odds), abs=2e-3)
     assert told["confusion"]["true_positive"] == (y & (odds > 0)).sum()
-    assert scores(counts_of(outputs, torch.zeros(2000, dtype=torch.long))) == {}
+    assert scores(log_odds_histogram(outputs, torch.zeros(2000, dtype=torch.long))) == {}
 
 
 @pytest.mark.parametrize("task", ["classification", "regression"])
@@ -473,10 +473,10 @@ def test_irregular_cells_are_parsed_and_reported(tmp_path: Path) -> None:
 
 
 def test_yes_is_the_second_class_in_every_language() -> None:
-    assert order_of(["ja", "nein"]) == ("nein", "ja")
-    assert order_of(["oui", "no", "non", "yes", "unknown"]) == ("no", "yes", "unknown")
-    assert order_of(["W", "O", "S", "N"]) == ("N", "O", "S", "W")
-    assert order_of(["10", "9", "b", "A"]) == ("9", "10", "A", "b")
+    assert sorted_categories(["ja", "nein"]) == ("nein", "ja")
+    assert sorted_categories(["oui", "no", "non", "yes", "unknown"]) == ("no", "yes", "unknown")
+    assert sorted_categories(["W", "O", "S", "N"]) == ("N", "O", "S", "W")
+    assert sorted_categories(["10", "9", "b", "A"]) == ("9", "10", "A", "b")
 
 
 def test_unshared_categories_and_unfamiliar_new_values_get_warnings(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from hpc_fl import data
 from hpc_fl.assemble.data_privacy import split_rule
 from hpc_fl.assemble.parties import make_parties
 from hpc_fl.assemble.parts import read_data
-from hpc_fl.assemble.resume import NOTHING, ResumeInfo, read_resume_info
+from hpc_fl.assemble.resume import NEW_RUN, ResumeInfo, read_resume_info
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.rundir import RunDir
@@ -48,7 +48,7 @@ def site(path, noise=DP_SGD, **options):
     )
 
 
-def parties_of(config, made=None, before=NOTHING, transport=None):
+def parties_of(config, made=None, before=NEW_RUN, transport=None):
     made = made or read_data(config, legacy_split=before.legacy_split)
     return make_parties(config, made, transport or solo(), torch.device("cpu"), before=before)
 

@@ -35,7 +35,7 @@ from hpc_fl.gossip import (
 )
 from hpc_fl.telemetry import Ledger
 from hpc_fl.topology import Groups, MixingMatrix
-from hpc_fl.topology.hierarchy import expanded
+from hpc_fl.topology.hierarchy import expand_to_nodes
 
 Law = Callable[[Transport, Case, Placement], None]
 
@@ -143,7 +143,7 @@ def test_groups_mix_as_their_matrix_says(placement: Placement, groups: Groups, a
         alone = there.index(())
         g[alone] = g[:, alone] = 0
         g[np.diag_indices(3)] += 1 - g.sum(1)
-    matrix = expanded(MixingMatrix.from_dense(g), there, 5)
+    matrix = expand_to_nodes(MixingMatrix.from_dense(g), there, 5)
     # What is left out of a mean of three is as in a group of two.
     spoilt, before = placement[0][0], everyones(1003, 5)
     before[spoilt, 7] = float("nan")
@@ -163,7 +163,7 @@ def test_groups_mix_as_their_matrix_says(placement: Placement, groups: Groups, a
     for after in run_ranks(len(placement), lambda transport: mix(transport, wanted)):
         np.testing.assert_allclose(after, matrix.dense() @ wanted.double().numpy(), atol=1e-5)
     if all(sound):
-        kept = expanded(MixingMatrix.from_dense(g), sound, 5).dense()
+        kept = expand_to_nodes(MixingMatrix.from_dense(g), sound, 5).dense()
         for after in run_ranks(len(placement), lambda transport: mix(transport, before)):
             good = [node for node in range(5) if node != spoilt]
             expected = kept @ before.double().nan_to_num(0).numpy()
@@ -187,7 +187,7 @@ def test_invalid_groups_are_rejected() -> None:
 def test_hierarchical_state_is_keyed_by_first_node_and_resumes() -> None:
     placement: Placement = ((0, 1), (2,), (3,))
     groups = ((0, 1), (2, 3))
-    matrix = expanded(MixingMatrix.from_dense(np.full((2, 2), 0.5)), groups, 4)
+    matrix = expand_to_nodes(MixingMatrix.from_dense(np.full((2, 2), 0.5)), groups, 4)
 
     def mix(transport: Transport) -> None:
         def make(t: Transport, ledger: Ledger, p: Placement) -> ChocoMixer:

@@ -12,7 +12,7 @@ from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip import PairwiseAverager
-from hpc_fl.gossip.pairwise_service import DONE, HEADER, VALUES, Service
+from hpc_fl.gossip.pairwise_service import DONE, HEADER, VALUES, AveragingService
 from hpc_fl.telemetry.ledger import Ledger
 
 SIZES_OF_WORLDS = [1, 2, 3]  # 2 to 8: under mpirun, tests/system/test_mpirun.py
@@ -38,15 +38,15 @@ def test_unresponsive_peer_raises_timeout() -> None:
 def test_two_requests_that_cross_make_one_average(monkeypatch: pytest.MonkeyPatch) -> None:
     """Barriers hold back both answers until both requests have been handled."""
     both = threading.Barrier(2)
-    meet = Service._meet_half_way
+    meet = AveragingService._meet_half_way
 
-    def together(service: Service, theirs: torch.Tensor, peer: int) -> float:
+    def together(service: AveragingService, theirs: torch.Tensor, peer: int) -> float:
         both.wait(30.0)
         met = meet(service, theirs, peer)
         both.wait(30.0)
         return met
 
-    monkeypatch.setattr(Service, "_meet_half_way", together)
+    monkeypatch.setattr(AveragingService, "_meet_half_way", together)
 
     def law(transport: Transport) -> None:
         x = torch.tensor([4.0, 8.0]) * transport.rank

@@ -28,7 +28,7 @@ from hpc_fl.compression import (
 from hpc_fl.errors import TopologyError
 from hpc_fl.gossip import ChocoMixer, DeepSqueezeMixer, steps
 from hpc_fl.gossip.mixer import Mixer
-from hpc_fl.gossip.steps import normal_share, usual_eta, usual_gamma
+from hpc_fl.gossip.steps import default_choco_step, default_squeeze_step, gaussian_energy_share
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.topology import Schedule, ring
 
@@ -133,7 +133,7 @@ def test_measured_step_size_survives_a_checkpoint() -> None:
 @pytest.mark.parametrize(("codec", "share"), SQUEEZE.values(), ids=SQUEEZE)
 def test_deep_squeeze_reaches_approximate_consensus(codec: Codec, share: float) -> None:
     placement = (tuple(range(NODES)),)
-    mixer = DeepSqueezeMixer(solo(), Ledger(), placement, codec, step=usual_eta(codec, N))
+    mixer = DeepSqueezeMixer(solo(), Ledger(), placement, codec, step=default_squeeze_step(codec, N))
     assert left(mixer, 200) <= share
 
 
@@ -142,7 +142,7 @@ def test_deep_squeeze_reaches_approximate_consensus(codec: Codec, share: float) 
     [(Identity(), 1.0), (OneBit(), 2 / math.pi), (TopK(ratio=0.05), 0.28), (RandomK(ratio=0.1), 0.1)],
 )
 def test_gaussian_energy_share_matches_theory(codec: Codec, share: float) -> None:
-    assert normal_share(codec, 100_000) == pytest.approx(share, abs=0.01)
+    assert gaussian_energy_share(codec, 100_000) == pytest.approx(share, abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -165,9 +165,9 @@ def test_gaussian_energy_share_matches_theory(codec: Codec, share: float) -> Non
     ids=repr,
 )
 def test_sampled_energy_share_matches_full_length(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = normal_share(codec, MANY)
+    found = gaussian_energy_share(codec, MANY)
     monkeypatch.setattr(steps, "_SAMPLE", MANY)
-    assert found == pytest.approx(normal_share(codec, MANY), rel=0.01, abs=0.002)
+    assert found == pytest.approx(gaussian_energy_share(codec, MANY), rel=0.01, abs=0.002)
 
 
 def test_energy_share_of_long_rows_encodes_only_a_sample(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,13 +179,13 @@ def test_energy_share_of_long_rows_encodes_only_a_sample(monkeypatch: pytest.Mon
         return encode(self, x)
 
     monkeypatch.setattr(OneBit, "encode", seen)
-    assert normal_share(OneBit(), MANY) == normal_share(OneBit(segments=(MANY,)), MANY)
+    assert gaussian_energy_share(OneBit(), MANY) == gaussian_energy_share(OneBit(segments=(MANY,)), MANY)
     assert lengths == [1 << 18, MANY]
 
 
 @pytest.mark.parametrize("n", [0, 1, 2, 70_000])
 @pytest.mark.parametrize("codec", [case[0] for case in CHOCO.values()], ids=CHOCO)
 def test_steps_are_above_zero_and_one_at_most(codec: Codec, n: int) -> None:
-    steps_twice = [(usual_gamma(codec, n, None), usual_eta(codec, n)) for _ in range(2)]
+    steps_twice = [(default_choco_step(codec, n, None), default_squeeze_step(codec, n)) for _ in range(2)]
     assert steps_twice[0] == steps_twice[1]
     assert all(step is not None and 0 < step <= 1 for step in steps_twice[0])

@@ -16,7 +16,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.launch import job
 from hpc_fl.launch import mpirun as launch
 from hpc_fl.launch import watchdog as watches
-from hpc_fl.launch.job import Job
+from hpc_fl.launch.job import MpirunJob
 from hpc_fl.launch.liveness import RollCall
 from hpc_fl.launch.mpirun import environment, find_mpirun, mpirun_command, ulfm_obstacle
 
@@ -249,7 +249,8 @@ def test_an_mpirun_that_outlives_its_ranks_is_ended(
     monkeypatch.setattr(watches, "_LINGER_SECONDS", 0.5)
     began = time.monotonic()
     assert (
-        Job().run(stuck(tmp_path, "sleep 0.5"), os.environ, tmp_path / "report", RollCall(tmp_path, 0)) == 1
+        MpirunJob().run(stuck(tmp_path, "sleep 0.5"), os.environ, tmp_path / "report", RollCall(tmp_path, 0))
+        == 1
     )
     assert time.monotonic() - began < 30
     assert "mpirun did not end though its ranks had" in capsys.readouterr().err
@@ -262,7 +263,7 @@ def test_ranks_that_wait_for_a_dead_one_are_ended(
 ) -> None:
     monkeypatch.setattr(watches, "_INIT_SECONDS", 0.5)
     command = stuck(tmp_path, "OMPI_COMM_WORLD_RANK=1 exec sleep 60", f"OMPI_COMM_WORLD_RANK=0 exec {dead}")
-    assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
+    assert MpirunJob().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     said = "rank 0 ended before MPI had started on ranks 0, 1; the job was ended"
     assert said in capsys.readouterr().err
 
@@ -274,7 +275,7 @@ def test_ranks_on_which_mpi_has_started_are_left_alone(
     for rank in (0, 1):
         (tmp_path / f"in-{rank}").touch()
     command = ["sh", "-c", f"sleep 1.5 & sleep 0 & wait; : > {tmp_path}/out-1"]
-    assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
+    assert MpirunJob().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     assert capsys.readouterr().err == "rank 0 did not exit normally: killed or crashed\n"
 
 
@@ -285,7 +286,7 @@ def test_ranks_that_wait_at_their_end_for_a_dead_one_are_ended(
     for sign in ("in-0", "in-1", "out-1"):
         (tmp_path / sign).touch()
     command = stuck(tmp_path, "OMPI_COMM_WORLD_RANK=1 exec sleep 60", "OMPI_COMM_WORLD_RANK=0 exec sleep 1")
-    assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
+    assert MpirunJob().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     assert "rank 0 did not exit normally: killed or crashed; the others" in capsys.readouterr().err
 
 
@@ -302,7 +303,7 @@ def test_an_exit_that_mpi_does_not_report_ends_the_job(
     command = stuck(
         tmp_path, f"OMPI_COMM_WORLD_RANK=1 sh -c '{last}'", "OMPI_COMM_WORLD_RANK=0 exec sleep 0.2"
     )
-    assert Job().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
+    assert MpirunJob().run(command, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     assert ("ended by an exit code of its own" in capsys.readouterr().err) != heard
 
 
@@ -312,8 +313,8 @@ def test_an_mpirun_that_does_not_end_when_asked_is_killed_with_its_ranks(
     monkeypatch.setattr(watches, "_INIT_SECONDS", 0.3)
     monkeypatch.setattr(job, "_KILL_AFTER", 0.3)
     deaf = ["sh", "-c", f"trap '' TERM; sh -c 'echo $$ > {tmp_path}/pid; exec sleep 60' & wait"]
-    assert Job().run(deaf, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
+    assert MpirunJob().run(deaf, os.environ, tmp_path / "report", RollCall(tmp_path, 2)) == 1
     deadline = time.monotonic() + 10
-    while watches.runs((tmp_path / "pid").read_text().strip()):
+    while watches.is_running((tmp_path / "pid").read_text().strip()):
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpc_fl.errors import TransportError
-from hpc_fl.launch.liveness import ROLL_FOLDER, RollCall, named, sign_in
+from hpc_fl.launch.liveness import ROLL_FOLDER, RollCall, format_ranks, sign_in
 
 
 def rank(folder: Path, number: int, last: str) -> int:
@@ -42,9 +42,9 @@ def test_missing_ranks_are_named(tmp_path: Path) -> None:
     for number in (0, 2, 11):
         (tmp_path / f"in-{number}").touch()
     assert RollCall(tmp_path, 4).not_started() == [1, 3]
-    assert named([3]) == "rank 3"
-    assert named([1, 3]) == "ranks 1, 3"
-    assert named(list(range(512))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 504 more"
+    assert format_ranks([3]) == "rank 3"
+    assert format_ranks([1, 3]) == "ranks 1, 3"
+    assert format_ranks(list(range(512))) == "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 504 more"
 
 
 def test_signing_in_does_nothing_without_a_launcher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from torch import nn
 
 from hpc_fl import models
 from hpc_fl.errors import ModelError
-from hpc_fl.models.checks import try_out
+from hpc_fl.models.checks import trial_forward
 from hpc_fl.models.deferred import DeferredTensor, build_deferred, materialize
 from hpc_fl.slots import as_bytes
 
@@ -192,7 +192,7 @@ class Recurrent(nn.Module):
 def test_deferred_module_runs_forward_and_backward_in_another_thread(factory, x):
     def run(module):
         torch.manual_seed(2)
-        outputs = try_out(module, x).outputs
+        outputs = trial_forward(module, x).outputs
         module(x).square().mean().backward()
         with torch.inference_mode():
             return outputs, module.eval()(x), [p.grad for p in module.parameters() if p.requires_grad]

@@ -23,7 +23,7 @@ from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.section import Named, Section, name_of
 from hpc_fl.config.training import Training
 from hpc_fl.errors import ConfigError
-from hpc_fl.strategies.specs import SPECS, MixedSpec
+from hpc_fl.strategies.specs import SPECS, GossipSpec
 
 CLASSIFIED = ALL_OPTIONS.union(UNRESTRICTED, *PARAMETERS.values())
 OPTIONS_OF_SOME_COMPONENTS = {"exchange.codec.personal", "pace.push", "pace.pull"}
@@ -104,7 +104,7 @@ def test_privacy_feature_rejects_every_option_outside_its_list(protection):
 @pytest.mark.parametrize("name", SPECS)
 def test_declared_modes_agree_with_the_strategy_specification(name):
     modes = {mode.removeprefix("virtual-") for mode in Mode if f"strategy={name}" in mode.options}
-    if issubclass(SPECS[name], MixedSpec):
+    if issubclass(SPECS[name], GossipSpec):
         assert modes == {"gossip"}
     else:
         assert modes & {"synchronous", "asynchronous", "ssp"} == set(SPECS[name].paces)

@@ -6,12 +6,12 @@ import pytest
 
 from hpc_fl.errors import ConfigError
 from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab, end
+from hpc_fl.netlab.lab import NetLab, remove_lab
 
 
 @pytest.mark.parametrize("name", ["..", "../x", "", "a/b", "A"])
 def test_down_refuses_an_invalid_name(name: str) -> None:
-    for act in (end, NetLab.attach):
+    for act in (remove_lab, NetLab.attach):
         with pytest.raises(ConfigError, match="name: got"):
             act(name)
 
@@ -21,10 +21,10 @@ def test_missing_privileges_are_reported_in_one_line(monkeypatch: pytest.MonkeyP
     with pytest.raises(ConfigError, match="need root: use sudo"):
         NetLab(2).up()
     with pytest.raises(ConfigError, match="need root: use sudo"):
-        end("lab")
+        remove_lab("lab")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("PATH", "/nowhere")
-    assert netns.why_not() == "netlab: no ip on PATH: apt-get install iproute2"
+    assert netns.unavailable_reason() == "netlab: no ip on PATH: apt-get install iproute2"
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from hpc_fl.errors import ConfigError
-from hpc_fl.parallel.schedule import SCHEDULES, TICKS, Kind, Schedule, bubble, make_schedule, timeline
+from hpc_fl.parallel.schedule import SCHEDULES, TICKS, Schedule, TaskKind, bubble, make_schedule, timeline
 
 SHAPES = [
     (1, 1, 3),
@@ -32,7 +32,7 @@ def _most_kept(schedule: Schedule) -> list[int]:
     for tasks in schedule:
         finish, kept, most = max(task.kind for task in tasks), 0, 0
         for task in tasks:
-            kept += (task.kind == Kind.FORWARD) - (task.kind == finish)
+            kept += (task.kind == TaskKind.FORWARD) - (task.kind == finish)
             most = max(most, kept)
         found.append(most)
     return found
@@ -56,7 +56,7 @@ def test_every_task_is_done_once_on_its_device(
 )
 def test_bubbles_are_those_of_the_papers(stages: int, devices: int, microbatches: int) -> None:
     work = 3 * microbatches * stages // devices
-    forward, backward, weights = TICKS[Kind.FORWARD], TICKS[Kind.BACKWARD], TICKS[Kind.WEIGHTS]
+    forward, backward, weights = TICKS[TaskKind.FORWARD], TICKS[TaskKind.BACKWARD], TICKS[TaskKind.WEIGHTS]
     for name in ("fill_drain", "1f1b"):
         length = _length(make_schedule(name, stages, devices, microbatches))
         assert length == work + (devices - 1) * (forward + backward)

@@ -13,7 +13,7 @@ from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.parallel import Split, split
 from hpc_fl.parallel.capture import Capture, capture
 from hpc_fl.parallel.cut import layers_of
-from hpc_fl.parallel.plan import Options, Plan
+from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.profile import Cost
 from hpc_fl.parallel.schedule import SCHEDULES
 from hpc_fl.parallel.tensor_parallel import sharded
@@ -34,7 +34,7 @@ def _in_stages(name: str, stages: int, microbatches: int, **options: str) -> Spl
     costs = tuple(Cost(layer, 1.0, 2.0, 0, 0, 0, 0) for layer in layers_of(captured))
     ends = tuple(round(len(costs) * stage / stages) for stage in range(1, stages + 1))
     on = (CPU,) * stages
-    plan = Plan(Options(stages, on, microbatches, **options), captured, costs, ends)  # type: ignore[arg-type]
+    plan = Plan(PipelineOptions(stages, on, microbatches, **options), captured, costs, ends)  # type: ignore[arg-type]
     return Split(case.module, plan, Workers.on(on))
 
 

@@ -13,22 +13,22 @@ from typer.testing import CliRunner
 from hpc_fl.assemble import make_context, make_rounds
 from hpc_fl.bench.predict import run
 from hpc_fl.cli import app
+from hpc_fl.collectives.cluster_model import ClusterModel, Kernel
 from hpc_fl.collectives.cost import CANDIDATES, choose_codec
 from hpc_fl.collectives.formulas import WORK, work_of
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.world import ClusterModel, Kernel
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity, OneBit, TopK
-from hpc_fl.compression.indices import usual_bytes, write_indices
+from hpc_fl.compression.indices import expected_index_bytes, write_indices
 from hpc_fl.compression.specs import SPECS
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 from hpc_fl.prediction import probe
 from hpc_fl.prediction.answer import scenario_of
 from hpc_fl.prediction.forecast import rounds
-from hpc_fl.prediction.job import Workload, job_of
-from hpc_fl.prediction.machine import ASSUMED, Estimate, Machine, joined
+from hpc_fl.prediction.job import Workload, workload_of
+from hpc_fl.prediction.machine import ASSUMED, Estimate, Machine, average_machines
 from hpc_fl.telemetry.spans import Spans
 
 ROOT = Path(__file__).parents[3]
@@ -63,7 +63,7 @@ def test_every_codec_has_a_cost_with_each_of_its_collectives() -> None:
 def test_sparse_indices_take_the_predicted_bytes(share: float) -> None:
     n = 1 << 20
     chosen = np.flatnonzero(np.random.default_rng(0).random(n) < share).astype(np.int32)
-    assert write_indices(chosen, n)[1].nbytes == pytest.approx(usual_bytes(len(chosen), n), rel=0.01)
+    assert write_indices(chosen, n)[1].nbytes == pytest.approx(expected_index_bytes(len(chosen), n), rel=0.01)
 
 
 def test_first_forecast_uses_the_configured_or_automatic_codec() -> None:
@@ -97,11 +97,11 @@ def test_gossip_sends_what_is_predicted(topology: str, parties: int, ranks: int)
         made.close()
         return site.ledger.take()["gossip"]
 
-    assert next(rounds(ASSUMED, job_of(config), ranks, ranks)).nbytes == max(run_ranks(ranks, sent))
+    assert next(rounds(ASSUMED, workload_of(config), ranks, ranks)).nbytes == max(run_ranks(ranks, sent))
 
 
 def test_rounds_to_consensus_do_not_depend_on_the_rank_count() -> None:
-    job = job_of(make_config({"parties": 6, "exchange": {"topology": "ring"}}))
+    job = workload_of(make_config({"parties": 6, "exchange": {"topology": "ring"}}))
     assert {next(rounds(ASSUMED, job, ranks, ranks)).agreed_after for ranks in (1, 3, 1000)} == {18}
 
 
@@ -150,7 +150,7 @@ def test_ranks_measure_the_same_machine(
     )
     assert first.within.bandwidth.source == ("measured" if within else "assumed")
     assert first.between.bandwidth.source == ("measured" if between else "assumed")
-    assert joined([first, first]).kernels == first.kernels
+    assert average_machines([first, first]).kernels == first.kernels
 
 
 def test_an_estimate_is_the_best_and_its_interval_holds_it() -> None:

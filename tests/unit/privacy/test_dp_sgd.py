@@ -17,7 +17,7 @@ from hpc_fl.training.batches import LocalSteps
 from hpc_fl.training.executor import LocalBuffers, LocalWork
 from hpc_fl.training.losses import IGNORED, LOSSES, CustomLoss
 from hpc_fl.training.optim import OptimizerSpec
-from hpc_fl.training.whole_gradient import WholeGradients, standing
+from hpc_fl.training.whole_gradient import WholeGradients, frozen_epoch
 
 SAMPLES = 20
 POISSON, SHUFFLE = DpSgd(1.0, 2.0, "poisson"), DpSgd(1.0, 2.0)
@@ -167,7 +167,7 @@ def test_the_line_search_does_not_see_the_loss():
 
 def test_further_passes_over_the_samples_are_charged(batches):
     trainer = Trainer(SHUFFLE, LocalSteps(5))
-    work = standing(trainer.work)
+    work = frozen_epoch(trainer.work)
     WholeGradients(trainer.make(work), work, np.array([SAMPLES]))([0], trainer.received, 0)
     trainer.train()
     trainer.train()  # As for a party's second model.

@@ -18,9 +18,9 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.privacy.fixed_point import BLOCK, FixedPoint, exponents_of
 from hpc_fl.privacy.masks import KeyStream
-from hpc_fl.privacy.member import Member, left_over
+from hpc_fl.privacy.member import Member, unmasking_streams
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.privacy.shamir import join, split, weights_at
+from hpc_fl.privacy.shamir import join, lagrange_coefficients, split
 from hpc_fl.telemetry import Ledger, read_jsonl
 
 LENGTH = 11
@@ -55,7 +55,7 @@ def summed(rng: Any, ranks: int, needed: int) -> tuple[Any, Any]:
     found = sum(numbers.values(), np.zeros(LENGTH, np.uint32))
     assert (found != want).any()
     opened = {i: members[i].open(present) for i in stay(present)}
-    put_on(found, left_over(publics, present, opened, needed))
+    put_on(found, unmasking_streams(publics, present, opened, needed))
     return found, want
 
 
@@ -72,8 +72,8 @@ def test_fewer_members_than_the_threshold_cannot_unmask() -> None:
     secret = bytes(range(32))
     shares = split(secret, 3, 5)
     for places in ((0, 1, 2), (4, 0, 3)):
-        assert join({i: shares[i] for i in places}, weights_at(places)) == secret
-    assert join({i: shares[i] for i in (0, 1)}, weights_at((0, 1))) != secret
+        assert join({i: shares[i] for i in places}, lagrange_coefficients(places)) == secret
+    assert join({i: shares[i] for i in (0, 1)}, lagrange_coefficients((0, 1))) != secret
     members = [Member(i, 3, X25519PrivateKey.generate()) for i in range(3)]
     publics = {i: member.public for i, member in enumerate(members)}
     with pytest.raises(PrivacyError, match="2 members sent keys, but 3"):

@@ -79,7 +79,7 @@ class OldSign(Averaging):
 
 
 def test_corrections_of_gradients_are_applied() -> None:
-    old, new = legacy.agreed(OldProx(mu=0.3)), FedProx(mu=0.3)
+    old, new = legacy.adapt_global_strategy(OldProx(mu=0.3)), FedProx(mu=0.3)
     params, received, results = torch.randn(2, 5), torch.randn(5), []
     for strategy in (old, new):
         hook, grads, server = strategy.hook({}, {}), torch.ones(2, 5), torch.zeros(5)
@@ -88,11 +88,11 @@ def test_corrections_of_gradients_are_applied() -> None:
         strategy.apply(server, {"update": torch.ones(5)}, {})
         results.append(torch.cat([grads.flatten(), server]))
     assert torch.equal(*results)
-    assert legacy.agreed(new) is new
+    assert legacy.adapt_global_strategy(new) is new
 
 
 def test_a_server_half_gets_what_it_asks_for() -> None:
-    strategy: Any = legacy.agreed(OldSign(0.5))
+    strategy: Any = legacy.adapt_global_strategy(OldSign(0.5))
     params = torch.zeros(3)
     strategy.apply(params, {"update": torch.tensor([2.0, -3.0, 0.0])}, {})
     assert params.tolist() == [0.5, -0.5, 0.0]

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from hpc_fl.cli import app
 from hpc_fl.config import dump_config, make_config
 from hpc_fl.errors import ConfigError
-from hpc_fl.report.comparison import Requirement, draw, near, table
+from hpc_fl.report.comparison import Requirement, baseline_requirement, draw, table
 from hpc_fl.report.groups import read_groups
 from hpc_fl.session import train
 
@@ -155,7 +155,7 @@ def test_a_missing_score_fails_every_requirement(tmp_path: Path) -> None:
     assert list(Requirement.parse("accuracy<1").failures(groups))
     assert not list(Requirement.parse("loss<=0.5").failures(groups))
     with pytest.raises(ConfigError, match="--baseline"):
-        near(groups, 0.1)
+        baseline_requirement(groups, 0.1)
     with pytest.raises(ConfigError, match="no accuracy"):
         draw(groups, tmp_path / "x.png")
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from hpc_fl.errors import HpcFlError
-from hpc_fl.report import pace, write_report
+from hpc_fl.report import staleness, write_report
 from hpc_fl.report.canvas import bins, means, plotting
 from hpc_fl.report.figures import consensus
 from hpc_fl.report.folder import read_run
@@ -146,13 +146,13 @@ def test_the_training_timeline_continues_across_a_resume(tmp_path: Path) -> None
         record(2) | {"cohort": [2], "ages": [1], "spans": [[0.0, 0.1]]},
     ]
     run = read_run(folder(tmp_path, records))
-    assert "Updates were 0.3 versions old on average, 95% of them at most 1" in pace.advice(run)
+    assert "Updates were 0.3 versions old on average, 95% of them at most 1" in staleness.advice(run)
     with plotting():
-        figure = pace.who_when(run)
+        figure = staleness.training_timeline(run)
         assert figure is not None
         patches: Any = figure.axes[0].patches
         bars = [(bar.get_y() + 0.4, bar.get_x(), bar.get_width()) for bar in patches]
-        assert pace.who_when(read_run(folder(tmp_path, [record(1)]))) is None
+        assert staleness.training_timeline(read_run(folder(tmp_path, [record(1)]))) is None
     assert np.allclose(bars, [(0, 0, 0.1), (2, 0, 0.2), (2, 0.2, 0.1)])
 
 

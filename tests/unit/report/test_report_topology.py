@@ -11,7 +11,7 @@ import pytest
 from hpc_fl.errors import HpcFlError
 from hpc_fl.report import write_report
 from hpc_fl.report.canvas import plotting
-from hpc_fl.report.drawing import MOST_ARROWS, MOST_NAMED, MOST_PANELS, caption, topology
+from hpc_fl.report.drawing import MAX_LABELLED_NODES, MOST_ARROWS, MOST_PANELS, caption, topology
 from hpc_fl.report.folder import read_run
 from hpc_fl.topology import MixingMatrix
 
@@ -89,7 +89,7 @@ def test_every_edge_and_node_is_drawn_once(tmp_path: Path, graph: str, size: int
         *lines, nodes = axis.collections
         segments = sum(len(collection.get_paths()) for collection in lines)
         edges = edges_of(step, directed)
-        arrows = directed and size <= MOST_NAMED and len(edges) <= MOST_ARROWS
+        arrows = directed and size <= MAX_LABELLED_NODES and len(edges) <= MOST_ARROWS
         assert (len(axis.patches), segments)[:: 1 if arrows else -1] == (len(edges), 0)
         assert len(nodes.get_offsets()) == size  # type: ignore[arg-type]
 
@@ -116,8 +116,8 @@ def test_names_cover_neither_each_other_nor_a_node_and_stay_inside(
             for x, y in axis.transData.transform(nodes.get_offsets()) if nodes else ():
                 assert not any(box.contains(x, y) for box in boxes)
     names = [text.get_text() for text in figure.axes[0].texts]
-    assert ("0" in names) == (size <= MOST_NAMED)
-    assert graph != "ring" or len(names) == (size if size <= MOST_NAMED else 0)
+    assert ("0" in names) == (size <= MAX_LABELLED_NODES)
+    assert graph != "ring" or len(names) == (size if size <= MAX_LABELLED_NODES else 0)
 
 
 def test_heavier_edges_are_thicker_and_nodes_of_a_rank_alike(tmp_path: Path) -> None:

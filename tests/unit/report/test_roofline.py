@@ -8,7 +8,7 @@ import pytest
 
 from hpc_fl.report.canvas import plotting
 from hpc_fl.report.folder import RunRecords
-from hpc_fl.report.roofline import Limits, advice, roofline
+from hpc_fl.report.roofline import RoundCost, advice, roofline
 
 
 def run_of(*, exchange: float = 0.0, wait: float = 0.0, whole: float = 10.0, **seconds: float) -> RunRecords:
@@ -40,7 +40,7 @@ CASES: dict[str, tuple[dict[str, float], str]] = {
 def test_the_longest_activity_is_reported_as_the_bottleneck(largest: str) -> None:
     given, said = CASES[largest]
     run = run_of(**given)
-    limits = Limits.of(run)
+    limits = RoundCost.of(run)
     assert limits is not None
     assert max(limits.parts, key=lambda part: limits.parts[part]) == largest
     assert limits.round == pytest.approx(10.0)
@@ -62,7 +62,7 @@ def test_records_of_earlier_versions_and_without_times_are_read() -> None:
     old = run_of(train=2.0, exchange=7.0, wait=1.0)
     for record in old.records:
         del record["exchange_seconds"], record["wait_seconds"]
-    limits = Limits.of(old)
+    limits = RoundCost.of(old)
     assert limits is not None
     assert (limits.parts["exchange"], limits.parts["waiting"]) == (8.0, 0.0)
     bare = RunRecords(Path("run"), [{"round": 1, "elapsed": 1.0}])

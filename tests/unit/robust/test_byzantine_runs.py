@@ -13,7 +13,7 @@ from hpc_fl.data import PartyStore, from_arrays
 from hpc_fl.errors import ConfigError
 from hpc_fl.robust import CentredClipping, Median, NormBound
 from hpc_fl.robust.attack import mislabelled
-from hpc_fl.robust.attribution import Spread, attribute
+from hpc_fl.robust.attribution import OutlierScale, attribute
 from hpc_fl.robust.quorum import Quorum
 from hpc_fl.robust.statistics import StatisticsMedian
 from hpc_fl.session import Session
@@ -222,7 +222,7 @@ def test_attributed_rows_average_to_the_aggregate_and_ignore_the_size_of_an_outl
     for size in (1e6, 1e30):
         rows[0] = size
         aggregate = rule(rows.clone(), weights)
-        results.append(attribute(rule, rows.clone(), weights, aggregate, Spread()))
+        results.append(attribute(rule, rows.clone(), weights, aggregate, OutlierScale()))
         torch.testing.assert_close(weights @ results[-1] / weights.sum(), aggregate)
     torch.testing.assert_close(*results, atol=1e-3, rtol=0)
 

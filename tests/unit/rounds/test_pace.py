@@ -20,7 +20,7 @@ from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.rounds.asynchronous.durations import Durations
 from hpc_fl.rounds.asynchronous.virtual_time import VirtualAsynchronous, VirtualSSP, VirtualSynchronous
 from hpc_fl.telemetry import read_jsonl
-from hpc_fl.training.cohort import Listed
+from hpc_fl.training.cohort import FixedCohort
 
 A, B = np.array([1.0, 3.0, 0.5]), np.array([-2.0, 1.0, 4.0])
 RATE, STEPS = 0.1, 3
@@ -107,7 +107,7 @@ def test_ssp_respects_the_staleness_bound(periods: list[float], bound: int) -> N
 
 def test_cohort_first_takes_the_earliest_arrivals() -> None:
     times = Durations((3.0, 1.0, 2.0, 9.0), 0, links=(0.0, 0.0, 5.0, 0.0))
-    everybody = Listed([range(4)])
+    everybody = FixedCohort([range(4)])
     assert VirtualSynchronous(everybody, times).arrivals(0).seconds == 9.0
     first = VirtualSynchronous(everybody, times, first=2)
     assert [first.arrivals(0).parties, first.arrivals(1).parties] == [(0, 1), (0, 1)]
@@ -119,7 +119,7 @@ def test_cohort_first_takes_the_earliest_arrivals() -> None:
 @pytest.mark.parametrize(("counts", "share"), [(True, 0.49), (False, 0.58)])
 def test_the_first_eight_of_ten_do_not_wait_long(counts: bool, share: float) -> None:
     """With exponential times. Who is late finishes first; where that is lost, a round takes longer."""
-    everybody, times = Listed([range(10)]), Durations((1.0,), 1, "exponential")
+    everybody, times = FixedCohort([range(10)]), Durations((1.0,), 1, "exponential")
     whole = VirtualSynchronous(everybody, times).arrivals(2999).seconds
     first = VirtualSynchronous(everybody, times, first=8, keep_late=counts).arrivals(2999)
     assert first.seconds / whole == pytest.approx(share, abs=0.02)
@@ -127,7 +127,7 @@ def test_the_first_eight_of_ten_do_not_wait_long(counts: bool, share: float) -> 
 
 
 def test_simultaneous_arrivals_are_chosen_at_random() -> None:
-    pace = VirtualSynchronous(Listed([range(4)]), Durations((1.0,), 3), first=2)
+    pace = VirtualSynchronous(FixedCohort([range(4)]), Durations((1.0,), 3), first=2)
     counted = [party for number in range(600) for party in pace.arrivals(number).parties]
     assert all(counted.count(party) == pytest.approx(300, abs=45) for party in range(4))
 
@@ -135,7 +135,7 @@ def test_simultaneous_arrivals_are_chosen_at_random() -> None:
 def test_late_party_rejoins_later_rounds() -> None:
     """Party 3 needs 10 s for its first round, and is then as quick as the others."""
     times = Durations((1.0,), 0, trace=((1.0,), (1.0,), (1.5,), (10.0, *[1.2] * 50)))
-    pace = VirtualSynchronous(Listed([range(4)]), times, first=3)
+    pace = VirtualSynchronous(FixedCohort([range(4)]), times, first=3)
     first = next(number for number in range(40) if 3 in pace.arrivals(number).parties)
     assert first <= 10
 

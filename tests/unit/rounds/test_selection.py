@@ -15,14 +15,14 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Updates
-from hpc_fl.rounds.selection import ByNorm, Lazy, Predicted, likely
+from hpc_fl.rounds.selection import ByNorm, Lazy, Predicted, optimal_probabilities
 from hpc_fl.telemetry import read_jsonl
 from hpc_fl.training.cohort import Clustered
 
 
 @given(some.lists(some.floats(0.01, 100), min_size=1, max_size=12), some.integers(1, 12))
 def test_sampling_probabilities_sum_to_the_requested_size(norms: list[float], size: int) -> None:
-    found = likely(np.array(norms), size)
+    found = optimal_probabilities(np.array(norms), size)
     assert found.sum() == pytest.approx(min(size, len(norms)))
     assert ((found > 0) & (found <= 1)).all()
     below = found < 1 - 1e-9

@@ -21,11 +21,11 @@ from hpc_fl.exchange import DenseExchange
 from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import DiLoCo
 from hpc_fl.rounds import StreamingRounds
-from hpc_fl.strategies.streams import Fragment, Streams, cut
+from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
 from hpc_fl.telemetry import Ledger
 from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.batches import LocalSteps
-from hpc_fl.training.cohort import Listed
+from hpc_fl.training.cohort import FixedCohort
 from hpc_fl.training.executor import LocalBuffers, LocalWork, Trained
 from hpc_fl.training.losses import LOSSES
 from hpc_fl.training.optim import OptimizerSpec
@@ -178,13 +178,13 @@ def streaming(transport: Transport, every: int, lost: bool = False, **options: A
     """Three parties, dealt out to the ranks."""
     flat, strategy, ledger = model(), strategies.DiLoCo(**options), Ledger()
     fragments = []
-    for part in cut(flat.segments, strategy.fragments):
+    for part in split_into_fragments(flat.segments, strategy.fragments):
         lengths = {"update": part[-1].stop - part[0].start}
         dense = DenseAllreduce(transport, ledger)
         exchange = DenseExchange(transport, dense, lengths=lengths, device=flat.device)
         fragments.append(Fragment(slice(part[0].start, part[-1].stop), exchange))
     work = LocalWork(LocalSteps(4, steps=every), OptimizerSpec(), LOSSES["mse"], 0)
-    stubs: Any = {"executor": Moves(every, lost), "evaluator": None, "cohort": Listed([(0, 1, 2)])}
+    stubs: Any = {"executor": Moves(every, lost), "evaluator": None, "cohort": FixedCohort([(0, 1, 2)])}
     return StreamingRounds(
         model=flat, hosted=range(3)[transport.rank :: transport.size], buffers=LocalBuffers(flat),
         spans=Spans(), transport=transport, samples=np.ones(3, np.int64), work=work, ledger=ledger, last=100,

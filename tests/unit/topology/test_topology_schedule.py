@@ -15,7 +15,7 @@ from laws.topologies import ANY_SIZE, consensus_error, mixed
 from hpc_fl import topology
 from hpc_fl.errors import TopologyError
 from hpc_fl.topology import Graph, MixingMatrix, Rule, Schedule
-from hpc_fl.topology.hierarchy import contracted, remaining
+from hpc_fl.topology.hierarchy import contract_to_groups, restrict_groups
 
 names = st.sampled_from(sorted(ANY_SIZE))
 PAIRS = ("random_matching", "base")
@@ -166,8 +166,8 @@ def test_groups_mix_by_their_means(data: st.DataObject) -> None:
     present = some(data, size)
     x = np.random.default_rng(size).standard_normal(size)
     for t in range(3):
-        matrix, inside = schedule.matrix(t, present), remaining(schedule.groups, present)
-        outer = contracted(matrix, inside).dense()
+        matrix, inside = schedule.matrix(t, present), restrict_groups(schedule.groups, present)
+        outer = contract_to_groups(matrix, inside).dense()
         means = np.array([x[list(group)].mean() if group else 0.0 for group in inside])
         mixed_means, y = outer @ means, matrix.dense() @ x
         for g, group in enumerate(inside):

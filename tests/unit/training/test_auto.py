@@ -10,7 +10,7 @@ import torch
 from laws.training_laws import run
 from torch import nn
 
-from hpc_fl.comm.measured import cache_path
+from hpc_fl.comm.measurement_cache import cache_path
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import PartyStore
@@ -48,10 +48,14 @@ def store_of(parties: int) -> PartyStore:
     )
 
 
-def choose(model: nn.Module, transport: Transport, *, parties: int = 20, rounds: int = 10**6) -> auto.Choice:
+def choose(
+    model: nn.Module, transport: Transport, *, parties: int = 20, rounds: int = 10**6
+) -> auto.ExecutorChoice:
     torch.manual_seed(0)
     store = store_of(parties)
-    return auto.choose(FlatModel(model), store, WORK, transport, cohort=parties, rounds=rounds, progress=True)
+    return auto.measure_fastest_executor(
+        FlatModel(model), store, WORK, transport, cohort=parties, rounds=rounds, progress=True
+    )
 
 
 def test_a_short_run_is_not_worth_measuring() -> None:
@@ -77,7 +81,7 @@ def test_choice_is_cached_for_an_identical_run(
     assert "measuring" in capsys.readouterr().err
     assert len(json.loads(cache_path("executor").read_text())) == 1
 
-    def never(*_: object) -> auto.Choice:
+    def never(*_: object) -> auto.ExecutorChoice:
         raise AssertionError("measured again")
 
     monkeypatch.setattr(auto, "_measure", never)
@@ -117,7 +121,9 @@ def test_all_ranks_choose_alike_even_one_without_parties() -> None:
     def rank(transport: Transport) -> str:
         torch.manual_seed(0)
         store = store_of(0 if transport.rank == 1 else 12)
-        return auto.choose(FlatModel(nn.Linear(6, 4)), store, WORK, transport, cohort=12, rounds=10**6).name
+        return auto.measure_fastest_executor(
+            FlatModel(nn.Linear(6, 4)), store, WORK, transport, cohort=12, rounds=10**6
+        ).name
 
     assert run_ranks(1, rank) == ["vmap"]
     assert len(set(run_ranks(2, rank))) == 1
@@ -145,7 +151,7 @@ def test_resumed_run_keeps_the_chosen_thread_count(
     enough: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(auto, "_measure", lambda *_: auto.Choice("loop", "because", enough))
+    monkeypatch.setattr(auto, "_measure", lambda *_: auto.ExecutorChoice("loop", "because", enough))
     changes = {"training": {"epochs": 1, "executor": "auto"}}
     for rounds in (1, 2):
         torch.set_num_threads(2)

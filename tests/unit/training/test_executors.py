@@ -16,7 +16,7 @@ from hpc_fl.strategies import FedProx
 from hpc_fl.training.batched import VmapExecutor
 from hpc_fl.training.batches import LocalSteps, plan_batches
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, StepHook
-from hpc_fl.training.group import width_of
+from hpc_fl.training.group import padded_width
 from hpc_fl.training.loop import LoopExecutor, clip_rows_
 from hpc_fl.training.losses import IGNORED, CrossEntropy, CustomLoss
 from hpc_fl.training.optim import OptimizerSpec
@@ -351,9 +351,9 @@ def test_a_users_loss_works_in_both() -> None:
 
 def test_widths_idle_at_most_a_third() -> None:
     for parties in range(1, 300):
-        width = width_of(parties)
+        width = padded_width(parties)
         assert parties <= width <= max(parties, 1.5 * parties)
-    assert len({width_of(p) for p in range(1, 129)}) <= 14
+    assert len({padded_width(p) for p in range(1, 129)}) <= 14
 
 
 def test_clipping_scales_only_gradients_above_the_norm() -> None:

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.report.canvas import BLUE, GREY, VERMILION, Figure, grid, whole_rounds
+from hpc_fl.report.canvas import BLUE, GREY, VERMILION, Figure, grid, integer_ticks
 from hpc_fl.report.folder import RunRecords
 from hpc_fl.telemetry.units import time_unit
 
@@ -12,7 +12,7 @@ _MOST_BARS: Final = 300
 """The number of updates, from the start of the run, that the timeline shows."""
 
 
-def who_when(run: RunRecords) -> Figure | None:
+def training_timeline(run: RunRecords) -> Figure | None:
     """Plot each party's training intervals, and a histogram of the updates' staleness.
 
     Return None if the run did not record training intervals.
@@ -37,7 +37,7 @@ def who_when(run: RunRecords) -> Figure | None:
     timeline.legend(loc="upper center", bbox_to_anchor=(0.5, 1.16), ncols=2)
     counts = np.bincount(staleness)
     histogram.bar(range(len(counts)), 100 * counts / len(staleness), color=GREY)
-    whole_rounds(histogram)
+    integer_ticks(histogram)
     histogram.set(xlabel="staleness [model versions]", ylabel="share of all updates [%]")
     return figure
 

@@ -16,7 +16,7 @@ _WIDTH: Final = 30
 _SHADES: Final = "█▓░"
 
 
-def table_of(rounds: Sequence[RoundForecast]) -> Table:
+def forecast_table(rounds: Sequence[RoundForecast]) -> Table:
     """Return a table with one row per forecast: its phases, total time, bytes and rounds to consensus."""
     table = plain_table("codec", "by", *PHASES, "round", "sent", "consensus", words=2)
     for one in rounds:
@@ -27,7 +27,7 @@ def table_of(rounds: Sequence[RoundForecast]) -> Table:
     return table
 
 
-def growth_of(by_ranks: Mapping[int, RoundForecast]) -> Table:
+def growth_table(by_ranks: Mapping[int, RoundForecast]) -> Table:
     """Return a table of the round time at each rank count, with a stacked bar of its phases."""
     longest = max(one.seconds for one in by_ranks.values()) or 1.0
     table = plain_table(
@@ -62,7 +62,7 @@ def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
 
     Raises :class:`HpcFlError` if matplotlib is missing or the file cannot be written.
     """
-    from hpc_fl.report.canvas import INK, STACK, grid, legend_beside, plotting, write_picture
+    from hpc_fl.report.canvas import INK, STACK, grid, legend_beside, plotting, save_figure
 
     ranks = list(by_ranks)
     first = [found[0] for found in by_ranks.values()]
@@ -84,4 +84,4 @@ def draw(by_ranks: Mapping[int, Sequence[RoundForecast]], path: Path) -> None:
             axis.set_xscale("log", base=2)
             axis.xaxis.set_major_formatter("{x:g}")
             legend_beside(axis)
-        write_picture(figure, path)
+        save_figure(figure, path)

@@ -14,7 +14,7 @@ from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.transport import Transport
 
 
-def slowest(transport: Transport, seconds: float) -> float:
+def max_over_ranks(transport: Transport, seconds: float) -> float:
     """Return the maximum of ``seconds`` over all ranks. Every rank must call this."""
     found = np.array([seconds])
     transport.allreduce(found, "max")
@@ -29,7 +29,7 @@ def cache_path(question: str) -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / f"{question}.json"
 
 
-class KeptAnswer:
+class CachedMeasurement:
     """One entry of rank 0's measurement cache. Every rank must construct it.
 
     Args:

@@ -17,7 +17,7 @@ from hpc_fl.errors import few
 from hpc_fl.flat import Segment
 
 
-def noted(reduced: Reduced, parameters: int) -> NDArray[np.int64]:
+def reported_late_elements(reduced: Reduced, parameters: int) -> NDArray[np.int64]:
     """Return the sorted indices of the late elements that any contributing rank has reported.
 
     Each rank's note holds ``parameters`` flag bytes, followed by these indices as int64.
@@ -44,7 +44,7 @@ def mean_variances(
     return found
 
 
-def say_late(optimizer: str, names: Sequence[str], elements: int) -> None:
+def warn_late_elements(optimizer: str, names: Sequence[str], elements: int) -> None:
     """Warn that elements of the named parameters got their first gradient after the warm-up."""
     warnings.warn(
         f"{optimizer}: {elements} elements of {few(names)} got their first gradient after the variance was "

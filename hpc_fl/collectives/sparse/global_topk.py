@@ -6,10 +6,10 @@ from typing import Final
 import numpy as np
 
 from hpc_fl.backends import Array
-from hpc_fl.collectives.compressed import too_large
+from hpc_fl.collectives.compressed import sum_overflow_error
 from hpc_fl.collectives.messages import wait_for
-from hpc_fl.collectives.sparse.scheme import Peers, sound
-from hpc_fl.collectives.sparse.vector import SparseVector, joined
+from hpc_fl.collectives.sparse.scheme import Peers, require_finite_parts
+from hpc_fl.collectives.sparse.vector import SparseVector, concat_vectors
 
 _MAGNITUDE: Final = 0x7FFFFFFF
 _DIGIT: Final = 8
@@ -18,7 +18,7 @@ ROUNDS: Final = 2 + 32 // _DIGIT
 """The number of small collectives in an exact selection."""
 
 
-class Largest:
+class GlobalTopK:
     """Selects the global top-k of a sharded sum, and caches the threshold for later, similar sums."""
 
     def __init__(self, peers: Peers) -> None:
@@ -51,7 +51,7 @@ class Largest:
             passing = int((magnitudes >= threshold).sum())
         everyone = self._peers.allgather(-1 if sum_ is None else len(sum_), passing)
         if sum_ is None or magnitudes is None or (everyone[:, 0] < 0).any():
-            raise too_large()
+            raise sum_overflow_error()
         sizes, counts = everyone.T.tolist()
         if threshold is not None and _threshold_usable(counts, k):
             return sum_.at(magnitudes >= threshold), counts, sum(sizes)
@@ -90,7 +90,7 @@ class Largest:
         return found, left
 
 
-def gathered(peers: Peers, chosen: SparseVector, counts: Sequence[int], k: int) -> SparseVector:
+def allgather_selected(peers: Peers, chosen: SparseVector, counts: Sequence[int], k: int) -> SparseVector:
     """Allgather the selected elements, of which rank r holds ``counts[r]``. Every rank must call this.
 
     Indices must ascend with the rank. Very unequal counts are rebalanced first, so that all ranks send the
@@ -126,7 +126,9 @@ def _exchange(
     sends = [request for part, ranks in sent if len(part) for request in peers.send(part, ranks)]
     parts = {source: peers.receive(arrival, own.values) for source, arrival in arrivals.items()}
     wait_for(sends)
-    return joined(sound([part for _, part in sorted({**parts, peers.rank: own}.items())]))
+    return concat_vectors(
+        require_finite_parts([part for _, part in sorted({**parts, peers.rank: own}.items())])
+    )
 
 
 def _threshold_usable(counts: Sequence[int], k: int) -> bool:

@@ -14,12 +14,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.data.local import LocalData
-from hpc_fl.data.prepare import Unprepared
+from hpc_fl.data.prepare import RawSiteTables
 from hpc_fl.data.preprocessing import Preprocessor, Task
 from hpc_fl.data.source import Array
-from hpc_fl.data.tables.names import plain
-from hpc_fl.data.tables.opening import open_table
-from hpc_fl.data.tables.raw import Known, RawColumn, RawTable
+from hpc_fl.data.tables.names import normalise_name
+from hpc_fl.data.tables.raw import KnownType, RawColumn, RawTable
+from hpc_fl.data.tables.typed import open_table
 from hpc_fl.errors import DataError
 
 _NUMBER: Final = re.compile(r"(\d[\d ]*)([.,]0+)?")
@@ -28,7 +28,7 @@ TRAINED, HELD_OUT, ASKED = range(3)
 
 
 @dataclass(frozen=True)
-class LinkedRows:
+class AlignedRows:
     """One site's preprocessed samples of the rows that all sites share.
 
     Attributes:
@@ -45,7 +45,7 @@ class LinkedRows:
 
 
 @dataclass(frozen=True)
-class LinkedTable:
+class VerticalTable:
     """One site's columns in vertical federated learning, with an id for each row.
 
     Attributes:
@@ -100,16 +100,16 @@ class LinkedTable:
         Raises:
             DataError: If the file cannot be read, or an id occurs in several rows.
         """
-        known = {id_: Known("text")}
+        known = {id_: KnownType("text")}
         table = open_table(path, id_, features, decimal, known, blank_rows=True)
         kept = np.flatnonzero(~table.target.gaps)
         target_column = None
-        if plain(target) in map(plain, table.names):
+        if normalise_name(target) in map(normalise_name, table.names):
             target_column = open_table(path, target, (id_,), decimal, known, blank_rows=True).target.rows(
                 kept
             )
         ids = [table.target.words[int(code)] for code in table.target.values[kept]]
-        _, first, counts = np.unique([*map(alike, ids)], return_index=True, return_counts=True)
+        _, first, counts = np.unique([*map(normalise_id, ids)], return_index=True, return_counts=True)
         if (counts > 1).any():
             number = int(kept[first[counts.argmax()]]) + 1
             raise DataError(
@@ -122,7 +122,9 @@ class LinkedTable:
         return cls(
             name,
             ids,
-            tuple(one.rows(kept) for one in table.features if plain(one.name) != plain(target)),
+            tuple(
+                one.rows(kept) for one in table.features if normalise_name(one.name) != normalise_name(target)
+            ),
             target_column,
             target,
             task,
@@ -136,7 +138,7 @@ class LinkedTable:
 
         A hash of the id decides, so that adding rows never moves a training row to the test set.
         """
-        names = (alike(self.ids[row]).encode() for row in rows)
+        names = (normalise_id(self.ids[row]).encode() for row in rows)
         hashes = [blake2b(one, digest_size=8, person=b"hpc_fl sides").digest() for one in names]
         drawn = np.frombuffer(b"".join(hashes), np.uint64) * 2.0**-64
         splits = np.where(drawn < self.share, HELD_OUT, TRAINED).astype(np.int8)
@@ -147,7 +149,7 @@ class LinkedTable:
 
     def made(
         self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Preprocessor | None = None
-    ) -> LinkedRows:
+    ) -> AlignedRows:
         """Preprocess ``rows`` into samples, split as ``sides`` says.
 
         The preprocessing is fitted to the training rows, unless a stored ``recipe`` is given.
@@ -159,7 +161,7 @@ class LinkedTable:
         parts = [np.flatnonzero(sides == side) for side in (TRAINED, HELD_OUT, ASKED)]
         x = recipe.x(table)
         y = [recipe.y(table.target.rows(part)) for part in parts[:ASKED]]
-        return LinkedRows([x[part] for part in parts], y, recipe, (*warnings, *data.notes))
+        return AlignedRows([x[part] for part in parts], y, recipe, (*warnings, *data.notes))
 
     @property
     def _task_and_target(self) -> tuple[Task, RawColumn]:
@@ -168,11 +170,13 @@ class LinkedTable:
             return "regression", RawColumn(self.wanted, "number", np.zeros(len(self.ids)))
         return self.task, self.target
 
-    def _unprepared(self, rows: NDArray[np.int64], sides: NDArray[np.int8]) -> Unprepared:
+    def _unprepared(self, rows: NDArray[np.int64], sides: NDArray[np.int8]) -> RawSiteTables:
         task, target = self._task_and_target
         table = RawTable(tuple(one.rows(rows) for one in self.features), target.rows(rows))
         known = {self.name: (np.flatnonzero(sides == TRAINED), np.flatnonzero(sides == HELD_OUT))}
-        return Unprepared(self.name, {self.name: table}, (), task, self.share, self.least, self.notes, known)
+        return RawSiteTables(
+            self.name, {self.name: table}, (), task, self.share, self.least, self.notes, known
+        )
 
     def alone(self) -> tuple[LocalData, Preprocessor]:
         """Preprocess all rows without other sites, for inspection. An absent target becomes zeros."""
@@ -180,13 +184,13 @@ class LinkedTable:
         return self._unprepared(rows, self.sides(rows)).alone()
 
 
-def alike(one: str) -> str:
+def normalise_id(one: str) -> str:
     """Normalise an id for matching across sites.
 
     Case is folded, and numeric ids lose leading zeros, spaces and a trailing ".0", which programs add or
     drop.
     """
-    one = plain(normalize("NFKC", one))
+    one = normalise_name(normalize("NFKC", one))
     if (match := _NUMBER.fullmatch(one)) is None:
         return one
     return match[1].replace(" ", "").lstrip("0") or "0"

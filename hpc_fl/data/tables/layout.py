@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from typing import Final
 
-from hpc_fl.data.tables.names import as_named, plain
-from hpc_fl.data.tables.text import Text
+from hpc_fl.data.tables.names import display_names, normalise_name
+from hpc_fl.data.tables.text import TextFile
 from hpc_fl.errors import DataError
 
 _DELIMITERS: Final = {";": "semicolons", "\t": "tabs", "|": "bars", ",": "commas", " ": "blanks"}
@@ -22,7 +22,7 @@ Row = tuple[int, list[str]]
 
 
 @dataclass(frozen=True)
-class Form:
+class TableLayout:
     """The layout of a delimited file.
 
     Attributes:
@@ -45,12 +45,12 @@ def is_blank(row: Sequence[str]) -> bool:
     return not any(cell.strip(_BLANK) for cell in row)
 
 
-def is_beside(row: Sequence[str], width: int) -> bool:
+def is_blank_or_comment(row: Sequence[str], width: int) -> bool:
     """Return whether a row is empty or a comment, and so is not data of a table with ``width`` columns."""
     return not any(row) or (len(row) != width and (is_blank(row) or row[0].startswith("#")))
 
 
-def find_form(text: Text, target: str) -> Form:
+def detect_layout(text: TextFile, target: str) -> TableLayout:
     """Detect the delimiter, the header and the first data row of a text table.
 
     The header is the first line that contains ``target``, or else the first line that is as wide as the
@@ -76,10 +76,10 @@ def find_form(text: Text, target: str) -> Form:
         *([f"line {below[0][0]} left out, which has no numbers"] if units else []),
     ]
     start = body[0][0] - 1 if body else 0
-    return Form(mark, _column_names(text, mark, header, body), start, body, tuple(remarks))
+    return TableLayout(mark, _column_names(text, mark, header, body), start, body, tuple(remarks))
 
 
-def _detect_delimiter(text: Text, lines: int) -> str:
+def _detect_delimiter(text: TextFile, lines: int) -> str:
     """Return the delimiter that gives the most rows an equal width, preferring more columns in a tie."""
 
     def regular(mark: str) -> tuple[int, int]:
@@ -92,7 +92,7 @@ def _detect_delimiter(text: Text, lines: int) -> str:
 def _header_index(rows: Sequence[Row], target: str) -> int:
     """Return the index of the header: the first row that contains ``target``, or else the first full row."""
     for place, (_, row) in enumerate(rows):
-        if len(row) > 1 and plain(target) in map(plain, row):
+        if len(row) > 1 and normalise_name(target) in map(normalise_name, row):
             return place
     filled = [sum(map(bool, row)) for _, row in rows]
     widest = max(filled)
@@ -103,7 +103,7 @@ def _has_numbers(row: Sequence[str]) -> bool:
     return any(cell.strip(_BLANK)[:2].lstrip("+-.,")[:1].isdigit() for cell in row)
 
 
-def _column_names(text: Text, mark: str, header: list[str], body: Sequence[Row]) -> tuple[str, ...]:
+def _column_names(text: TextFile, mark: str, header: list[str], body: Sequence[Row]) -> tuple[str, ...]:
     """Return one name per column, allowing for trailing empty cells and R's unnamed row names."""
     if header[0].strip() == "#":  # np.savetxt makes a comment of the names
         header = header[1:]
@@ -115,10 +115,10 @@ def _column_names(text: Text, mark: str, header: list[str], body: Sequence[Row])
         header = header + [""] * more
     elif more == 1 and _has_row_names(text, mark, body):
         header = ["", *header]
-    return as_named([header[0].lstrip("# "), *header[1:]])
+    return display_names([header[0].lstrip("# "), *header[1:]])
 
 
-def _has_row_names(text: Text, mark: str, body: Sequence[Row]) -> bool:
+def _has_row_names(text: TextFile, mark: str, body: Sequence[Row]) -> bool:
     """Return whether the extra first column holds R's row names, rather than arising from decimal commas.
 
     In a comma-separated file, the first cells must be quoted, and either count the rows or be followed by

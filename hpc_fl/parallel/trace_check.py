@@ -16,7 +16,7 @@ from torch.utils import _pytree as pytree
 from hpc_fl.errors import ModelError
 from hpc_fl.models.preserve import preserved_buffers
 from hpc_fl.parallel.capture import Arguments, Capture
-from hpc_fl.parallel.cut import Layer, parts_of
+from hpc_fl.parallel.cut import Layer, compile_stages
 
 _TOLERANCE: Final = 1e-2
 _ROUNDINGS: Final = 32
@@ -24,13 +24,13 @@ _ROUNDINGS: Final = 32
 _ROUNDING: Final = 1e-3
 
 
-def require_same(capture: Capture, module: nn.Module, example: Arguments) -> None:
+def require_same_gradients(capture: Capture, module: nn.Module, example: Arguments) -> None:
     """Run the graph and the module on ``example`` with the same random numbers; the module is unchanged.
 
     Raises:
         ModelError: If the gradients differ. The message names the parameter where they differ most.
     """
-    (part,) = parts_of(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
+    (part,) = compile_stages(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
     # Detached, so that buffers which the captured operations change do not keep their history.
     held = dict(module.named_parameters()) | {name: one.detach() for name, one in module.named_buffers()}
     named = dict(capture.named(example))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.parallel.plan import Plan
-from hpc_fl.parallel.schedule import Kind, Timeline
+from hpc_fl.parallel.schedule import TaskKind, Timeline
 from hpc_fl.parallel.split import Split
 from hpc_fl.telemetry.units import format_bytes, format_seconds, plain_table
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _WIDTH: Final = 72
 
 
-class Shown(NamedTuple):
+class TimelineEntry(NamedTuple):
     """One task on a device's timeline; ``begin`` and ``end`` are seconds since the step began."""
 
     device: int
@@ -28,26 +28,27 @@ class Shown(NamedTuple):
     end: float
 
 
-def planned(plan: Plan) -> list[Shown]:
+def planned(plan: Plan) -> list[TimelineEntry]:
     """Return the timeline of one step as the plan predicts it."""
     return _timeline_entries(plan.timeline, len(plan.options.devices))
 
 
-def measured(model: Split) -> list[Shown]:
+def measured(model: Split) -> list[TimelineEntry]:
     """Return the measured timeline of the last step. Every rank of the party must call this.
 
     The times of different ranks are comparable only if the ranks are on one machine.
     """
     found = _timeline_entries(model.pipeline.measured, len(model.plan.options.devices))
     if model.party is not None:
-        found = [Shown(*one) for theirs in allgather_json(model.party, found) for one in theirs]
+        found = [TimelineEntry(*one) for theirs in allgather_json(model.party, found) for one in theirs]
     first = min((one.begin for one in found), default=0.0)
     return sorted(one._replace(begin=one.begin - first, end=one.end - first) for one in found)
 
 
-def _timeline_entries(when: Timeline, devices: int) -> list[Shown]:
+def _timeline_entries(when: Timeline, devices: int) -> list[TimelineEntry]:
     return [
-        Shown(task.stage % devices, task.kind.name.lower(), task.microbatch, *at) for task, at in when.items()
+        TimelineEntry(task.stage % devices, task.kind.name.lower(), task.microbatch, *at)
+        for task, at in when.items()
     ]
 
 
@@ -78,10 +79,10 @@ def layers(plan: Plan) -> Iterator[str]:
         yield f"stage {number}  {' to '.join(ends)}"
 
 
-def lines(step: Sequence[Shown]) -> Iterator[str]:
+def lines(step: Sequence[TimelineEntry]) -> Iterator[str]:
     """Yield one timeline row per device: 0 1 2 ... mark forward passes, a b c ... backward passes."""
     duration = max((one.end for one in step), default=0.0) or 1.0
-    symbols = {Kind.FORWARD.name.lower(): digits + ascii_lowercase[::-1]}
+    symbols = {TaskKind.FORWARD.name.lower(): digits + ascii_lowercase[::-1]}
     for device in sorted({one.device for one in step}):
         cells = ["."] * _WIDTH
         for one in step:

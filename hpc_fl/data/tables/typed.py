@@ -10,10 +10,10 @@ from typing import Final
 import numpy as np
 
 from hpc_fl.data.tables.delimited import open_delimited
-from hpc_fl.data.tables.names import is_number, plain
-from hpc_fl.data.tables.raw import Known, RawColumn, RawTable
-from hpc_fl.data.tables.table import REPEATS, Columns, numbering, open_parquet
-from hpc_fl.data.tables.type_inference import Words
+from hpc_fl.data.tables.names import is_id_name, normalise_name
+from hpc_fl.data.tables.raw import KnownType, RawColumn, RawTable
+from hpc_fl.data.tables.table import REPEATS, Columns, describe_id_values, open_parquet
+from hpc_fl.data.tables.type_inference import UntypedColumn
 from hpc_fl.errors import DataError
 
 TEXT: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xls", ".ods")
@@ -33,7 +33,7 @@ def open_table(
     target: str,
     features: Sequence[str] = (),
     decimal: str | None = None,
-    known: Mapping[str, Known] | None = None,
+    known: Mapping[str, KnownType] | None = None,
     *,
     blank_rows: bool = False,
 ) -> RawTable:
@@ -54,12 +54,12 @@ def open_table(
         raise DataError(f"{path}: expected a name that ends with {', '.join(_READERS)}")
     if not path.is_file():
         raise DataError(f"{path.absolute()} is not there")
-    known = {plain(name): one for name, one in (known or {}).items()}
+    known = {normalise_name(name): one for name, one in (known or {}).items()}
     text_columns = [name for name, one in known.items() if one.kind == "text"]
     columns, remarks = reader(path, target, features, decimal, as_text=text_columns, blank_rows=blank_rows)
 
     def again(names: Collection[str]) -> RawTable:
-        return open_table(path, target, features, decimal, dict.fromkeys(names, Known("text")))
+        return open_table(path, target, features, decimal, dict.fromkeys(names, KnownType("text")))
 
     return _to_raw_table(columns, remarks, known, again)
 
@@ -73,14 +73,14 @@ def open_targets(
     if not others:
         return table
     more = tuple(open_table(path, one, (first,), decimal, blank_rows=True).target for one in others)
-    named = {*map(plain, targets)}
+    named = {*map(normalise_name, targets)}
 
     def joined(table: RawTable) -> RawTable:
-        kept = tuple(one for one in table.features if plain(one.name) not in named)
+        kept = tuple(one for one in table.features if normalise_name(one.name) not in named)
         return replace(table, features=kept, more=more, again=again)
 
     def again(names: Collection[str]) -> RawTable:
-        as_text = dict.fromkeys(names, Known("text"))
+        as_text = dict.fromkeys(names, KnownType("text"))
         return joined(open_table(path, first, features, decimal, as_text, blank_rows=True))
 
     return joined(table)
@@ -89,7 +89,7 @@ def open_targets(
 def _to_raw_table(
     columns: Columns,
     remarks: Sequence[str] = (),
-    known: Mapping[str, Known] | None = None,
+    known: Mapping[str, KnownType] | None = None,
     again: Callable[[Collection[str]], RawTable] | None = None,
 ) -> RawTable:
     """Infer each column's type, and drop the columns that are not features.
@@ -104,13 +104,15 @@ def _to_raw_table(
             notes.append(f"{columns.name(column)} {reason}")
             continue
         parsed = _to_raw_column(columns, column, known or {})
-        numbered = parsed.kind == "number" and is_number(parsed.name) and not columns.asked
-        if numbered and (why := numbering(parsed.values, named=True)) and why != REPEATS:
+        numbered = parsed.kind == "number" and is_id_name(parsed.name) and not columns.asked
+        if numbered and (why := describe_id_values(parsed.values, named=True)) and why != REPEATS:
             notes.append(f"{columns.name(column)} {why} and is no feature")
             continue
         notes += [f"{columns.name(column)}: {parsed.remark}"] * bool(parsed.remark)
         features.append(parsed)
-    duplicates = [name for name, number in Counter(plain(one.name) for one in features).items() if number > 1]
+    duplicates = [
+        name for name, number in Counter(normalise_name(one.name) for one in features).items() if number > 1
+    ]
     if duplicates:
         raise DataError(
             f"{columns.path}: two columns are called {duplicates[0]!r}: give them names of their own"
@@ -139,7 +141,7 @@ def _refuse_totals(columns: Columns, found: Sequence[RawColumn]) -> None:
 
 
 def _to_raw_column(
-    columns: Columns, column: int, known: Mapping[str, Known], *, is_target: bool = False
+    columns: Columns, column: int, known: Mapping[str, KnownType], *, is_target: bool = False
 ) -> RawColumn:
     """Convert one Arrow column to numbers, dates or text, using its ``known`` type if there is one."""
     from pyarrow import ArrowInvalid, compute, types
@@ -147,7 +149,7 @@ def _to_raw_column(
     content, name = columns.content.column(column), columns.title(column)
     if types.is_dictionary(content.type):
         content = content.cast(content.type.value_type)
-    if (declared := known.get(plain(name))) is not None and declared.kind == "text":
+    if (declared := known.get(normalise_name(name))) is not None and declared.kind == "text":
         with suppress(ArrowInvalid):  # pandas stores integers as floats if some are missing
             if types.is_floating(content.type):
                 content = compute.if_else(compute.is_nan(content), None, content).cast("int64")
@@ -165,5 +167,5 @@ def _to_raw_column(
     coded = content.fill_null("").dictionary_encode().unify_dictionaries()
     words = [" ".join(word.split()) for word in coded.chunk(0).dictionary.to_pylist()]
     codes = np.concatenate([chunk.indices.to_numpy() for chunk in coded.chunks])
-    reader = Words(str(columns.path), name, words, codes, columns.sign(column), is_target)
+    reader = UntypedColumn(str(columns.path), name, words, codes, columns.sign(column), is_target)
     return reader.read(declared)
