@@ -210,7 +210,8 @@ def _global_evaluator(context: RunContext, strategy: Strategy) -> Evaluator:
         raise ConfigError(
             "strategy: ensemble is measured on held-out samples that all ranks have: set data.test"
         )
-    if strategy.combine == "vote" and context.work.loss is not LOSSES["cross_entropy"]:
+    loss = getattr(context.work.loss, "plain", context.work.loss)
+    if strategy.combine == "vote" and loss is not LOSSES["cross_entropy"]:
         raise ConfigError(
             "strategy.combine: got 'vote', which needs cross-entropy over classes; expected mean"
         )

@@ -68,6 +68,5 @@ class Student:
         model.values[model.trainable :] = statistics / context.transport.size
         model.publish()
         held_out = context.parties.test, context.parties.judged, LocalBuffers(model)
-        return Evaluator(
-            model, context.work.loss, *held_out, context.transport, context.ledger, spread=False
-        )()
+        loss = getattr(context.work.loss, "plain", context.work.loss)  # scores are not class-weighted
+        return Evaluator(model, loss, *held_out, context.transport, context.ledger, spread=False)()

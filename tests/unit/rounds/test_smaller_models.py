@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from laws.training_laws import config, run
@@ -105,3 +106,19 @@ def test_a_parameter_may_be_called_scale(tmp_path: Path) -> None:
     ):
         file = write_model(one, tmp_path / f"{number}.safetensors")
         assert {"norm.scale"} <= hpc_fl.load_weights(file).keys()
+
+
+def test_class_balancing_does_not_weight_the_students_test_loss(tmp_path):
+    student = {"model": {"name": "mlp", "hidden": [3]}, "steps": 5}
+    session = run(solo(), tmp_path, rounds=1, student=student, training={"balance_classes": True})
+    scores = session._student.learn(session.federation.module)
+    test = session.parties.test
+    x, y = map(torch.from_numpy, test.rows(np.arange(len(test))))
+    expected = nn.functional.cross_entropy(session._student.model.module(x), y).item()
+    assert scores.loss == pytest.approx(expected, rel=1e-5)
+
+
+def test_an_ensemble_can_vote_with_balanced_classes(tmp_path):
+    strategy = {"name": "ensemble", "combine": "vote"}
+    session = run(solo(), tmp_path, strategy=strategy, training={"balance_classes": True, "epochs": 5})
+    assert session.federation.rounds.evaluate().accuracy > 0.5
