@@ -167,7 +167,8 @@ class NetLab:
 
     def _start_watch(self) -> subprocess.Popen[bytes]:
         """Start the process that removes the lab when `ttl` passes or its owner dies."""
-        end = [sys.executable, "-c", "import sys; from hpc_fl.netlab.lab import end; end(*sys.argv[1:])"]
+        program = "import sys; from hpc_fl.netlab.lab import remove_lab; remove_lab(*sys.argv[1:])"
+        end = [sys.executable, "-c", program]
         return subprocess.Popen(
             ["sh", "-c", _WATCH, f"{self.ttl:.3f}", self.folder, *end, self.layout.name, self.layout.ident],
             stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,

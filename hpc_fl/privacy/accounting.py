@@ -184,7 +184,8 @@ def _smallest_noise(cost: Callable[[float], float], epsilon: float, delta: float
     # A subsampled cost is slow to compute. It is nearly a power of the noise, so a few secants find the root.
     points, step = (high, low), 0
     while high > _TOLERANCE * low:
-        guess = _secant(*((noise, cost(noise)) for noise in points), epsilon) if step < _SECANTS else None
+        a, b = points
+        guess = _secant((a, cost(a)), (b, cost(b)), epsilon) if step < _SECANTS else None
         if guess is None or not low <= guess <= high:
             guess = sqrt(low * high)
         guess = min(max(guess, low * sqrt(_TOLERANCE)), high / sqrt(_TOLERANCE))

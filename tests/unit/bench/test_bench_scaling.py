@@ -69,7 +69,7 @@ def test_growth_error_is_zero_when_time_grows_like_the_bytes(monkeypatch: pytest
 
     monkeypatch.setattr(growth, "NetLab", Lab)
     monkeypatch.setattr(growth, "timings_of", timings)
-    monkeypatch.setattr(namespaces, "why_not", lambda _: None)
+    monkeypatch.setattr(namespaces, "unavailable_reason", lambda _: None)
     records = [one for some in run({"case": "growth", "schemes": "dense,onebit"}) for one in some]
     assert [(record.ranks, record.holds) for record in records] == [
         (4, True),
