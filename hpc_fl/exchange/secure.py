@@ -166,6 +166,7 @@ class SecureExchange(SumExchange):
             one.among(self._members, present, self._round)
 
     def _add(self, updates: Updates) -> None:
+        """Add the weighted updates to this rank's float sum, excluding those that are not finite."""
         self.left_out += self._outbox.add(updates)
 
     def _communicate(self, stop: bool) -> None:

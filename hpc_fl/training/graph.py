@@ -113,6 +113,7 @@ class PartySteps:
         return graph
 
     def _step(self, x: Tensor, *rest: Tensor) -> tuple[Tensor | None, ...]:
+        """Return a group's loss terms and parameter gradients for one batch. This is the traced function."""
         names = [segment.name for segment in self._model.segments]
         targets, parameters = rest[: -len(names)], rest[-len(names) :]
 
