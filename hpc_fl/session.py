@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from hpc_fl.assemble import RunContext, make_context, make_rounds
+from hpc_fl.assemble.description import describe_run, run_notices
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.assemble.privacy import make_privacy_callback
@@ -252,7 +253,7 @@ class Session:
         )
         student = self.site.config.student
         self._student = None if student is None else Student.of(self.site, student)
-        self._notes = list(self.site.remarks())
+        self._notes = list(run_notices(self.site))
         path, same_folder = common_folder(first.path, local_path, transport, self._notes.append)
         self._folder = RunDir(path)
         # A checkpoint holds at least the flat parameters and the model file.
@@ -410,7 +411,7 @@ class Session:
             self._notes.append(
                 f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
             )
-        n, facts = self.site.model.n, self.site.facts()
+        n, facts = self.site.model.n, describe_run(self.site)
         self._recorder.emit(
             RunStarted(
                 config.name, self._folder.path, size, config.parties, n, done + 1, config.rounds, facts

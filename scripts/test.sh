@@ -61,7 +61,7 @@ types="$(mktemp)"
 mypy=$!
 if $all; then
     printf '== docs\n'
-    bash scripts/docs.sh || failed+=(docs)
+    bash scripts/docs.sh build || failed+=(docs)
     # The tests report whatever could not be installed.
     bash scripts/install_test_tools.sh &
     tools=$!

@@ -2,6 +2,7 @@
 
 from hpc_fl.assemble.codec import make_codec
 from hpc_fl.assemble.context import RunContext, make_context
+from hpc_fl.assemble.description import describe_run
 from hpc_fl.assemble.exchange import EXCHANGES
 from hpc_fl.assemble.memory import MemoryPlan, memory_table, plan_memory, plan_stages
 from hpc_fl.assemble.model import make_model
@@ -14,6 +15,7 @@ __all__ = [
     "EXCHANGES",
     "MemoryPlan",
     "RunContext",
+    "describe_run",
     "make_codec",
     "make_context",
     "make_dataset",

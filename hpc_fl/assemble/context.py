@@ -5,7 +5,7 @@ Every setting that the configuration leaves open, such as ``auto``, is resolved 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
 
@@ -13,7 +13,6 @@ from torch import nn
 
 from hpc_fl import data
 from hpc_fl.assemble.aggregation import make_local_buffers
-from hpc_fl.assemble.description import describe_run, run_notices
 from hpc_fl.assemble.devices import main_device, make_workers
 from hpc_fl.assemble.dp_sgd import with_calibrated_noise
 from hpc_fl.assemble.exchange_context import ExchangeContext
@@ -128,14 +127,6 @@ class RunContext:
             cohort=self.drawn,
             buffers=self.buffers,
         )
-
-    def facts(self) -> dict[str, str]:
-        """Return short descriptions of the run's data, model and methods, by topic, for its header."""
-        return describe_run(self)
-
-    def remarks(self) -> Iterator[str]:
-        """Yield a sentence for each consequence of the configuration that the user may not expect."""
-        return run_notices(self)
 
 
 def make_context(

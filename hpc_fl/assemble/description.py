@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import torch
 
+from hpc_fl.assemble.context import RunContext
 from hpc_fl.assemble.devices import why_unsharded
 from hpc_fl.assemble.stages import options_with_partial_norms, unsharded_warning
 from hpc_fl.config.aggregators import Robust
@@ -16,9 +16,6 @@ from hpc_fl.slots import running_statistics
 from hpc_fl.telemetry.units import format_bytes
 from hpc_fl.topology import Schedule
 from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
-
-if TYPE_CHECKING:
-    from hpc_fl.assemble.context import RunContext
 
 
 def describe_run(context: RunContext) -> dict[str, str]:

@@ -118,6 +118,11 @@ _OBSOLETE_ARGUMENTS: Final[dict[str, dict[str, str]]] = {
 device buffers, which the transports now find by themselves.
 """
 
+_FORMER_METHODS: Final[dict[str, dict[str, dict[str, str]]]] = {
+    "hpc_fl.assemble.description": {"RunContext": {"facts": "describe_run", "remarks": "run_notices"}},
+}
+"""For each module and class: the former methods that are now functions of that module."""
+
 
 def restore(package: ModuleType) -> None:
     """Add the old names, removed modules and obsolete keywords to a package that has just been loaded."""
@@ -147,6 +152,9 @@ def restore(package: ModuleType) -> None:
         sys.modules[file] = _file(file, package)
     for class_name, keywords in _OBSOLETE_ARGUMENTS.get(name, {}).items():
         _accept_keywords(getattr(package, class_name), keywords.split())
+    for class_name, methods in _FORMER_METHODS.get(name, {}).items():
+        for method, function in methods.items():
+            setattr(getattr(package, class_name), method, getattr(package, function))
 
 
 def _accept_keywords(cls: Any, keywords: Sequence[str]) -> None:
@@ -189,7 +197,9 @@ class _Finder:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         renamed = fullname.startswith("hpc_fl.") and fullname.removeprefix("hpc_fl.") in RENAMED
-        if not renamed and all(fullname not in table for table in (_NAMES, _FILES, _OBSOLETE_ARGUMENTS)):
+        if not renamed and all(
+            fullname not in table for table in (_NAMES, _FILES, _OBSOLETE_ARGUMENTS, _FORMER_METHODS)
+        ):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:

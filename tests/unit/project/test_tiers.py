@@ -29,7 +29,10 @@ def run_script(tmp_path):
         (tmp_path / name).mkdir(parents=True)
     for name in ("scripts/test.sh", ".ci/run"):
         shutil.copy(ROOT / name, tmp_path / name)
-    for name in (".venv/bin/python", *(f"scripts/{script}" for script in ("setup.sh", *INSTALLERS))):
+    for name in (
+        ".venv/bin/python",
+        *(f"scripts/{script}" for script in ("setup.sh", "docs.sh", *INSTALLERS)),
+    ):
         (tmp_path / name).write_text(RECORDER.format(log=log))
         (tmp_path / name).chmod(0o755)
 
@@ -51,13 +54,13 @@ def test_quick_tier_installs_nothing_and_names_every_group_that_it_leaves_out(ru
     assert sessions
     assert all(f"-m not ({' or '.join(MARKERS)})" in session for session in sessions)
     left_out = done.stdout.partition("== left out")[2].partition("== ")[0].splitlines()[1:]
-    assert [line.split()[0] for line in left_out] == MARKERS
+    assert [line.split()[0] for line in left_out] == [*MARKERS, "docs"]
 
 
 def test_ci_installs_everything_and_selects_every_test_folder(run_script):
     done, calls = run_script(".ci/run")
     assert done.returncode == 0, done.stderr
-    assert {call.split()[0] for call in calls} >= set(INSTALLERS)
+    assert {call.split()[0] for call in calls} >= {*INSTALLERS, "docs.sh"}
     assert not [call for call in calls if "-m not" in call]
     selected = {word for call in calls if "-m pytest" in call for word in call.split()}
     ignored = {word.removeprefix("--ignore=") for word in selected if word.startswith("--ignore=")}
@@ -66,7 +69,9 @@ def test_ci_installs_everything_and_selects_every_test_folder(run_script):
     assert (folders | ignored) - selected == {"tests/parallel_horovod"}
 
 
-@pytest.mark.parametrize("step", ["ruff check", "mypy", "tests/gpu", "=8 tests/system/test_slurm.py"])
+@pytest.mark.parametrize(
+    "step", ["ruff check", "mypy", "build", "tests/gpu", "=8 tests/system/test_slurm.py"]
+)
 def test_a_failed_step_fails_the_run_without_stopping_it(run_script, step):
     done, calls = run_script("scripts/test.sh", "--all", FAIL=step)
     assert done.returncode != 0
