@@ -169,7 +169,7 @@ class Clustered(Cohort):
         return tuple(self.draws(round_))
 
     def weights(self, round_: int, parties: Sequence[int], base: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Return how often each party was drawn. The draws already account for size, so ``base`` is unused."""
+        """Return how often each party was drawn. The draws account for size, so ``base`` is unused."""
         draws = self.draws(round_)
         return np.array([draws[party] for party in parties], np.float32)
 

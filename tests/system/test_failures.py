@@ -37,9 +37,9 @@ with guard(transport):
 UNGUARDED = """
 import os, signal, sys, threading, time
 import numpy as np
-from hpc_fl.comm import attendance, runtime
+from hpc_fl.comm import runtime, stall_detector
 
-attendance.SAY_AFTER = {say_after}
+stall_detector.WARN_AFTER = {say_after}
 transport = runtime.start()
 transport.allreduce(np.zeros(4))
 if transport.rank == 0:
