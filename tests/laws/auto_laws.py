@@ -43,7 +43,7 @@ def law_measured_once(t: Transport) -> None:
     first, second = (ledger.take() for ledger in ledgers)
     assert first.pop("measuring", 0) > 0 or t.size == 1
     assert first == second
-    assert set(second) == {"allreduce"}
+    assert set(second) in ({"allreduce"}, {"shared_memory"})  # whichever was measured to be faster
     if t.rank == 0:
         (kept,) = json.loads(cache_path("allreduce").read_text()).values()
         assert [choice["name"] for choice in kept] == [auto.choice(10).name]

@@ -1,5 +1,6 @@
 """The examples of docs/examples under mpirun, as their readers start them."""
 
+import ast
 import json
 import re
 from pathlib import Path
@@ -147,6 +148,17 @@ def test_a_pretrained_language_model_whole_and_by_lora(tmp_path: Path) -> None:
 RELEASED = ROOT / "tests" / "released"
 
 
+def without_prose(file):
+    """Return a file's text, or for a Python file its syntax tree without docstrings."""
+    if file.suffix != ".py":
+        return file.read_text()
+    tree = ast.parse(file.read_text())
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node):
+            del node.body[0]
+    return ast.dump(tree)
+
+
 @pytest.mark.slow
 def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
     """As they were, all in one job. Those that are the same today have been run above, or by test_run."""
@@ -156,7 +168,7 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
     for folder in sorted(RELEASED.glob("*/examples")):
         for file in sorted(one for one in folder.rglob("*.*") if one.suffix in (".py", ".yaml")):
             today = EXAMPLES / file.relative_to(folder)
-            if not today.exists() or today.read_text() != file.read_text():
+            if not today.exists() or without_prose(today) != without_prose(file):
                 changed += [f"{file}{more}" for more in arguments.get(file.name, [""])]
     output = start([str(RELEASED / "run_examples.py"), *changed], tmp_path)
     found = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
