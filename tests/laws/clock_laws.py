@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from laws.training_laws import config
 
 from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.comm.control import allgather_bytes
@@ -17,6 +16,7 @@ from hpc_fl.rounds import RoundDeadline
 from hpc_fl.session import Session
 from hpc_fl.telemetry import Ledger
 from hpc_fl.training.executor import Trained
+from laws.training_laws import config
 
 N, PARTIES = 5, 12
 

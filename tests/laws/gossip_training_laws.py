@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import pytest
 import torch
-from laws.training_laws import params_of, run
 
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import solo
@@ -20,6 +19,7 @@ from hpc_fl.rounds import GossipRounds
 from hpc_fl.session import Session
 from hpc_fl.strategies import MODEL
 from hpc_fl.telemetry import read_jsonl
+from laws.training_laws import params_of, run
 
 PLAIN: Final = {"epochs": 2, "batch_size": 8, "executor": "loop", "optimizer": {"name": "SGD", "lr": 0.05}}
 WAYS: Final[dict[str, dict[str, Any]]] = {

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from typing import Final
 
 import torch
-from laws.exchange_laws import PARTIES, TOTAL, hosted, one, party, payloads, same_everywhere, updates
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Chunks, Codec, ErrorFeedback, OneBit, TopK
 from hpc_fl.exchange import Encoder, Exchange, Plain
 from hpc_fl.telemetry import Ledger
+from laws.exchange_laws import PARTIES, TOTAL, hosted, one, party, payloads, same_everywhere, updates
 
 WAYS: Final[dict[str, tuple[Codec, Callable[[Codec], Encoder]]]] = {
     "topk": (TopK(ratio=0.1), ErrorFeedback),

@@ -1,10 +1,10 @@
 """Properties of pipeline parallelism on any number of ranks. Every rank calls each with its transport."""
 
 import torch
-from laws.split_models import gradients, make_case, plain_gradients
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.parallel import split
+from laws.split_models import gradients, make_case, plain_gradients
 
 
 def law_stages_on_ranks_give_the_gradients_of_the_unsplit_model(transport: Transport) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from laws.training_laws import config, run
 from torch import Tensor
 from torch.nn import functional
 
@@ -19,6 +18,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.rounds import VerticalRounds
 from hpc_fl.session import Session
+from laws.training_laws import config, run
 
 VERTICAL: dict[str, Any] = {
     "data": "breast_cancer",
