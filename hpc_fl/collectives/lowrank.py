@@ -10,12 +10,11 @@
 Vogels, Karimireddy, Jaggi: PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization,
 NeurIPS 2019. Two collectives in one fixed order, whatever the number of matrices.
 
-Factors are held transposed, (r, m) and (r, q): MKL multiplies C^T by a thin P ten times slower than P^T by C.
+A call makes three passes over the matrices: one forms C_r and P, one computes Q, and one writes the result.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from itertools import accumulate
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import torch
@@ -24,19 +23,18 @@ from torch import Tensor
 from hpc_fl.collectives.compressed import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.compressed_sum import Summed, scale_by_share
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.collectives.residual import Piece
-from hpc_fl.compression.arrays import as_array
-from hpc_fl.compression.lowrank import Block, LowRank, factor_device, orthonormal, start_from
-from hpc_fl.compression.tiles import addmm, as_matrix, mm
+from hpc_fl.collectives.lowrank_batches import multiply, subtract_product, transposed
+from hpc_fl.collectives.lowrank_factors import LeftFactors, Plan, SentFactors, Workspace
+from hpc_fl.compression.arrays import all_finite, as_array
+from hpc_fl.compression.lowrank import LowRank, factor_device, orthonormal, start_from
+from hpc_fl.multidevice import MultiDeviceTensor
 
 _FACTORS: Final = "factors"
-_STRIPE: Final = 1 << 19
-"""Elements of a matrix that are corrected and multiplied while they are in the cache."""
 
 
 def lowrank_bytes(codec: LowRank, n: int, ranks: int) -> int:
     """Return the bytes that a rank sends in both allreduces: 2 (P-1)/P * 4 r (m + q) for each matrix."""
-    codec.nbytes(n)  # Raises if n does not match the shapes
+    codec.check_size(n)
     return dense_bytes(sum(_left(codec)), ranks) + dense_bytes(sum(_right(codec)), ranks)
 
 
@@ -49,98 +47,109 @@ class LowRankMean(Summed):
 
     name = "lowrank"
     codec: LowRank
-    _start: Tensor | None = None
-    _sent: tuple[list[Tensor], list[Tensor]] | None = None
-    """This rank's factors from the last call. The residual is the stored buffer minus their product."""
+    _work: Workspace | None = None
+    _restored_start: Tensor | None = None
+    """A restored warm start, until the first call shows which device it belongs on."""
+    _sent: SentFactors | None = None
+    """This rank's factors from the last call that changed its residual."""
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        codec, rank = self.codec, self._transport.rank
-        codec.nbytes(x.numel())  # Raises if n does not match the shapes, before anything is sent
-        starts = self._starts(x)
+        rank = self._transport.rank
+        self.codec.check_size(x.numel())
         corrected = x if self._residual is None else self._residual.both()[1]
-        left_sum, lefts = _bucket(_left(codec), codec, x)
-        for index, (start, left) in enumerate(zip(starts, lefts, strict=True)):
-            self._project(x, corrected, index, start, left)
+        work = self._workspace(x, corrected)
+        plan, sent = work.plan, work.spare(self._sent)
+        stripes, vectors = plan.views(x), [batch.view(x, plan.split) for _, batch in plan.vectors]
         takes_part = call.weights[rank] > 0
-        left_out = self._not_finite(not takes_part or bool(left_sum.isfinite().all()), commit=False)
+        if takes_part:
+            self._project(work, stripes, sent.left)
+            _pack(vectors, sent.left)
+        left_out = self._not_finite(not takes_part or all_finite(sent.left.flat), commit=False)
         enters = takes_part and rank not in left_out
         share = call.shares(left_out)[rank] if enters else 0.0
-        self._add(scale_by_share(left_sum, share))
-        right_sum, rights = _bucket(_right(codec), codec, x)
-        for block, left, right in zip(codec.blocks, lefts, rights, strict=True):
-            if block.columns:
-                left.copy_(orthonormal(left.t()).t())
-                mm(left, block.matrix(corrected, left.device), right)
-        if self._residual is not None and enters:
-            self._residual.commit()
-            self._sent = lefts, [right.clone() for right in rights]
-        self._add(scale_by_share(right_sum, share))
-        if not right_sum.isfinite().all():
+        self._add(scale_by_share(sent.left.flat, share))
+        for left in sent.left.by_shape:
+            left.copy_(orthonormal(left.mT).mT)
+        if enters:
+            _project_back(plan, corrected, sent)
+            torch.mul(sent.right.flat, share, out=work.right_sum.flat)
+            if self._residual is not None:
+                self._residual.commit()
+                self._sent, sent.pending = sent, True
+        else:
+            work.right_sum.flat.zero_()
+        self._add(work.right_sum.flat)
+        if not all_finite(work.right_sum.flat):
             raise sum_overflow_error()
-        for block, start, left, right in zip(codec.blocks, starts, lefts, rights, strict=True):
-            if block.columns:
-                mm(left.t(), right, block.matrix(x, left.device))
-                start_from(right, start)
-            else:
-                block.of(x).copy_(left)
+        for right, start in zip(work.right_sum.by_shape, work.start.by_shape, strict=True):
+            start_from(right, start)
+        _write_result(work, sent.left, stripes, vectors)
         return left_out
 
-    def _project(self, x: Tensor, corrected: Tensor, index: int, start: Tensor, left: Tensor) -> None:
-        """Compute ``left = C @ start`` for one block of C = x + residual, or copy C if it is uncompressed."""
-        block = self.codec.blocks[index]
-        for stripe in _stripes(block, x):
-            if self._residual is not None:
-                # Forming the residual lazily, here, saves one pass over memory.
-                now, after = self._residual.both()
-                kept = now if self._sent is None else self._form(index, stripe, now, after)
-                torch.add(stripe.of(x), stripe.of(kept), out=stripe.of(after))
-            rows = stripe.of(corrected)
-            if block.columns:
-                matrix = as_matrix(rows, block.columns, left.device)
-                mm(start, matrix.t(), left[:, _rows_of(stripe, block)])
+    def _workspace(self, x: Tensor, corrected: Tensor) -> Workspace:
+        """Return the workspace, which is created on first use and whenever the buffer changes devices."""
+        device = factor_device(x)
+        split = isinstance(x, MultiDeviceTensor) or isinstance(corrected, MultiDeviceTensor)
+        if self._work is None or (self._work.plan.device, self._work.plan.split) != (device, split):
+            self._settle()
+            start, work = self._warm_start(), Workspace(Plan(self.codec, device, split))
+            if start is None:
+                work.load_start(self.codec.start(as_array(x)), transposed=True)
             else:
-                left[stripe.start - block.start : stripe.stop - block.start].copy_(rows)
+                work.load_start(start)
+            self._work, self._restored_start = work, None
+        return self._work
 
-    def _form(self, index: int, stripe: Piece, held: Tensor, out: Tensor) -> Tensor:
-        """Write a stripe's residual, decay * (held - product of this rank's last factors), to ``out``."""
-        assert self._sent is not None
-        block, left, right = self.codec.blocks[index], self._sent[0][index], self._sent[1][index]
-        if block.columns:
-            matrix, target = (as_matrix(stripe.of(one), block.columns, left.device) for one in (held, out))
-            sent = left[:, _rows_of(stripe, block)].t()
-            addmm(matrix, sent, right, target, beta=self.decay, alpha=-self.decay)
-        else:
-            stripe.of(out).zero_()
+    def _project(self, work: Workspace, stripes: list[Tensor], left: LeftFactors) -> None:
+        """Compute P = C Q for all matrices, and store C = buffer + residual as the next residual."""
+        plan, residual = work.plan, self._residual
+        now, after = (stripes, stripes) if residual is None else map(plan.views, residual.both())
+        for index, (_, stripe) in enumerate(plan.stripes):
+            if residual is not None:
+                # Forming the residual lazily, here, saves one pass over memory.
+                kept = self._form(plan, index, now[index], after[index])
+                torch.add(stripes[index], kept, out=after[index])
+            matrices = stripe.matrices(after[index], plan.device)
+            multiply(work.start.by_stripe[index], transposed(matrices), left.by_stripe[index])
+
+    def _form(self, plan: Plan, index: int, held: Tensor, out: Tensor) -> Tensor:
+        """Return a stripe's residual: ``held``, or decay * (held - pending product) written to ``out``."""
+        sent, (_, stripe) = self._sent, plan.stripes[index]
+        if sent is None or not sent.pending:
+            return held
+        base, target = stripe.matrices(held, plan.device), stripe.matrices(out, plan.device)
+        left, right = sent.left.transposed_by_stripe[index], sent.right.by_stripe[index]
+        subtract_product(base, left, right, target, self.decay)
         return out
 
-    def _starts(self, x: Tensor) -> list[Tensor]:
-        """Return each block's warm-start factor as a view, drawing the factors on first use."""
-        if self._start is None:
-            self._start = self.codec.start(as_array(x))
-            for start in _cut(self._start, _right(self.codec), self.codec):  # the codec's are (q, r)
-                start.copy_(start.reshape(start.shape[::-1]).t().clone())
-        self._start = self._start.to(factor_device(x))
-        return _cut(self._start, _right(self.codec), self.codec)
+    def _settle(self) -> None:
+        """Subtract the pending product in place, so that the stored buffer is the residual itself."""
+        if self._sent is not None and self._work is not None and self._residual is not None:
+            for index, held in enumerate(self._work.plan.views(self._residual.both()[0])):
+                self._form(self._work.plan, index, held, held)
+            self._sent.pending = False
+
+    def _warm_start(self) -> Tensor | None:
+        return self._restored_start if self._work is None else self._work.save_start()
 
     def savepoint(self) -> Callable[[], None]:
-        roll_back_residual, sent = super().savepoint(), self._sent
-        start = None if self._start is None else self._start.clone()
+        roll_back_residual = super().savepoint()
+        work, sent, restored = self._work, self._sent, self._restored_start
+        start = None if work is None else work.start.flat.clone()
 
         def roll_back() -> None:
             roll_back_residual()
-            self._sent, self._start = sent, start
+            self._work, self._sent, self._restored_start = work, sent, restored
+            if work is not None and start is not None:
+                work.start.flat.copy_(start)
 
         return roll_back
 
     def state(self) -> dict[str, Tensor]:
         """Return ``residual`` and ``factors``, the warm start of the next power iteration."""
-        if self._sent is not None and self._residual is not None:
-            now, _ = self._residual.both()
-            for index, block in enumerate(self.codec.blocks):
-                for stripe in _stripes(block, now):
-                    self._form(index, stripe, now, now)
-            self._sent = None
-        return super().state() | ({} if self._start is None else {_FACTORS: self._start})
+        self._settle()
+        start = self._warm_start()
+        return super().state() | ({} if start is None else {_FACTORS: start})
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Restore the residual and the factors, which are identical in all states.
@@ -149,13 +158,37 @@ class LowRankMean(Summed):
         dropped with a warning.
         """
         super().restore(*states)
-        self._sent = None
+        self._work, self._sent = None, None
         found = [state[_FACTORS] for state in states if _FACTORS in state]
         if found and found[0].numel() != (expected := sum(_right(self.codec))):
             message = "lowrank: the stored factors have %d elements instead of %d, so they are reset"
             logging.getLogger(__name__).warning(message, found[0].numel(), expected)
             found = []
-        self._start = found[0].cpu().clone() if found else None
+        self._restored_start = found[0].cpu().clone() if found else None
+
+
+def _pack(vectors: list[Tensor], left: LeftFactors) -> None:
+    """Copy the uncompressed blocks next to the P factors. They are sent whole, so their residual stays 0."""
+    for vector, packed in zip(vectors, left.vectors, strict=True):
+        packed.copy_(vector)
+    left.uncompressed.add_(0.0)  # Turns -0.0 into 0.0, as adding the restored residual does after a resume.
+
+
+def _project_back(plan: Plan, corrected: Tensor, sent: SentFactors) -> None:
+    """Compute this rank's Q = C^T P, starting with the matrices that were last in the cache."""
+    for index in reversed(range(len(plan.matrices))):
+        _, batch = plan.matrices[index]
+        matrices = batch.matrices(batch.view(corrected, plan.split), plan.device)
+        multiply(sent.left.by_batch[index], matrices, sent.right.by_batch[index])
+
+
+def _write_result(work: Workspace, left: LeftFactors, stripes: list[Tensor], vectors: list[Tensor]) -> None:
+    """Overwrite the buffer's matrices with P Q^T, and its uncompressed blocks with their sums."""
+    for index, (_, stripe) in enumerate(work.plan.stripes):
+        target = stripe.matrices(stripes[index], work.plan.device)
+        multiply(left.transposed_by_stripe[index], work.right_sum.by_stripe[index], target)
+    for vector, packed in zip(vectors, left.vectors, strict=True):
+        vector.copy_(packed)
 
 
 def _left(codec: LowRank) -> list[int]:
@@ -166,31 +199,3 @@ def _left(codec: LowRank) -> list[int]:
 def _right(codec: LowRank) -> list[int]:
     """Return the size of each block's Q factor."""
     return [b.columns * b.rank(codec.rank) for b in codec.blocks]
-
-
-def _bucket(sizes: list[int], codec: LowRank, like: Tensor) -> tuple[Tensor, list[Tensor]]:
-    """Allocate one flat tensor for the P or Q factors of all blocks, and return it with each block's view."""
-    flat = torch.empty(sum(sizes), device=factor_device(like))
-    return flat, _cut(flat, sizes, codec)
-
-
-def _cut(flat: Tensor, sizes: list[int], codec: LowRank) -> list[Tensor]:
-    """Split a bucket into an (r, rows) or (r, columns) view per block. Uncompressed blocks stay flat."""
-    starts = accumulate(sizes, initial=0)
-    pieces = (flat[start : start + size] for start, size in zip(starts, sizes, strict=False))
-    return [
-        piece.view(block.rank(codec.rank), -1) if block.columns else piece
-        for block, piece in zip(codec.blocks, pieces, strict=True)
-    ]
-
-
-def _stripes(block: Block, buffer: Tensor) -> Iterator[Piece]:
-    """Cut a block into cache-sized pieces of whole rows. A GPU takes the block as one piece."""
-    row = max(block.columns, 1)
-    step = max(1, _STRIPE // row) * row if buffer.is_cpu else block.size
-    stop = block.start + block.size
-    return (Piece(at, min(at + step, stop)) for at in range(block.start, stop, step))
-
-
-def _rows_of(stripe: Piece, block: Block) -> slice:
-    return slice((stripe.start - block.start) // block.columns, (stripe.stop - block.start) // block.columns)

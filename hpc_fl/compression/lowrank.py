@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hpc_fl import rng
 from hpc_fl.backends import Array
-from hpc_fl.compression.arrays import as_array, as_tensor, move_like
+from hpc_fl.compression.arrays import all_finite, as_array, as_tensor, move_like
 from hpc_fl.compression.codec import Codec, Inputs, Kept, encode_with_residual
 from hpc_fl.compression.limits import MAX_META
 from hpc_fl.compression.payload import Payload
@@ -108,26 +108,30 @@ class LowRank(LowRankSpec, Codec):
 
     def contraction(self, n: int) -> float | None:
         """Return the smallest r/q of any matrix: the expected fraction that a random subspace captures."""
-        self._check(n)
+        self.check_size(n)
         return min((b.rank(self.rank) / b.columns for b in self.blocks if b.columns), default=1.0)
 
     def nbytes(self, n: int) -> int:
-        self._check(n)
+        self.check_size(n)
         return 4 * sum(block.sent(self.rank) for block in self.blocks)
 
     keeps = ("residual", "factors")
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        old, start = inputs.kept.get("factors"), self.start(inputs.g)
-        if old is not None:
-            if old.size != start.numel():
-                raise CodecError(f"factors: {old.size} floats kept, this codec has {start.numel()}")
+        old = inputs.kept.get("factors")
+        if old is None:
+            start = self.start(inputs.g)
+        else:
+            size = sum(block.columns * block.rank(self.rank) for block in self.blocks)
+            if old.size != size:
+                raise CodecError(f"factors: {old.size} floats kept, this codec has {size}")
+            start = torch.empty(size, dtype=torch.float32, device=factor_device(inputs.g))
             start.copy_(as_tensor(old))
         return encode_with_residual(inputs, self, lambda g: self._factorise(g, start)), {"factors": start}
 
     def _factorise(self, g: Array, factors: Tensor) -> Payload:
         """Return the payload of ``g``, starting from ``factors`` and overwriting them for the next round."""
-        self._check(g.size)
+        self.check_size(g.size)
         flat, place = as_tensor(g), 0
         sent = torch.empty(self.nbytes(g.size) // 4, device=factors.device)
         for block, piece in zip(self.blocks, _cut(sent, self.blocks, self.rank), strict=True):
@@ -179,10 +183,14 @@ class LowRank(LowRankSpec, Codec):
             start += prod(shape)
         return tuple(blocks)
 
-    def _check(self, n: int) -> None:
-        size = sum(map(prod, self.shapes))
-        if size != n:
-            raise CodecError(f"lowrank: the shapes have {size} elements, the buffer has {n}")
+    @cached_property
+    def _size(self) -> int:
+        return sum(map(prod, self.shapes))
+
+    def check_size(self, n: int) -> None:
+        """Raise :class:`CodecError` unless the shapes have ``n`` elements in total."""
+        if self._size != n:
+            raise CodecError(f"lowrank: the shapes have {self._size} elements, the buffer has {n}")
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
@@ -228,7 +236,7 @@ def _iterate(matrix: Matrix, start: Tensor, left: Tensor, right: Tensor) -> None
     """
     image = torch.empty_like(left)
     mm(matrix, start, image)
-    if not image.isfinite().all():
+    if not all_finite(image):
         raise NotFiniteError("the update is too close to the limit of float32 for its factors")
     left.copy_(orthonormal(image))
     mm(matrix.t(), left, right)
@@ -236,15 +244,21 @@ def _iterate(matrix: Matrix, start: Tensor, left: Tensor, right: Tensor) -> None
 
 
 def orthonormal(image: Tensor) -> Tensor:
-    """Return an orthonormal basis (m, r) of the columns of ``image`` (m, r), at any scale of ``image``."""
-    basis: Tensor = torch.linalg.qr(image / image.abs().max().clamp_min(_TINY)).Q
+    """Return an orthonormal basis of the columns of each matrix of ``image`` (..., m, r), at any scale."""
+    basis: Tensor = torch.linalg.qr(image / _largest(image).clamp_min_(_TINY)).Q
     return basis
 
 
 def start_from(right: Tensor, start: Tensor) -> None:
-    """Overwrite the warm start ``start`` with the rescaled ``right``, unless ``right`` is all zeros."""
-    top = right.abs().max()
-    start.copy_(torch.where(top > 0, right / top.clamp_min(_TINY) * _START_SCALE, start))
+    """Overwrite each matrix of the warm start with the rescaled one of ``right``, unless that is zero."""
+    top = _largest(right)
+    scaled = (right / top.clamp_min(_TINY)).mul_(_START_SCALE)
+    torch.addcmul(scaled, start, top == 0, out=start)  # Where top is 0, so is scaled.
+
+
+def _largest(matrices: Tensor) -> Tensor:
+    """Return the largest magnitude (..., 1, 1) of each matrix."""
+    return matrices.abs().amax((-2, -1), keepdim=True)
 
 
 def _cut(sent: Tensor, blocks: Sequence[Block], rank: int) -> Sequence[Tensor]:
