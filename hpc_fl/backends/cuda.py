@@ -12,6 +12,7 @@ import numpy as np
 
 from hpc_fl.backends.chunks import low_bits
 from hpc_fl.backends.cupy_launcher import CupyLauncher
+from hpc_fl.backends.fixed_point import BLOCK
 from hpc_fl.backends.refusal import refusal
 from hpc_fl.backends.signature import Array
 
@@ -181,6 +182,26 @@ class Cuda:
     ) -> None:
         form = np.int64(codes.size), scales, ones, *_chunk_format(n, size, keep, bits)
         self._run("chunks", "chunks_decode", _parts(n, size * WARPS), (codes, *form, *out, self._status()))
+
+    def block_exponents(self, x: Array, exponents: Array) -> None:
+        args = (x, np.int64(x.size), exponents)
+        self._run("fixed_point", "fixed_exponents", _parts(x.size, BLOCK * WARPS), args)
+
+    def encode_fixed(self, x: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
+        largest, key, shift, words = rest
+        form = np.int32(largest), np.uint64(key), np.int32(shift)
+        args = (x, np.int64(x.size), np.int64(first), exponents, scales, *form, words)
+        self._run("fixed_point", "fixed_encode", _parts(x.size, THREADS), args)
+
+    def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
+        offset, shift, width, out = rest
+        form = np.uint32(offset), np.int32(shift), np.int32(width)
+        args = (words, np.int64(out.size), np.int64(first), exponents, scales, *form, out)
+        self._run("fixed_point", "fixed_decode", _parts(out.size, THREADS), args)
+
+    def add_masks(self, masks: Array, added: int, words: Array) -> None:
+        args = (masks, np.int64(masks.shape[0]), np.int64(words.size), np.int64(added), words)
+        self._run("fixed_point", "fixed_masks", _parts(words.size, THREADS), args)
 
     def encode_gaps(self, indices: Array, out: Array) -> int:
         tiles = _parts(indices.size, ITEMS)

@@ -15,6 +15,7 @@ import torch
 from hpc_fl.backends.backend import SIGNATURES, Backend, host_array
 from hpc_fl.backends.chunks import code_bytes, selected_count
 from hpc_fl.backends.device import download, upload
+from hpc_fl.backends.fixed_point import BLOCK, blocks_of
 from hpc_fl.backends.multidevice_blocks import Run, runs_of
 from hpc_fl.backends.refusal import Refusal
 from hpc_fl.backends.signature import Array
@@ -196,6 +197,27 @@ class _SpanKernels:
             )
             with run.write(out) as target:
                 self._on(run.device).add_dequantized(own_codes, own_scales, width, block, weight, target)
+
+    def block_exponents(self, x: Array, exponents: Array) -> None:
+        with self._outputs() as output:
+            for run in runs_of(x, BLOCK):
+                self._on(run.device).block_exponents(run.read(x), output(run, exponents[run.blocks(BLOCK)]))
+
+    def encode_fixed(self, x: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
+        *form, words = rest
+        for run in runs_of(x):
+            blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
+            *grid, own = upload([exponents[blocks], scales, part], run.device)
+            self._on(run.device).encode_fixed(run.read(x), first + run.start, *grid, *form, own)
+            part[:] = download([own])[0]
+
+    def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
+        *form, out = rest
+        for run in runs_of(out):
+            blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
+            *grid, own = upload([exponents[blocks], scales, part], run.device)
+            with run.write(out) as target:
+                self._on(run.device).decode_fixed(own, first + run.start, *grid, *form, target)
 
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array

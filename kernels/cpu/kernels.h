@@ -75,6 +75,12 @@ void scatter_add(const Run& run, Array<const int32_t> indices, Array<const float
 int64_t merge_add(const Run& run, Array<const int32_t> a_indices, Array<const float> a_values,
                   Array<const int32_t> b_indices, Array<const float> b_values, Array<int32_t> indices,
                   Array<float> values);
+void block_exponents(const Run& run, Array<const float> x, Array<int8_t> exponents);
+void encode_fixed(const Run& run, Array<const float> x, int64_t first, Array<const int8_t> exponents,
+                  Array<const float> scales, int64_t largest, uint64_t key, int64_t shift, Array<uint32_t> words);
+void decode_fixed(const Run& run, Array<const uint32_t> words, int64_t first, Array<const int8_t> exponents,
+                  Array<const float> scales, int64_t offset, int64_t shift, int64_t width, Array<float> out);
+void add_masks(const Run& run, Array<const uint32_t, 2> masks, int64_t added, Array<uint32_t> words);
 int64_t encode_gaps(const Run& run, Array<const int32_t> indices, Array<uint8_t> out);
 void decode_gaps(const Run& run, Array<const uint8_t> code, int64_t n, Array<int32_t> indices);
 void encode_mask(const Run& run, Array<const int32_t> indices, Array<uint8_t> mask);

@@ -27,6 +27,8 @@ bool is_format(const char* format) {
     if constexpr (std::is_same_v<T, double>) return *format == 'd';
     if constexpr (std::is_same_v<T, uint8_t>) return *format == 'B';
     if constexpr (std::is_same_v<T, int32_t>) return *format == 'i';
+    if constexpr (std::is_same_v<T, int8_t>) return *format == 'b';
+    if constexpr (std::is_same_v<T, uint32_t>) return *format == 'I';
     if constexpr (std::is_same_v<T, int64_t>) return *format == 'l' || *format == 'q';
 }
 
@@ -126,6 +128,10 @@ NB_MODULE(_cpu, module) {
     module.def("decode_chunks", Entry<decode_chunks>::call);
     module.def("scatter_add", Entry<scatter_add>::call);
     module.def("merge_add", Entry<merge_add>::call);
+    module.def("block_exponents", Entry<block_exponents>::call);
+    module.def("encode_fixed", Entry<encode_fixed>::call);
+    module.def("decode_fixed", Entry<decode_fixed>::call);
+    module.def("add_masks", Entry<add_masks>::call);
     module.def("encode_gaps", Entry<encode_gaps>::call);
     module.def("decode_gaps", Entry<decode_gaps>::call);
     module.def("encode_mask", Entry<encode_mask>::call);

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.backends.chunks import code_bytes, selected_count
 from hpc_fl.errors import NotFiniteError, WireError
+from laws.fixed_point_laws import FIXED_POINT_LAWS
 from laws.kernel_checks import (
     GREATEST,
     REFERENCE,
@@ -238,6 +239,7 @@ LAWS: Final[dict[str, Law]] = {
     "gaps": law_gaps,
     "mask": law_mask,
     "not_finite": law_not_finite,
+    **FIXED_POINT_LAWS,
 }
 """Name -> law; a test runs each at each of ``SIZES``."""
 
