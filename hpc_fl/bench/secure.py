@@ -22,12 +22,13 @@ from hpc_fl.privacy.psi import intersect
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.telemetry.ledger import Ledger
 
-_TARGET: Final = 1.3
-"""The largest acceptable ratio of secure aggregation's time to a plain dense allreduce's."""
 _DIGITS_N: Final = 22_602
 _IDS, _IDS_SECONDS = "intersection of ids", 180.0
 """The case's name, and its target for a million ids on each of two ranks."""
 _DENSE, _SECURE, _TOPK, _SPARSE = "dense", "secure", "topk 1%", "secure, 5%, 4 bits"
+_EIGHT_BITS: Final = "secure, 8 bits"
+_TARGETS: Final = {_SECURE: 1.2, _EIGHT_BITS: 0.6}
+"""The largest acceptable ratios of secure aggregation's time to a plain dense allreduce's."""
 
 
 def _secure(**options: Any) -> Open:
@@ -75,7 +76,7 @@ def _intersection(transport: Transport, _: Ledger, n: int) -> Iterator[Call]:
 CASES: Final[Mapping[str, Case]] = {
     _DENSE: PLAIN[_DENSE],
     _SECURE: Case(_secure()),
-    "secure, 8 bits": Case(_secure(bits=8)),
+    _EIGHT_BITS: Case(_secure(bits=8)),
     "secure, 4 bits": Case(_secure(bits=4)),
     _TOPK: PLAIN[_TOPK],
     "secure, 1%, 32 bits": Case(_sparse(0.01, 32), has_residual=True),
@@ -149,10 +150,10 @@ def _times(opts: BenchmarkOptions) -> Iterator[list[Record]]:
     )
     with NetLab(hosts, opts["rate"]) as lab:
         results = {timing.name: timing for timing in timings_of(series, lab)}
-    targets, fields = {_SECURE: _TARGET}, {"n": n, "ranks": hosts}
+    fields = {"n": n, "ranks": hosts}
     yield [
         Record.of(
-            name, one.seconds, _DENSE, results[_DENSE].seconds, targets.get(name), bytes=one.bytes, **fields
+            name, one.seconds, _DENSE, results[_DENSE].seconds, _TARGETS.get(name), bytes=one.bytes, **fields
         )
         for name, one in results.items()
     ]

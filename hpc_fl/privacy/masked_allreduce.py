@@ -21,7 +21,7 @@ from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.gate import declare, protected
 from hpc_fl.comm.gate.kinds.updates import SUM_KEYS, SUM_SCALES
 from hpc_fl.comm.transport import Transport
-from hpc_fl.privacy.masks import KeyStream, derive_shared_key
+from hpc_fl.privacy.masks import KeyStream, Words, derive_shared_key
 from hpc_fl.telemetry.ledger import Ledger
 
 _LEVEL_BITS: Final = 8
@@ -79,15 +79,16 @@ class MaskedAllreduce:
     def _search(self, levels: NDArray[np.uint8]) -> NDArray[np.uint8]:
         """Find the maximum from its highest bits to its lowest, several bits at a time for few levels."""
         width = next((bits for bits in (4, 2) if len(levels) << bits <= _FEW_WORDS), 1)
-        digits, found = np.arange(1, 1 << width, dtype=np.uint8), np.zeros_like(levels)
+        digits, found = np.arange(1, 1 << width, dtype=np.uint8)[:, None], np.zeros_like(levels)
         for shift in range(_LEVEL_BITS - width, -1, -width):
-            reached = self._any(levels[:, None] >= found[:, None] + (digits << shift))
-            found += (reached * digits).max(1) << shift
+            reached = self._any(levels >= found + (digits << shift))
+            found += (reached * digits).max(0) << shift
         return found
 
     def _any(self, flags: NDArray[np.bool_]) -> NDArray[np.bool_]:
         """Return where any rank's flag is set. A set flag is a random word, so the sum gives no count."""
-        words = np.frombuffer(secrets.token_bytes(4 * flags.size), np.uint32) * flags.ravel()
+        words = _random_words(flags.size)
+        words *= flags.ravel()
         self._add(self._scales, words)
         return words.astype(np.bool_).reshape(flags.shape)
 
@@ -96,9 +97,14 @@ class MaskedAllreduce:
             return
         self._keys = self._keys or self._agree_on_keys()
         self._calls += 1
+        mask = np.empty_like(words)
         for rank, key in self._keys.items():
-            mask = np.zeros_like(words)
-            KeyStream(sha256(key + self._calls.to_bytes(8)).digest()).add(mask.view(np.uint32), 0)
+            KeyStream(sha256(key + self._calls.to_bytes(8)).digest()).write(mask.data.cast("B"), 0)
             (np.add if transport.rank < rank else np.subtract)(words, mask, out=words)
         transport.allreduce(words)
         self._ledger.add("headers", dense_bytes(len(words), transport.size, words.itemsize))
+
+
+def _random_words(count: int) -> Words:
+    """Return secret random words. Expanding a fresh key is faster than reading them from the system."""
+    return KeyStream(secrets.token_bytes(32)).words(0, count)

@@ -13,8 +13,7 @@ the integers comes from a masked maximum (:mod:`masked_allreduce`), so no messag
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Mapping
 from math import ceil
 from typing import Any, Final
 
@@ -28,10 +27,16 @@ from hpc_fl.collectives.dense.ring import Ring, RingPlan
 from hpc_fl.comm.gate import declare, protected
 from hpc_fl.comm.gate.kinds.updates import SUM_KEYS
 from hpc_fl.comm.transport import Transport
-from hpc_fl.privacy.fixed_point import NOT_FINITE, FixedPoint, exponents_of, largest_exponents
+from hpc_fl.privacy.fixed_point import (
+    NOT_FINITE,
+    FixedPoint,
+    exponents_of,
+    largest_exponents,
+    uniform_exponents,
+)
 from hpc_fl.privacy.gaussian import discrete_gaussian
 from hpc_fl.privacy.masked_allreduce import MaskedAllreduce
-from hpc_fl.privacy.masks import KeyStream, Words
+from hpc_fl.privacy.masks import Masks, Words
 from hpc_fl.privacy.member import SEALED_SHARES_BYTES, Member, PublicKeys, unmasking_streams
 from hpc_fl.privacy.shamir import SHARE
 from hpc_fl.telemetry.ledger import Ledger
@@ -78,6 +83,7 @@ class SecureSum(Algorithm):
         self._channels = self._allgather_bytes(self._channel.public_key().public_bytes_raw())
         self._ring = _MaskedRing(protected(transport, "masked"), ledger, ahead=_AHEAD)
         self._noise = _NO_NOISE
+        self._packed: Words = np.empty(0, np.uint32)
         self.before_opening: Callable[[], None] = lambda: None
         self.rounding_error: Floats | None = None
         self.among(range(transport.size))
@@ -120,10 +126,10 @@ class SecureSum(Algorithm):
             return
         integers, here = FixedPoint(self._bits, transport.size), transport.rank in self.present
         if bound:
-            exponents = exponents_of(np.full_like(array, bound))
+            exponents = uniform_exponents(bound, len(array))
             deviation *= integers.unit(bound)
         else:
-            exponents = exponents_of(array if here else np.zeros_like(array))
+            exponents = exponents_of(array) if here else uniform_exponents(0.0, len(array))
             exponents = largest_exponents(exponents, self._scales.maximum)
             if (exponents == NOT_FINITE).any():
                 array.fill(np.nan)
@@ -144,23 +150,28 @@ class SecureSum(Algorithm):
         self, array: Floats, integers: FixedPoint, exponents: NDArray[np.int8], deviation: float
     ) -> None:
         """Sum under masks. ``deviation`` is the standard deviation of this rank's noise, in grid steps."""
-        in_place = integers.each == 1
-        words = array.view(np.uint32) if in_place else np.empty(integers.words(len(array)), np.uint32)
+        in_place, count = integers.each == 1, integers.words(len(array))
+        # The packed words are reused, because new memory costs page faults. A call that fails does not hand
+        # them back, because its messages may still be in flight.
+        packed, self._packed = self._packed, np.empty(0, np.uint32)
+        if not in_place and len(packed) < count:
+            packed = np.empty(count, np.uint32)
+        words = array.view(np.uint32) if in_place else packed[:count]
 
         def encode(part: slice) -> None:
-            first = part.start * integers.each
-            numbers = array[first : part.stop * integers.each]
-            words[part] = integers.encode(numbers, exponents, first, self._random)
-            if self.rounding_error is not None and not in_place:
-                integers.decode(words[part], exponents, first, 1, self.rounding_error)
-                rounded = self.rounding_error[first : first + len(numbers)]
-                np.subtract(numbers, rounded, out=rounded)
-            add_noise(words[part], deviation)
+            mine, error = words[part], self.rounding_error
+            integers.encode(array, exponents, part.start, self._random, mine)
+            if error is not None and not in_place:
+                integers.decode(mine, exponents, part.start, 1, error)
+                for _, values in integers.fields(len(array), part.start, len(mine)):
+                    np.subtract(array[values], error[values], out=error[values])
+            add_noise(mine, deviation)
 
         def decode(part: slice) -> None:
-            integers.decode(words[part], exponents, part.start * integers.each, len(self.present), array)
+            integers.decode(words[part], exponents, part.start, len(self.present), array)
 
         self._sum_words(words, encode, decode)
+        self._packed = packed
 
     def _sum_words(
         self, words: Words, encode: Callable[[slice], None], decode: Callable[[slice], None]
@@ -168,19 +179,19 @@ class SecureSum(Algorithm):
         """Sum ``words`` under masks. ``encode`` writes a part of them, and ``decode`` reads a summed part."""
         here = self._transport.rank in self.present
         publics, member = self._share_secrets()
-        masks = member.masks() if here and member is not None else []
+        masks = Masks(member.masks() if here and member is not None else [])
 
         def fill(part: slice) -> None:
             if here:
                 encode(part)
-                _apply_masks(masks, words, part)
+                masks.apply(words[part], part.start)
             else:
                 words[part] = 0
 
         plan = self._ring.add(words, fill)
         self.before_opening()
         left = self._open(publics, member if here else None)
-        self._ring.spread(words, plan, partial(_apply_masks, left, words), decode)
+        self._ring.spread(words, plan, lambda part: left.apply(words[part], part.start), decode)
 
     def _share_secrets(self) -> tuple[dict[int, PublicKeys], Member | None]:
         """Exchange keys and secret shares. Return the members' public keys, and this rank if it is one."""
@@ -199,7 +210,7 @@ class SecureSum(Algorithm):
             member.take({place: received[place].tobytes() for place in publics if place != rank})
         return publics, member
 
-    def _open(self, publics: Mapping[int, PublicKeys], member: Member | None) -> list[tuple[KeyStream, bool]]:
+    def _open(self, publics: Mapping[int, PublicKeys], member: Member | None) -> Masks:
         """Reconstruct the masks that remain on the sum from the shares of the present members."""
         mine = {} if member is None else member.open(self.present)
         said = self._allgather_bytes(b"".join(mine.get(place, 0).to_bytes(SHARE) for place in self._members))
@@ -210,7 +221,7 @@ class SecureSum(Algorithm):
             }
             for holder in sorted(self.present)
         }
-        return unmasking_streams(publics, self.present, opened, self.needed)
+        return Masks(unmasking_streams(publics, self.present, opened, self.needed))
 
     def _allgather_bytes(self, mine: bytes) -> list[bytes]:
         """Gather equally long byte strings from all ranks (collective)."""
@@ -226,9 +237,31 @@ def add_noise(words: Words, deviation: float) -> None:
         words += discrete_gaussian(deviation, len(words)).astype(np.int32).view(np.uint32)
 
 
-def _apply_masks(masks: Sequence[tuple[KeyStream, bool]], words: Words, part: slice) -> None:
-    for stream, subtract in masks:
-        stream.add(words[part], part.start, subtract=subtract)
+class _WindowedPlan(RingPlan):
+    """A ring schedule that takes ``window`` segments through all steps of a half before it starts the next.
+
+    The first step of each half masks twice as much as any other step, or all that the half masks. Windows
+    spread that work over the whole transfer, and a segment is forwarded while it is still in the cache.
+    """
+
+    def __init__(self, n: int, ranks: int, rank: int, segments: int, window: int) -> None:
+        self._window = min(window, segments)
+        super().__init__(n, ranks, rank, -(-segments // self._window) * self._window)
+
+    def hop(self, item: int) -> int:
+        """Return the item's step within its half, from 0 to ``ranks`` - 2."""
+        return item // self._window % (self.ranks - 1)
+
+    def sent(self, item: int) -> slice:
+        return super().sent(self._in_step_order(item))
+
+    def received(self, item: int) -> slice:
+        return super().sent(self._in_step_order(item) + self.segments)
+
+    def _in_step_order(self, item: int) -> int:
+        half, place = divmod(item, self.added)
+        segment = place // (self._window * (self.ranks - 1)) * self._window + place % self._window
+        return half * self.added + self.hop(item) * self.segments + segment
 
 
 class _MaskedRing(Ring):
@@ -236,8 +269,9 @@ class _MaskedRing(Ring):
 
     def add(self, words: Words, fill: Callable[[slice], None]) -> RingPlan:
         """Reduce-scatter ``words``. ``fill`` writes each part of them just before it is first needed."""
-        self._before = fill
-        plan = self._plan(len(words))
+        steps = self._plan(len(words))
+        plan = _WindowedPlan(len(words), steps.ranks, steps.rank, steps.segments, self._ahead)
+        self._before, self._hop = fill, plan.hop
         self._run_items(words, plan, range(plan.added))
         return plan
 
@@ -254,7 +288,7 @@ class _MaskedRing(Ring):
 
     def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
         part = plan.sent(item)
-        if item % plan.added < plan.segments:  # the first step of either half
+        if self._hop(item) == 0:
             self._before(part)
         return array[part]
 
@@ -262,7 +296,7 @@ class _MaskedRing(Ring):
         if item < plan.added:
             self._before(plan.received(item))
         super()._on_received(array, plan, item)
-        if item >= plan.items - plan.segments:  # the last hop
+        if item >= plan.added and self._hop(item) == plan.ranks - 2:
             self._finish(plan.received(item))
 
     def _on_sent(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:

@@ -1,6 +1,5 @@
 """Masked sums of statistics and masked scales: results are right, and no message depends on the values."""
 
-import secrets
 from typing import Any
 
 import numpy as np
@@ -40,12 +39,12 @@ def test_integers_are_exact_and_a_term_that_is_not_finite_spoils_only_its_sum(se
 
 
 def test_a_maximum_is_right_even_if_random_words_cancel(monkeypatch: pytest.MonkeyPatch) -> None:
-    unlucky = [True] * 2
+    unlucky, random_words = [True] * 2, masked_allreduce._random_words
 
-    def token_bytes(n: int) -> bytes:
-        return bytes(n) if unlucky and unlucky.pop() else secrets.token_bytes(n)
+    def cancelling(count: int) -> Any:
+        return np.zeros(count, np.uint32) if unlucky and unlucky.pop() else random_words(count)
 
-    monkeypatch.setattr(masked_allreduce, "secrets", type("Unlucky", (), {"token_bytes": token_bytes}))
+    monkeypatch.setattr(masked_allreduce, "_random_words", cancelling)
     levels = np.array([[200, 0, 17], [3, 255, 17]], np.uint8)
     for found in run_ranks(2, lambda transport: MaskedAllreduce(transport).maximum(levels[transport.rank])):
         assert found.tolist() == [200, 255, 17]

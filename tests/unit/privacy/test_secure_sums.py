@@ -1,6 +1,7 @@
 """Secure aggregation: the sum is exact despite dropouts, and no message reveals more than the sum."""
 
 from collections.abc import Set
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,10 @@ import numpy as np
 import pytest
 import torch
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from cryptography.hazmat.primitives.ciphers.algorithms import AES
+from cryptography.hazmat.primitives.ciphers.modes import CTR
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from laws.training_laws import config, params_of, run
@@ -16,8 +20,9 @@ from laws.training_laws import config, params_of, run
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, PrivacyError
+from hpc_fl.privacy import secure_sum
 from hpc_fl.privacy.fixed_point import BLOCK, FixedPoint, exponents_of
-from hpc_fl.privacy.masks import KeyStream
+from hpc_fl.privacy.masks import KeyStream, Masks
 from hpc_fl.privacy.member import Member, unmasking_streams
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.privacy.shamir import join, lagrange_coefficients, split
@@ -122,6 +127,63 @@ def test_the_key_stream_has_random_access() -> None:
     whole = np.concatenate([stream.words(start, 1000).copy() for start in range(0, 5000, 1000)])
     for first in (1, 2, 3, 1003, 4900):
         np.testing.assert_array_equal(stream.words(first, 57), whole[first : first + 57])
+
+
+@pytest.mark.parametrize("first", [0, 3, 2**34 + 1])
+def test_masks_are_the_counter_mode_streams_in_any_order_of_parts(first: int) -> None:
+    keys, n = [bytes([i]) * 32 for i in range(6)], 40_001
+    want = np.zeros(n, np.uint32)
+    for i, key in enumerate(keys):
+        stream = Cipher(AES(key), CTR((first // 4).to_bytes(16))).encryptor().update(bytes(4 * n + 12))
+        (np.subtract if i % 3 else np.add)(want, np.frombuffer(stream, np.uint32)[first % 4 :][:n], out=want)
+    masks, found = Masks((KeyStream(key), i % 3 > 0) for i, key in enumerate(keys)), np.zeros(n, np.uint32)
+    for start, stop in ((7, 7), (20_002, n), (0, 5), (5, 20_002)):
+        masks.apply(found[start:stop], first + start)
+    np.testing.assert_array_equal(found, want)
+
+
+@pytest.mark.parametrize(("ranks", "bits"), [(2, 32), (3, 4), (4, 8), (4, 16), (4, 32)])
+def test_a_sum_over_several_windows_is_that_of_the_rounded_values(
+    ranks: int, bits: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Short segments give many windows. The second call is shorter, and reuses the packed words."""
+    monkeypatch.setattr(secure_sum, "_MaskedRing", partial(secure_sum._MaskedRing, segment=50))
+    rows = np.random.default_rng(bits).uniform(-1, 1, (ranks, 20_003)).astype(np.float32)
+    integers = FixedPoint(bits, ranks)
+
+    def rank(transport: Transport) -> Any:
+        secure, calls = SecureSum(transport, Ledger(), bits=bits), []
+        for n in (20_003, 7):
+            secure.rounding_error = np.zeros(n, np.float32)
+            found = torch.from_numpy(rows[transport.rank, :n].copy())
+            secure.allreduce(found)
+            calls.append((found.numpy(), secure.rounding_error))
+        return calls
+
+    step = 1 / integers.largest
+    for call in zip(*run_ranks(ranks, rank), strict=True):
+        sums, errors = map(np.array, zip(*call, strict=True))
+        assert (sums == sums[0]).all()
+        assert np.abs(errors).max() <= step
+        want = (rows[:, : sums.shape[1]] - errors).sum(0)
+        np.testing.assert_allclose(sums[0], want, rtol=0, atol=1e-6 + (integers.each == 1) * ranks * step)
+
+
+def test_stochastic_rounding_is_independent_between_ranks_calls_and_values() -> None:
+    n = 60_000
+
+    def rank(transport: Transport) -> Any:
+        secure, errors = SecureSum(transport, Ledger(), bits=8), np.zeros((2, n), np.float32)
+        for error in errors:
+            secure.rounding_error = error
+            secure.allreduce(torch.full((n,), -100.3 / 127))
+        return errors * 127
+
+    errors = np.concatenate(run_ranks(3, rank))
+    assert np.abs(errors.mean(1)).max() < 5 * 0.46 / np.sqrt(n)
+    # Thirds are the fields of a word, and the shifted copy holds the neighbours.
+    series = np.concatenate([errors, np.roll(errors, 1, 1)]).reshape(-1, n // 3)
+    assert np.abs(np.corrcoef(series) - np.eye(len(series))).max() < 5 / np.sqrt(n // 3)
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
