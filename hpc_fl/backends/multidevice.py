@@ -208,7 +208,7 @@ class _SpanKernels:
         for run in runs_of(x):
             blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
             *grid, own = upload([exponents[blocks], scales, part], run.device)
-            self._on(run.device).encode_fixed(run.read(x), first + run.start, *grid, *form, own)
+            self._on(run.device).encode_fixed(run.read(x), first + run.start, *[*grid, *form, own])
             part[:] = download([own])[0]
 
     def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
@@ -217,7 +217,7 @@ class _SpanKernels:
             blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
             *grid, own = upload([exponents[blocks], scales, part], run.device)
             with run.write(out) as target:
-                self._on(run.device).decode_fixed(own, first + run.start, *grid, *form, target)
+                self._on(run.device).decode_fixed(own, first + run.start, *[*grid, *form, target])
 
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array

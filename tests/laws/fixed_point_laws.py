@@ -25,7 +25,7 @@ def values_of(n: int, seed: int) -> Floats:
     random = np.random.default_rng([n, seed])
     powers = np.repeat(random.choice([-140, -91, -3, 0, 20, 127], -(-n // BLOCK)), BLOCK)[:n]
     fractions = np.where(random.random(n) < 0.5, random.uniform(-1.9, 1.9, n), random.integers(-7, 8, n) / 4)
-    return np.ldexp(fractions, powers - random.choice([0, 0, 5, 26], n)).astype(np.float32)
+    return np.array(np.ldexp(fractions, powers - random.choice([0, 0, 5, 26], n)), np.float32)
 
 
 def exponents(subject: Subject, n: int) -> None:
