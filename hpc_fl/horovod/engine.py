@@ -66,14 +66,18 @@ class Engine:
         self.optimizers = count(1)
         """Yields an id for each optimiser, equal on all ranks."""
         self._pending: dict[str, CollectiveRequest] = {}
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._waiters = 0
+        """The number of threads that wait for a request to complete."""
         self._executor_lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._state, self._closed = 0, False
         self.joinable, self.lost = True, False
         """Whether join() is allowed, and whether a rank has died."""
-        self._vote, self._votes = np.zeros(2, np.int64), 0
-        self._vote_allreduce = transport.repeated_allreduce(self._vote, "min")
+        vote = np.zeros(2, np.int64)
+        self._vote, self._votes = vote.data, 0  # a memoryview's elements are faster to access
+        self._vote_allreduce = transport.repeated_allreduce(vote, "min")
         self._naps = backoff_delays(_LONGEST_NAP)
         """The backoff between exchanges of queues that have nothing in common."""
         self.held = ExitStack()
@@ -123,11 +127,18 @@ class Engine:
         """Block until a started request is complete, and return its result or raise its error."""
         if not request.complete:
             self.calls.under_way = request.name
-            with self._changed:
-                while not request.complete:
-                    self._changed.wait()
+            self._wait_until(lambda: request.complete)
             self.calls.under_way = None
         return self._result(request)
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Block until ``condition`` holds, which only the completion of a request can bring about."""
+        with self._changed:
+            self._waiters += 1
+            try:
+                self._changed.wait_for(condition)
+            finally:
+                self._waiters -= 1
 
     @staticmethod
     def _result(request: CollectiveRequest) -> Any:
@@ -159,7 +170,8 @@ class Engine:
 
     def _negotiate(self, *, polling: bool) -> bool:
         """Vote once and execute what all ranks have queued. Return whether all have joined or are closing."""
-        head = next(iter(list(self._pending.values())), None)  # a copy: other threads may add some now
+        queue = [*self._pending.values()]  # a copy: other threads may add some now
+        head = queue[0] if queue else None
         word = self._state if head is None else head.digest
         vote = self._vote
         vote[0], vote[1] = word, ~word
@@ -200,10 +212,11 @@ class Engine:
         self._complete(request)
 
     def _complete(self, request: CollectiveRequest) -> None:
-        with self._changed:
+        with self._lock:
             self._pending.pop(request.name, None)
             request.complete = True
-            self._changed.notify_all()
+            if self._waiters:  # otherwise only the idle background thread would wake up
+                self._changed.notify_all()
 
     def explained(self, error: Exception) -> Exception:
         """Convert a TransportError to HorovodInternalError, noting a rank's death. Return others as is."""
@@ -270,9 +283,7 @@ class Engine:
 
     def _wait_for_all(self, state: int) -> int:
         """Keep voting ``state`` (joined or leaving) until all ranks do. Return the rank that came last."""
-        with self._changed:
-            while self._pending:
-                self._changed.wait()
+        self._wait_until(lambda: not self._pending)
         with self._executor_lock:
             self._state = state
             try:

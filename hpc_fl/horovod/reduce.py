@@ -7,17 +7,26 @@ on all ranks.
 """
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
+from math import prod
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum, adasum, allreduce_into
+from hpc_fl.horovod.combine import SMALL, Adasum, Average, Op, ReduceOptions, Sum, adasum, allreduce_into
 from hpc_fl.horovod.compressors import Compression, Compressor
 from hpc_fl.horovod.engine import JOINED_HANDLERS, Engine
 from hpc_fl.horovod.request import CollectiveRequest, Facts, HorovodInternalError, digest
-from hpc_fl.horovod.tensors import Kinds, detached, differentiable, kinds_of, sendable, shape_facts
+from hpc_fl.horovod.tensors import (
+    Kinds,
+    detached,
+    differentiable,
+    is_plain_host_tensor,
+    kinds_of,
+    sendable,
+    shape_facts,
+)
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
 
@@ -57,6 +66,22 @@ def _allreduce(
         return targets
 
     return CollectiveRequest(engine.named("allreduce", name), facts, carry, of_facts)
+
+
+@lru_cache(4096)
+def _short_sum_plan(
+    ranks: int, dtype: torch.dtype, shape: torch.Size, *arguments: Any
+) -> tuple[Tensor, Facts, int] | None:
+    """Return the factor, facts and digest of a short floating-point sum or average, and None for other calls.
+
+    ``arguments`` are those of :func:`_options`. The factor is a tensor, because torch would convert a number
+    in every call.
+    """
+    options = _options(*arguments)
+    if options.op not in (Sum, Average) or dtype not in (torch.float32, torch.float64) or prod(shape) > SMALL:
+        return None
+    factor = torch.tensor(options.factor(ranks), dtype=dtype, device="cpu")
+    return factor, *_facts_and_digest(options, ((dtype, shape),))
 
 
 def check_adasum(tensors: Sequence[Tensor], members: ProcessSet, ranks: int) -> None:
@@ -228,6 +253,18 @@ def allreduce(
         ValueError: If the tensor is unsupported, or both ``average`` and ``op`` are given.
         HorovodInternalError: If the ranks' calls differ, or a rank is gone.
     """
+    if compression is Compression.none and is_plain_host_tensor(tensor):
+        # Python's overhead dominates a short sum, so everything that repeats is looked up. The messages are
+        # those of the general path, which other ranks may take.
+        engine = engine_of(process_set)
+        transport = engine.transport
+        arguments = average, op, float(prescale_factor), float(postscale_factor), process_set
+        if plan := _short_sum_plan(transport.size, tensor.dtype, tensor.shape, *arguments):
+            factor, facts, of_facts = plan
+            result = torch.mul(tensor, factor)
+            carry = partial(transport.allreduce, result)
+            engine.run(CollectiveRequest(engine.named("allreduce", name), facts, carry, of_facts))
+            return result
     return grouped_allreduce(
         [tensor], average, name, compression, op, prescale_factor, postscale_factor, process_set
     )[0]

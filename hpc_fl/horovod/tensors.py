@@ -32,6 +32,17 @@ def sendable(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def is_plain_host_tensor(tensor: object) -> bool:
+    """Return whether ``tensor`` is a dense, contiguous CPU tensor that needs no gradient."""
+    return (
+        type(tensor) is Tensor
+        and tensor.is_cpu
+        and not tensor.requires_grad
+        and tensor.layout is torch.strided
+        and tensor.is_contiguous()
+    )
+
+
 def detached(tensor: Tensor) -> Tensor:
     """Return ``tensor`` detached from autograd, sharing its memory."""
     return tensor.detach() if tensor.requires_grad else tensor

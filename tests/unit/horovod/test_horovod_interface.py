@@ -4,6 +4,7 @@ import copy
 import io
 import pickle
 from collections.abc import Callable
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -193,3 +194,47 @@ def test_splits_are_whole_numbers() -> None:
 
 def test_sync_batch_norm_accepts_its_input_by_keyword() -> None:
     assert hvd.SyncBatchNorm(2)(input=torch.ones(3, 2)).shape == (3, 2)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 4])
+def test_short_sums_match_every_other_form_of_allreduce(size: int) -> None:
+    """Rank 0 makes the blocking call, and the results do not depend on which form the others use."""
+    forms = [
+        hvd.allreduce,
+        lambda x, **options: hvd.allreduce(x.clone().requires_grad_(), **options).detach(),
+        lambda x, **options: hvd.synchronize(hvd.allreduce_async(x, **options)),
+        lambda x, **options: hvd.allreduce_(x.clone(), **options),
+    ]
+    settings = [{}, {"op": hvd.Sum}, {"prescale_factor": 0.3, "postscale_factor": 7}, {"op": hvd.Max}]
+
+    def work() -> None:
+        generator = torch.Generator().manual_seed(hvd.rank())
+        for shape, dtype, options in product([(), (0,), (7, 3)], [torch.float32, torch.float64], settings):
+            x = torch.randn(shape, dtype=dtype, generator=generator)
+            before, wanted = x.clone(), hvd.grouped_allreduce([x], **options)[0]
+            for form in forms:
+                found = (form if hvd.rank() else forms[0])(x, **options)
+                torch.testing.assert_close(found, wanted, rtol=0, atol=0)
+                found.zero_()
+            assert torch.equal(x, before)
+
+    on_ranks(size, work)
+
+
+def test_short_sums_detect_mismatches_and_work_with_pending_calls_and_join() -> None:
+    def work() -> None:
+        rank = hvd.rank()
+        for _ in range(2):
+            with pytest.raises(hvd.HorovodInternalError, match="shape"):
+                hvd.allreduce(torch.ones(3 + rank), name="x")
+            assert hvd.allreduce(torch.ones(3), name="x").tolist() == [1, 1, 1]
+        first, second = ("a", "b") if rank else ("b", "a")
+        values = {"a": torch.ones(2), "b": torch.full((2,), 5.0)}
+        handle = hvd.allreduce_async(values[first], name=first)
+        assert torch.equal(hvd.allreduce(values[second], name=second), values[second])
+        assert torch.equal(hvd.synchronize(handle), values[first])
+        if rank:
+            assert hvd.allreduce(torch.ones(3)).tolist() == [0.5, 0.5, 0.5]
+        assert hvd.join() == 1
+
+    on_ranks(2, work)
