@@ -3,6 +3,7 @@
 import resource
 import time
 from collections.abc import Sequence
+from itertools import compress
 from math import log
 from typing import Any, Final
 
@@ -110,14 +111,14 @@ class RoundRecords:
         self.of_round = sent
         self.trained += seconds["train"]
         counted = self._counts.take()
+        worked, self._worked = self._worked, time.process_time()
         self._mine[:] = [
-            *(seconds[phase] for phase in PHASES),
-            *(sent.get(kind, 0) for kind in KINDS),
-            *(counted.get(name, 0) for name in COUNTS),
+            *[seconds[phase] for phase in PHASES],
+            *[sent.get(kind, 0) for kind in KINDS],
+            *[counted.get(name, 0) for name in COUNTS],
             *(mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes),
-            time.process_time() - self._worked,
+            self._worked - worked,
         ]
-        self._worked = time.process_time()
         if self._transport.size > 1:
             # Charged to the round after: this round's sum is already in the message.
             self._ledger.add("control", self._mine.nbytes if self._transport.rank else 0)
@@ -131,15 +132,14 @@ class RoundRecords:
     def _record(
         self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None, wall: float
     ) -> dict[str, Any]:
-        slowest = self._all[:, : len(PHASES)].max(0)
-        communicate = self._all[:, PHASES.index("communicate")]
-        whole = self._all[:, len(PHASES) : -1].T.astype(np.int64)  # by kind and rank
-        sent: list[list[int]] = whole[: len(KINDS)].tolist()
-        counted = dict(zip(COUNTS, whole[len(KINDS) : -_SIZES].sum(1).tolist(), strict=True))
-        self._used |= {name for name, number in counted.items() if number}
-        totals = [sum(by_rank) for by_rank in sent]
-        self._used |= {kind for kind, total in zip(KINDS, totals, strict=True) if total}
-        payload, plain, dense = whole[-_SIZES:].sum(1).tolist()
+        # The table has few numbers, for which lists are faster than NumPy's reductions.
+        seconds: list[list[float]] = self._all.T[: len(PHASES)].tolist()
+        whole: list[list[int]] = self._all.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
+        communicate, sums = seconds[PHASES.index("communicate")], list(map(sum, whole))
+        sent, totals, exchanging = whole[: len(KINDS)], sums[: len(KINDS)], min(communicate)
+        counted = dict(zip(COUNTS, sums[len(KINDS) : -_SIZES], strict=True))
+        self._used.update(compress(KINDS + COUNTS, sums))
+        payload, plain, dense = sums[-_SIZES:]
         payload, plain = payload // self._peers, plain // self._peers
         self._updates += payload
         self._plain += plain
@@ -166,10 +166,10 @@ class RoundRecords:
             "bytes_dense": dense,
             "payload_bytes": payload,
             "payload_ratio": payload / plain if plain else None,
-            "seconds": dict(zip(PHASES, slowest.tolist(), strict=True)),
+            "seconds": dict(zip(PHASES, map(max, seconds), strict=True)),
             # The last rank to arrive does not wait, so the others' extra time is waiting.
-            "exchange_seconds": float(communicate.min()),
-            "wait_seconds": float(communicate.mean() - communicate.min()),
+            "exchange_seconds": exchanging,
+            "wait_seconds": sum([one - exchanging for one in communicate]) / len(communicate),
             "round_seconds": wall,
             "elapsed": float(self._cost[0]),
             "bytes_so_far": self.sent,

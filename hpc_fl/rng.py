@@ -23,6 +23,9 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15
 _MASK: Final = 0xFFFFFFFFFFFFFFFF
 _STEP: Final = np.uint64(_GOLDEN)
 _MIX: Final = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB))
+_MIX_ARRAYS: Final = tuple((np.array(shift, np.uint64), np.array(by, np.uint64)) for shift, by in _MIX)
+_LAST_SHIFT: Final = np.array(31, np.uint64)
+"""The hash's constants as arrays, because NumPy would convert scalars in every operation."""
 _PAIRS: Final = np.uint64(0x0000FFFF0000FFFF)
 _LOW: Final = np.uint64(0xFFFFFFFF)
 
@@ -50,10 +53,10 @@ def mix(z: Words) -> Words:
 
 def mix_in_place(z: Words) -> Words:
     """Replace each element of ``z`` with its SplitMix64 hash, and return ``z``."""
-    for shift, factor in _MIX:
-        z ^= z >> np.uint64(shift)
-        z *= np.uint64(factor)
-    z ^= z >> np.uint64(31)
+    for shift, factor in _MIX_ARRAYS:
+        z ^= z >> shift
+        z *= factor
+    z ^= z >> _LAST_SHIFT
     return z
 
 

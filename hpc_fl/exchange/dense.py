@@ -51,7 +51,10 @@ class DenseExchange(Exchange):
         self._message = reduce(add, layouts).zeros()
         bounds = accumulate((layout.n for layout in layouts), initial=0)
         *buffers, self._tail = (self._message[start:stop] for start, stop in pairwise(bounds))
+        self._host_tail = self._tail.numpy() if self._tail.is_cpu else None
         self._outbox = Outbox(dict(zip(self.layouts, buffers, strict=True)))
+        self._party_bytes = sum(buffer.nbytes for buffer in buffers)
+        self._dense_bytes = dense_bytes(self.length, self.transport.size)
 
     @property
     def length(self) -> int:
@@ -73,14 +76,17 @@ class DenseExchange(Exchange):
         return [self.collective.start(self._message)]
 
     def _write_tail(self, stop: bool) -> None:
-        tail = np.array([*self._outbox.sums, len(self.left_out), stop], dtype=np.float32)
-        self._tail.copy_(torch.from_numpy(tail))
+        tail = [*self._outbox.sums.tolist(), len(self.left_out), stop]
+        if self._host_tail is None:
+            self._tail.copy_(torch.from_numpy(np.array(tail, dtype=np.float32)))
+        else:
+            self._host_tail[:] = tail
 
     def _result(self) -> ExchangeResult:
         weight, loss, parties, left_out, stop = self._tail.tolist()
         outbox = self._outbox
         outbox.rescale(outbox.total, weight)
-        plain = round(parties) * sum(buffer.nbytes for buffer in outbox.buffers.values())
+        plain = round(parties) * self._party_bytes
         return ExchangeResult(
             buffers=outbox.buffers,
             weight=weight,
@@ -90,5 +96,5 @@ class DenseExchange(Exchange):
             stop=stop > 0,
             payload_bytes=plain,
             plain_bytes=plain,
-            dense_bytes=dense_bytes(self._message.numel(), self.transport.size),
+            dense_bytes=self._dense_bytes,
         )

@@ -18,7 +18,7 @@ from hpc_fl.exchange.transform import Transforms
 from hpc_fl.multidevice import DeviceLayout, place_like
 from hpc_fl.state import PartyStates, State
 from hpc_fl.telemetry.spans import Spans
-from hpc_fl.training.context import Round
+from hpc_fl.training.context import Round, copy_with
 
 
 @dataclass(frozen=True)
@@ -230,13 +230,13 @@ class Exchange(ABC):
             result = self._result()
             ended = self._ended([*result.left_out, *result.superseded])
             noise_only = not result.weight > 0 and not result.refused and self.transforms.always
-            result = replace(result, counted=() if result.refused else ended.counted, noise_only=noise_only)
+            result = copy_with(result, counted=() if result.refused else ended.counted, noise_only=noise_only)
             untransformed = {name: result.buffers[name].clone() for name in self.tracked}
             if result.changes:
                 self.transforms.serve(ended)
                 self.transforms.aggregate(result.buffers)
             if self.tracked:
-                result = replace(result, deliveries=self._deliveries(result, untransformed))
+                result = copy_with(result, deliveries=self._deliveries(result, untransformed))
         return result
 
     def _deliveries(self, result: ExchangeResult, untransformed: Mapping[str, Tensor]) -> dict[int, Delivery]:

@@ -65,13 +65,14 @@ class Outbox:
         if not entering:
             return left_out
         self.parties += entering
-        scale = torch.from_numpy(weights / np.float32(self.total))
+        shares = weights / np.float32(self.total)
+        scale = torch.from_numpy(shares)
         for name, of in parts.items():
             for total, rows in zip(parts_of(self.buffers[name]), of, strict=True):
-                if len(rows) == 1:
-                    total.add_(rows[0], alpha=scale[0].item())
+                if len(shares) == 1:
+                    total.add_(rows[0], alpha=shares.item())
                 else:
-                    total.addmv_(rows.t(), scale.to(rows.device))
+                    total.addmv_(rows.t(), scale if rows.is_cpu else scale.to(rows.device))
         self.sums += (weights.sum(), torch.dot(scale, losses).item(), len(weights))
         return left_out
 
@@ -84,7 +85,7 @@ class Outbox:
 
 def all_finite(losses: Tensor, buffers: Mapping[str, Tensor]) -> bool:
     """Return True if every sum is finite, which proves finite terms. Large finite terms may give False."""
-    return all(math.isfinite(tensor.sum().item()) for tensor in (losses, *buffers.values()))
+    return math.isfinite(sum([*losses.tolist(), *[rows.sum().item() for rows in buffers.values()]]))
 
 
 def finite_rows(rows: Tensor) -> Tensor:

@@ -194,9 +194,8 @@ class GlobalModelRounds(Rounds):
         with self.spans("decode"), frozen:
             if self.additive:
                 mixed.buffers["update"].mul_(ended.share)
-            with_round(strategy, ended).apply(
-                self.params[: self.model.shared], mixed.buffers, self._server_state
-            )
+            shared = self.params if self.model.shared == self.model.n else self.params[: self.model.shared]
+            with_round(strategy, ended).apply(shared, mixed.buffers, self._server_state)
             if STATISTICS in mixed.buffers:
                 statistics = self.params[self.model.trainable :]
                 statistics.lerp_(mixed.buffers[STATISTICS], self.scheduler.statistics_rate(ended))

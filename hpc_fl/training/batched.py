@@ -1,7 +1,6 @@
 """The executor that trains many parties at once, as rows of one buffer."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from functools import lru_cache
 from typing import Final
 
@@ -42,7 +41,7 @@ class VmapExecutor:
     Parties are grouped by their number of steps, longest first, so that few rows idle. A step is traced once
     for each width (number of rows). As parties finish, a group narrows to the next width of
     :func:`padded_width`. It uses about three float32 buffers (width, n), at most 3 x 32 MB unless a single
-    model is larger.
+    model is larger. With plain SGD, one of them is kept between rounds.
 
     Raises:
         ModelError: If the model, the loss or the optimiser cannot be batched, or would give another result
@@ -67,7 +66,10 @@ class VmapExecutor:
         self._work = work
         self.optimizers: PartyStates = {}
         self._steps = PartySteps(model, work.loss)
-        check_batchable(model, work.loss, self._steps, store.of(store.party_ids[:MAX_PARTIES]))
+        some = store.of(store.party_ids[:MAX_PARTIES])
+        check_batchable(model, work.loss, self._steps, some)
+        self._labels_all_count = work.loss.shares(some.y[:0]) is None
+        self._sgd: SgdGroup | None = None
         self._exact: set[int] = set()
         self.side_by_side = max(1, min(MAX_PARTIES, MAX_BYTES // (4 * model.n)))
         self._fused_sgd = work.optimizer.plain_sgd and not (work.clip_norm or work.gradient_only)
@@ -78,14 +80,12 @@ class VmapExecutor:
     ) -> Iterator[Trained]:
         store = self._store.of(party_ids)
         starts, counts = store.extents(party_ids)
-        for chosen in _groups(
-            step_count(self._work, round_).of(counts, party_ids), counts.tobytes(), self.side_by_side
-        ):
+        steps = step_count(self._work, round_)
+        for chosen in _groups(steps.of(counts, party_ids), counts.tobytes(), self.side_by_side):
             ids = [party_ids[i] for i in chosen]
-            extents = starts[chosen], counts[chosen]
+            extents = starts.take(chosen), counts.take(chosen)
             yield self._train_group(store, ids, extents, starting_rows(received, chosen), round_, hook)
 
-    @torch.no_grad()
     def _train_group(
         self,
         store: PartyStore,
@@ -95,32 +95,41 @@ class VmapExecutor:
         round_: int,
         hook: StepHook | None,
     ) -> Trained:
-        starts, counts = extents
+        (starts, counts), parties, device = extents, len(ids), received.device
         plan = plan_batches(step_count(self._work, round_), counts, ids, self._work.seed, round_)
         if len(self._exact) < EXACT_WIDTHS:
-            self._exact.add(len(ids))
-        width = len(ids) if len(ids) in self._exact else padded_width(len(ids))
+            self._exact.add(parties)
+        width = parties if parties in self._exact else padded_width(parties)
+        received = received.detach() if received.requires_grad else received
         plain = self._fused_sgd and hook is None
         # Inference mode makes each operation a tenth faster, but torch's optimisers cannot run in it.
-        with torch.inference_mode() if plain else nullcontext():
+        with torch.inference_mode() if plain else torch.no_grad():
             group: SgdGroup | RowGroup
             if plain:
                 lr = self._work.optimizer.learning_rate(round_)
-                group = SgdGroup(self._model, self._steps, received, width, lr)
+                group = self._sgd_group(width).begin(received, width, lr)
             else:
+                self._sgd = None  # so that only one kind of group holds memory
                 group = RowGroup(self._model, self._steps, self._work, ids, received, width, round_, hook)
             batches = GroupBatches(store, self._steps, starts, plan, width)
-            losses = Losses(self._steps, batches, width, received.device)
+            losses = Losses(self._steps, batches, width, device)
             for step in range(batches.steps):
                 batch = batches[step]
                 if batch.width < group.width:
                     group.narrow(batch.width)
                 losses.add(group.step(batch))
             losses.add_up()
-        steps = upload(torch.from_numpy(np.maximum(plan.steps, 1)), received.device)
-        loss = (losses.sums[: len(ids)] / steps).float()
-        samples = samples_of(store, self._work.loss, ids)
-        return Trained(tuple(ids), group.update(len(ids)), loss, samples, plan.steps)
+        steps = upload(torch.from_numpy(np.maximum(plan.steps, 1, dtype=np.float32)), device)
+        loss = torch.div(losses.sums if parties == width else losses.sums[:parties], steps)
+        samples = counts if self._labels_all_count else samples_of(store, self._work.loss, ids)
+        return Trained(tuple(ids), group.update(parties), loss, samples, plan.steps)
+
+    def _sgd_group(self, width: int) -> SgdGroup:
+        """Return the reusable group for plain SGD, enlarged to ``width`` rows if it has fewer."""
+        if self._sgd is None or self._sgd.capacity < width:
+            self._sgd = None  # frees the smaller buffers first
+            self._sgd = SgdGroup(self._model, self._steps, width)
+        return self._sgd
 
 
 @lru_cache(maxsize=32)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from copy import copy
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import lru_cache
 from typing import Final, TypeVar
 
 import numpy as np
@@ -23,12 +23,11 @@ class ByParty(Mapping[int, float]):
 
     def __init__(self, parties: Sequence[int], find: Callable[[], Sequence[float]]) -> None:
         self._parties, self._find = parties, find
-
-    @cached_property
-    def _numbers(self) -> dict[int, float]:
-        return dict(zip(self._parties, self._find(), strict=True))
+        self._numbers: dict[int, float] | None = None
 
     def __getitem__(self, party: int) -> float:
+        if self._numbers is None:
+            self._numbers = dict(zip(self._parties, self._find(), strict=True))
         return self._numbers[party]
 
     def __iter__(self) -> Iterator[int]:
@@ -95,14 +94,12 @@ class Round:
 
     def ended(self, came: Set[int], left_out: Set[int]) -> Round:
         """Return the finished round, given the parties that were in time and those that were excluded."""
-        found = (p for p in self.cohort if p in came and p not in left_out and self.weights[p])
+        found = [p for p in self.cohort if p in came and p not in left_out and self.weights[p]]
         return self.updated(counted=tuple(found))
 
     def updated(self, **changes: object) -> Round:
         """Return a copy with some attributes changed. This is several times faster than ``replace``."""
-        result = object.__new__(Round)
-        vars(result).update(vars(self), **changes)
-        return result
+        return copy_with(self, **changes)
 
 
 def round_of(
@@ -137,8 +134,28 @@ S = TypeVar("S")
 
 def with_round(one: S, round_: Round) -> S:
     """Return a copy of a strategy, transform or aggregator with its ``round`` set, if its class has one."""
-    if not hasattr(type(one), "round"):
+    kind: type = type(one)
+    if not hasattr(kind, "round"):
         return one
+    if not _customises_copying(kind):
+        return copy_with(one, round=round_)
     bound = copy(one)
     object.__setattr__(bound, "round", round_)
     return bound
+
+
+def copy_with(one: S, /, **changes: object) -> S:
+    """Return a shallow copy with some attributes changed, of an object whose state is its ``__dict__``.
+
+    This is several times faster than ``copy.copy`` and ``dataclasses.replace``.
+    """
+    result = object.__new__(type(one))
+    result.__dict__.update(one.__dict__, **changes)
+    return result
+
+
+@lru_cache(maxsize=256)
+def _customises_copying(kind: type) -> bool:
+    """Return whether a class has slots, or methods that take part in ``copy.copy``."""
+    names = "__slots__", "__new__", "__copy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"
+    return any(vars(base).get(name) for base in kind.__mro__[:-1] for name in names)

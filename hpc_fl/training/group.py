@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -48,27 +48,30 @@ class GroupBatches:
         self._active = plan.active
         # An empty party at the end of the store would start past the last row.
         first = np.minimum(starts, len(store.x) - 1)[:, None]
-        rows, weights = (upload(torch.from_numpy(a), store.x.device) for a in _padded(first, plan, width))
-        y = store.y.index_select(0, rows.flatten()).view(*rows.shape, *store.y.shape[1:])
-        self._targets = steps.targets(y, weights)
-        self._by_step = list(zip(*(target.unbind(0) for target in self._targets), strict=True))
-        self._rows = rows.flatten(1).unbind(0)
-        b = rows.shape[2]
+        rows, weights = _padded(first, plan, width)
+        device, b = store.x.device, rows.shape[2]
+        indices = upload(torch.from_numpy(rows.reshape(-1)), device)
+        y = store.y.index_select(0, indices).view(*rows.shape, *store.y.shape[1:])
+        self._targets = steps.targets(y, upload(torch.from_numpy(weights), device))
+        self._by_step = list(zip(*[target.unbind(0) for target in self._targets], strict=True))
+        self._rows = indices.split_with_sizes([width * b] * self.steps)
         self._samples = store.x.new_empty((width * b, *store.x.shape[1:]))
         self._x = self._samples.view(width, b, *store.x.shape[1:])
 
     def __getitem__(self, step: int) -> Batch:
         active = self._active[step]
-        width = min(self._width, padded_width(active))
-        if width == self._width:
+        width = padded_width(active)
+        if width >= self._width:
             torch.index_select(self._store.x, 0, self._rows[step], out=self._samples)
-            return Batch(self._x, self._by_step[step], active, width)
+            return Batch(self._x, self._by_step[step], active, self._width)
         samples = width * self._x.shape[1]
         torch.index_select(self._store.x, 0, self._rows[step][:samples], out=self._samples[:samples])
         return Batch(self._x[:width], [target[:width] for target in self._by_step[step]], active, width)
 
-    def targets(self, first: int, last: int, width: int) -> list[Tensor]:
+    def targets(self, first: int, last: int, width: int) -> Sequence[Tensor]:
         """Return the loss's targets for steps ``first`` to ``last`` - 1, each (steps, width, b, ...)."""
+        if (first, last, width) == (0, self.steps, self._width):
+            return self._targets
         return [target[first:last, :width] for target in self._targets]
 
 
@@ -99,22 +102,39 @@ def padded_width(parties: int) -> int:
 
 
 class SgdGroup:
-    """Trains ``width`` rows from ``received`` (B, n) with fused plain SGD.
+    """Trains groups of up to ``capacity`` rows with fused plain SGD, one group after another.
 
     Each parameter is contiguous over all parties, so the operation that computes its gradient can update it.
-    Padding rows copy the first row and have zero gradients.
+    Padding rows copy the first row and have zero gradients. The buffers, their views and the steps that are
+    bound to them are reused, because creating them takes longer than a step of a small model.
     """
 
-    def __init__(self, model: FlatModel, steps: PartySteps, received: Tensor, width: int, lr: float) -> None:
-        self._steps, self._received, self._lr = steps, received, lr
-        self.width = width
-        self._segments = model.segments
-        rows = _pad_rows(received, width)
-        self._all = [
-            rows[:, s.start : s.stop].clone(memory_format=torch.contiguous_format).view(width, *s.shape)
-            for s in self._segments
-        ]
+    def __init__(self, model: FlatModel, steps: PartySteps, capacity: int) -> None:
+        self._steps, self._segments = steps, model.segments
+        self.capacity = self.width = capacity
+        self._sizes = [segment.stop - segment.start for segment in self._segments]
+        self._buffers = [model.params.new_empty(capacity, size) for size in self._sizes]
+        self._views: dict[int, list[Tensor]] = {}
+        self._bound: dict[torch.Size, Callable[..., Tensor]] = {}
         self._step: Callable[..., Tensor] | None = None
+        self._received: Sequence[Tensor] = ()
+        self._lr = 0.0
+
+    def _rows(self, count: int) -> list[Tensor]:
+        """Return the first ``count`` rows (count, size) of each parameter."""
+        if count not in self._views:
+            self._views[count] = [buffer[:count] for buffer in self._buffers]
+        return self._views[count]
+
+    def begin(self, received: Tensor, width: int, lr: float) -> Self:
+        """Start a group of ``width`` rows from ``received`` (B, n), and return self."""
+        if lr != self._lr:
+            self._lr, self._bound = lr, {}
+        self._received = received.split_with_sizes(self._sizes, 1)
+        for rows, start in zip(self._rows(width), self._received, strict=True):
+            rows.copy_(_pad_rows(start, width))
+        self.narrow(width)
+        return self
 
     def narrow(self, width: int) -> None:
         """Continue with only the first ``width`` rows, because the others have finished."""
@@ -124,16 +144,22 @@ class SgdGroup:
         """Take one local step for all rows, and return the input for :meth:`PartySteps.losses`."""
         # Rows that have finished have zero weights, hence zero gradients, and do not move.
         if self._step is None:
-            parameters = [parameter[: self.width] for parameter in self._all]
-            self._step = self._steps.descent(parameters, batch.x, batch.targets, self._lr)
+            self._step = self._bound.get(batch.x.shape) or self._bind(batch)
         return self._step(batch.x, *batch.targets)
 
+    def _bind(self, batch: Batch) -> Callable[..., Tensor]:
+        pairs = zip(self._segments, self._rows(self.width), strict=True)
+        parameters = [rows.view(self.width, *segment.shape) for segment, rows in pairs]
+        step = self._bound[batch.x.shape] = self._steps.descent(parameters, batch.x, batch.targets, self._lr)
+        return step
+
     def update(self, parties: int) -> Tensor:
-        """Return the updates (parties, n) of the first ``parties`` rows as a new tensor."""
-        update = torch.empty_like(self._received, memory_format=torch.contiguous_format)
-        for s, parameter in zip(self._segments, self._all, strict=True):
-            columns = slice(s.start, s.stop)
-            torch.sub(parameter[:parties].flatten(1), self._received[:, columns], out=update[:, columns])
+        """End the group, and return the updates (parties, n) of the first rows as a new tensor."""
+        received, self._received = self._received, ()
+        update = received[0].new_empty(parties, self._segments[-1].stop)
+        parts = zip(self._rows(parties), received, update.split_with_sizes(self._sizes, 1), strict=True)
+        for rows, start, columns in parts:
+            torch.sub(rows, start, out=columns)
         return update
 
 
@@ -141,7 +167,7 @@ class SgdGroup:
 class RowGroup:
     """Trains a group with any elementwise optimiser, hook or clipping, on flat rows (B, n).
 
-    It has the methods of :class:`SgdGroup`.
+    An instance serves one group. ``narrow``, ``step`` and ``update`` are as in :class:`SgdGroup`.
     """
 
     model: FlatModel
@@ -211,6 +237,7 @@ class RowGroup:
                 self.hook.project(self.ids[:active], self.values[:active], self.received[:active])
         return kept
 
+    @torch.no_grad()
     def update(self, parties: int) -> Tensor:
         if self.hook is not None:
             self.hook.end(self.ids, self.values[:parties], self.received)
@@ -223,8 +250,8 @@ class Losses:
     """Accumulates each row's loss over the steps. ``sums`` (width,) is complete after :meth:`add_up`."""
 
     def __init__(self, steps: PartySteps, batches: GroupBatches, width: int, device: torch.device) -> None:
-        self._steps, self._batches = steps, batches
-        self.sums = torch.zeros(width, device=device)
+        self._steps, self._batches, self._width = steps, batches, width
+        self.sums = torch.zeros(width, dtype=torch.float32, device=device)
         self._kept: list[Tensor] = []
         self._first, self._max_pending = 0, 1
 
@@ -240,15 +267,15 @@ class Losses:
         """Reduce the buffered tensors to losses and add them to ``sums``."""
         if not self._kept:
             return
-        last, width = self._first + len(self._kept), len(self._kept[0])
+        last, width = self._first + len(self._kept), self._kept[0].shape[0]
         targets = self._batches.targets(self._first, last, width)
-        self.sums[:width] += self._steps.losses(self._kept, targets)
+        sums = self.sums if width == self._width else self.sums[:width]
+        sums.add_(self._steps.losses(self._kept, targets))
         self._first = last
         self._kept.clear()
 
 
 def _pad_rows(received: Tensor, width: int) -> Tensor:
     """Pad ``received`` (B, n) to ``width`` rows with copies of its first row. The result is read-only."""
-    if len(received) == width:
-        return received
-    return torch.cat([received, received[:1].expand(width - len(received), -1)])
+    missing = width - received.shape[0]
+    return torch.cat([received, received[:1].expand(missing, -1)]) if missing else received

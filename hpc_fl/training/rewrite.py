@@ -40,7 +40,7 @@ dispatcher's overload.
 def simplify(graph: fx.GraphModule) -> None:
     """Remove no-op nodes, and transpose or fuse matrix products where that saves a pass, in place."""
     for node in list(graph.graph.nodes):
-        source = _identity_source(node) or _untransposed(node) or _fuse_bias(node)
+        source = _identity_source(node) or _untransposed(node) or _fuse_bias(node) or _squeezed_sum(node)
         if source is not None:
             source.meta.setdefault("val", node.meta["val"])
             node.replace_all_uses_with(source)
@@ -213,6 +213,21 @@ def _untransposed(node: fx.Node) -> fx.Node | None:
     with node.graph.inserting_before(node):
         turned = node.graph.call_function(_aten.transpose.int, (right, 1, 2))
         return node.graph.call_function(_aten.bmm.default, (turned, first))
+
+
+def _squeezed_sum(node: fx.Node) -> fx.Node | None:
+    """Rewrite a sum that keeps its dimensions, and a view that drops them, as one sum. Else return None."""
+    total = node.args[0] if node.target is _aten.view.default else None
+    if not isinstance(total, fx.Node) or total.target is not _aten.sum.dim_IntList or len(total.users) > 1:
+        return None
+    (source, dims, *keepdim), shape = total.args, _shape(total)
+    if keepdim != [True] or total.kwargs or not shape or not isinstance(dims, list):
+        return None
+    summed = {dim % len(shape) for dim in dims if isinstance(dim, int)}
+    if _shape(node) != tuple(size for dim, size in enumerate(shape) if dim not in summed):
+        return None
+    with node.graph.inserting_after(total):
+        return node.graph.call_function(_aten.sum.dim_IntList, (source, dims))
 
 
 def _fuse_bias(node: fx.Node) -> fx.Node | None:

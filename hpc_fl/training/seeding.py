@@ -35,9 +35,11 @@ def permutations(keys: NDArray[np.uint64], counts: NDArray[np.int64]) -> NDArray
     ``keys`` and ``counts`` have shape (R,); the result has shape (R, max(counts)), its columns past counts[i]
     are filler (the remaining numbers in increasing order). Row i depends on keys[i] and counts[i] alone.
     """
-    width = int(counts.max(initial=0))
+    lengths = set(counts.tolist())
+    width = max(lengths, default=0)
     # One bit is given up to sort the filler behind every drawn number, whatever its hash.
-    draws = columns_of(keys, width) >> np.uint64(1)
-    if (counts < width).any():
-        draws[np.arange(width)[None, :] >= counts[:, None]] = np.iinfo(np.uint64).max
-    return np.argsort(draws, axis=1, kind="stable")
+    draws = columns_of(keys, width)
+    draws >>= np.uint64(1)
+    if len(lengths) > 1:
+        draws[np.arange(width) >= counts[:, None]] = np.iinfo(np.uint64).max
+    return draws.argsort(axis=1, kind="stable")

@@ -17,5 +17,5 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
         The tensor on ``device``, ordered on the current stream. For the CPU this is ``tensor`` itself.
     """
     if device.type != "cuda":
-        return tensor.to(device)
+        return tensor if device.type == "cpu" else tensor.to(device)
     return tensor.pin_memory().to(device, non_blocking=True)

@@ -13,6 +13,7 @@ from hpc_fl.data import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.strategies import FedProx
+from hpc_fl.training import batched
 from hpc_fl.training.batched import VmapExecutor
 from hpc_fl.training.batches import LocalSteps, plan_batches
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, StepHook
@@ -469,3 +470,29 @@ def test_parameter_without_a_gradient_does_not_change(kind: str, skips: bool, na
         expected = by_hand(module, store, job, party)
         assert (found[party][0][unused] == 0).all()
         torch.testing.assert_close(found[party][0], expected, rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("exact_widths", [0, 16])
+def test_reused_buffers_carry_nothing_from_group_to_group(
+    exact_widths: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Groups shrink and grow, the learning rate changes, and an earlier group has diverged."""
+    monkeypatch.setattr(batched, "EXACT_WIDTHS", exact_widths)
+    monkeypatch.setattr(OptimizerSpec, "learning_rate", lambda _, round_: 0.1 / (1 + round_ // 2))
+    model, store, job = FlatModel(mlp()), store_of(), work()
+    start = model.params.clone()
+    executor, reference = (
+        VmapExecutor(model, store, job),
+        LoopExecutor(model, store, job, LocalBuffers(model)),
+    )
+    groups = [[10, 15], [10, 11, 12, 14, 15], [13], [10, 15], [12, 15]]
+    found = []
+    for round_, parties in enumerate(groups):
+        list(executor.train(parties, torch.full_like(start, torch.nan), round_))
+        found += executor.train(parties, (start + round_ / 10).requires_grad_(), round_)
+    for round_, together in enumerate(found):
+        assert not together.update.is_inference()
+        for place, party in enumerate(together.party_ids):
+            alone = next(reference.train([party], start + round_ / 10, round_))
+            torch.testing.assert_close(together.update[place], alone.update[0])
+            torch.testing.assert_close(together.loss[place], alone.loss[0])

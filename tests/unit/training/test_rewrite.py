@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.fx.experimental.proxy_tensor import make_fx
 
-from hpc_fl.training.rewrite import Descent, simplify
+from hpc_fl.training.rewrite import Descent, replayable, simplify
 
 Gradients = Callable[[Tensor, Tensor, Tensor], tuple[Tensor, Tensor, Tensor]]
 
@@ -48,3 +48,19 @@ def test_fused_in_place_step_equals_the_plain_step(gradients: Gradients, contigu
     found = Descent(graph, [p, q]).bind([p, q], 0.5)(x)
     torch.testing.assert_close(found, kept)
     torch.testing.assert_close([p, q], wanted)
+
+
+@pytest.mark.parametrize(
+    ("dims", "shape", "views"), [([1], (3, 5), 0), ([-1, 0], (4,), 0), ([1], (5, 3), 1), ([1], (15,), 1)]
+)
+def test_a_view_joins_a_sum_only_if_it_drops_the_summed_dimensions(
+    dims: list[int], shape: tuple[int, ...], views: int
+) -> None:
+    def summed(x: Tensor) -> Tensor:
+        return x.sum(dims, keepdim=True).view(shape)
+
+    x = torch.randn(3, 4, 5, generator=torch.Generator().manual_seed(0))
+    graph = make_fx(summed)(x)
+    simplify(graph)
+    assert sum(node.target is torch.ops.aten.view.default for node in graph.graph.nodes) == views
+    assert torch.equal(replayable(graph)(x), summed(x))
