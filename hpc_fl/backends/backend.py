@@ -7,12 +7,13 @@ import numpy as np
 
 from hpc_fl.backends.bits import BitKernels
 from hpc_fl.backends.chunks import ChunkKernels
+from hpc_fl.backends.dense import DenseKernels
 from hpc_fl.backends.fixed_point import FixedPointKernels
 from hpc_fl.backends.signature import Array, AsBackendArray, Signature
 from hpc_fl.backends.sparse import SparseKernels
 
 
-class Backend(SparseKernels, BitKernels, ChunkKernels, FixedPointKernels):
+class Backend(SparseKernels, BitKernels, ChunkKernels, DenseKernels, FixedPointKernels):
     """The compression kernels on the arrays of one device. This class is the slow NumPy reference.
 
     The ``native`` and ``cuda`` backends are bitwise identical to the reference, except for mean magnitudes,
@@ -47,7 +48,7 @@ class Backend(SparseKernels, BitKernels, ChunkKernels, FixedPointKernels):
 
 SIGNATURES: Final = {
     name: Signature(definition)
-    for kernels in (SparseKernels, BitKernels, ChunkKernels, FixedPointKernels)
+    for kernels in (SparseKernels, BitKernels, ChunkKernels, DenseKernels, FixedPointKernels)
     for name, definition in vars(kernels).items()
     if not name.startswith("_")
 }

@@ -8,7 +8,6 @@ from typing import Annotated
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.backends.refusal import Refusal
 from hpc_fl.backends.signature import (
     MAX_N,
     Array,
@@ -22,7 +21,7 @@ from hpc_fl.backends.signature import (
     Update,
     bitmask_bytes,
 )
-from hpc_fl.backends.sparse import corrected
+from hpc_fl.backends.sparse import check_bounds, corrected
 
 
 def _nbytes(size: Sizes) -> int:
@@ -74,13 +73,36 @@ class BitKernels:
             total = corrected(g, None)
         else:
             total = corrected(g, e - np.copysign(_spread(e_scales, bounds, len(g)), e))
-        _check_bounds(bounds, len(g))
+        check_bounds(bounds, len(g))
         for s in range(len(scales)):
             segment = np.abs(total[bounds[s] : bounds[s + 1]])
             scales[s] = segment.mean(dtype=np.float64) if segment.size else 0
         bits[:] = np.packbits(np.signbit(total), bitorder="little")
         if c is not None:
             c[:] = total
+
+    def add_sign_sum(
+        self,
+        g: Update,
+        weight: float,
+        rows: Annotated[Array, In("uint8", bitmask_bytes, dimensions=2)],
+        steps: Annotated[Array, In("float32", "segments", dimensions=2)],
+        e: Residual,
+        e_scales: Annotated[Array | None, In("float32", "segments")],
+        c: NextResidual,
+        bounds: Bounds,
+        bits: Annotated[Array, Out("uint8", bitmask_bytes)],
+        scales: Annotated[Array, Out("float32", "segments")],
+    ) -> None:
+        """Add decoded signs to ``weight * g`` and compress the sum as :meth:`add_sign` does, in one pass.
+
+        The m payloads are added in order. Payload j has the sign bits ``rows[j]`` and the scales ``steps[j]``.
+        """
+        with np.errstate(over="ignore", invalid="ignore"):
+            total = np.float32(weight) * g
+            for row, step in zip(rows, steps, strict=True):
+                self.add_signs(row, bounds, step, 1.0, total)
+        self.add_sign(total, e, e_scales, c, bounds, bits, scales)
 
     def sign_residual(self, c: Update, bounds: Bounds, scales: Scales, out: Sum) -> None:
         """Compute the residual of :meth:`add_sign`: out = c - copysign(scale, c). ``out`` may be ``c``."""
@@ -98,6 +120,14 @@ class BitKernels:
         step = _spread(np.float32(weight) * scales, bounds, len(out))
         negative = np.unpackbits(bits, count=len(out), bitorder="little").astype(bool)
         out += np.where(negative, -step, step)
+
+    def write_signs(
+        self, bits: Annotated[Array, In("uint8", bitmask_bytes)], bounds: Bounds, scales: Scales, out: Sum
+    ) -> None:
+        """Overwrite ``out`` with what :meth:`add_signs` adds to zeros with weight 1."""
+        decoded = np.zeros_like(out)
+        self.add_signs(bits, bounds, scales, 1.0, decoded)
+        out[:] = decoded
 
     def majority(
         self,
@@ -172,17 +202,23 @@ class BitKernels:
         value = q * (np.repeat(scales, min(block, n))[:n] / levels)
         out += np.float32(weight) * np.where(code >> np.uint8(width - 1), -value, value)
 
+    def write_dequantized(
+        self,
+        codes: Annotated[Array, In("uint8", _nbytes)],
+        scales: Annotated[Array, In("float32", _blocks)],
+        width: Width,
+        block: Block,
+        out: Sum,
+    ) -> None:
+        """Overwrite ``out`` with what :meth:`add_dequantized` adds to zeros with weight 1."""
+        out.fill(0)
+        self.add_dequantized(codes, scales, width, block, 1.0, out)
+
 
 def _spread(scales: Array, bounds: Array, n: int) -> Array:
     """Expand one scale per segment to one scale per element."""
-    _check_bounds(bounds, n)
+    check_bounds(bounds, n)
     return np.repeat(scales, np.diff(bounds))
-
-
-def _check_bounds(bounds: Array, n: int) -> None:
-    whole = len(bounds) > 0 and bounds[0] == 0 and bounds[-1] == n
-    if not whole or (np.diff(bounds) < 0).any():
-        raise Refusal.BOUNDS(n)
 
 
 def uniform(key: int, start: int, stop: int) -> NDArray[np.float32]:

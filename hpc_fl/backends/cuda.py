@@ -99,13 +99,16 @@ class Cuda:
         self._run("threshold", "threshold_select", tiles, args)
         return self._read()
 
-    def add_sign(
-        self, g: Array, e: Array, e_scales: Array, c: Array, bounds: Array, bits: Array, scales: Array
-    ) -> None:
+    def add_sign(self, g: Array, *rest: Array) -> None:
+        self.add_sign_sum(g, 1.0, None, None, *rest)
+
+    def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
+        e, e_scales, c, bounds, bits, scales = rest
         n, segments = np.int64(g.size), np.int64(scales.size)
         chunks = _parts(g.size, CHUNK)
         sums = self._memory("sums", chunks + scales.size, "float64")
-        args = (g, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
+        terms = _float32(weight), rows, steps, np.int64(0 if rows is None else rows.shape[0])
+        args = (g, *terms, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
         self._run("sign", "sign_pack", _parts(chunks, WARPS), args)
         # With few segments, each has many partial sums and gets a block. Otherwise each gets a thread.
         per_block = 1 if scales.size <= 4096 else THREADS
@@ -116,9 +119,14 @@ class Cuda:
         args = (c, np.int64(c.size), bounds, np.int64(scales.size), scales, out)
         self._run("sign", "sign_residual", _parts(c.size, CHUNK * WARPS), args)
 
-    def add_signs(self, bits: Array, bounds: Array, scales: Array, weight: float, out: Array) -> None:
-        args = (bits, np.int64(out.size), bounds, np.int64(scales.size), scales, _float32(weight), out)
-        self._run("sign", "sign_add", _parts(out.size, CHUNK * WARPS), args)
+    def add_signs(
+        self, bits: Array, bounds: Array, scales: Array, weight: float, out: Array, adds: bool = True
+    ) -> None:
+        args = (bits, np.int64(out.size), bounds, np.int64(scales.size), scales, _float32(weight))
+        self._run("sign", "sign_add", _parts(out.size, CHUNK * WARPS), (*args, np.int32(adds), out))
+
+    def write_signs(self, bits: Array, bounds: Array, scales: Array, out: Array) -> None:
+        self.add_signs(bits, bounds, scales, 1.0, out, adds=False)
 
     def majority(self, rows: Array, out: Array) -> None:
         args = (rows, np.uint32(rows.shape[0]), np.int64(out.size), out)
@@ -130,6 +138,10 @@ class Cuda:
         self._run("sparse", "sparse_check", grid, (indices, values, k, n, found))
         args = (indices, values, k, _float32(weight), out, n, found, self._status())
         self._run("sparse", "sparse_scatter", grid, args)
+
+    def write_sparse(self, indices: Array, values: Array, starts: Array, out: Array) -> None:
+        args = (indices, values, starts, np.int64(starts.size - 1), out, np.int64(out.size), self._status())
+        self._run("sparse", "sparse_write", _parts(out.size, TILE), args)
 
     def merge_add(
         self,
@@ -165,11 +177,35 @@ class Cuda:
         self._run("quantize", "quantize_large", _parts(g.size, 8 * THREADS), large)
 
     def add_dequantized(
-        self, codes: Array, scales: Array, width: int, block: int, weight: float, out: Array
+        self,
+        codes: Array,
+        scales: Array,
+        width: int,
+        block: int,
+        weight: float,
+        out: Array,
+        adds: bool = True,
     ) -> None:
-        n = np.int64(out.size)
-        args = (codes, scales, np.int32(width), np.int64(block), _float32(weight), out, n)
-        self._run("quantize", "quantize_add", _parts(out.size, 8 * THREADS), args)
+        args = (codes, scales, np.int32(width), np.int64(block), _float32(weight), np.int32(adds), out)
+        self._run("quantize", "quantize_add", _parts(out.size, 8 * THREADS), (*args, np.int64(out.size)))
+
+    def write_dequantized(self, codes: Array, scales: Array, width: int, block: int, out: Array) -> None:
+        self.add_dequantized(codes, scales, width, block, 1.0, out, adds=False)
+
+    def scale_add(self, x: Array, weight: float, y: Array, out: Array, _streams: int) -> int:
+        status = self._status()
+        self._launcher.zero(status[-1:])
+        args = (x, _float32(weight), y, out, np.int64(x.size), status)
+        self._run("dense", "dense_scale_add", _parts(x.size, ITEMS), args)
+        return 1 - self._read()
+
+    def to_halves(self, x: Array, weight: float, y: Array, bf16: int, out: Array, rounded: Array) -> None:
+        args = (x, _float32(weight), y, np.int32(bf16), out, rounded, np.int64(x.size))
+        self._run("dense", "dense_to_halves", _parts(x.size, ITEMS), args)
+
+    def from_halves(self, x: Array, bf16: int, out: Array, _streams: int) -> None:
+        args = (x, np.int32(bf16), out, np.int64(x.size))
+        self._run("dense", "dense_from_halves", _parts(x.size, ITEMS), args)
 
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *outputs: Array

@@ -7,6 +7,7 @@ devices. All other arguments are NumPy arrays: a device receives or produces onl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -19,6 +20,7 @@ from hpc_fl.backends.fixed_point import BLOCK, blocks_of
 from hpc_fl.backends.multidevice_blocks import Run, runs_of
 from hpc_fl.backends.refusal import Refusal
 from hpc_fl.backends.signature import Array
+from hpc_fl.backends.sparse import check_bounds, check_indices
 from hpc_fl.backends.tensor_array import TensorArray, split_indices
 
 BackendOn = Callable[[torch.device], Backend]
@@ -138,20 +140,24 @@ class _SpanKernels:
         return count
 
     def scatter_add(self, indices: Array, values: Array, weight: float, out: Array) -> None:
-        if indices.size and (
-            indices[0] < 0 or indices[-1] >= out.size or (indices[1:] <= indices[:-1]).any()
-        ):
-            raise Refusal.SPARSE_INDEX(out.size)
+        check_indices(indices, out.size)
         if not np.isfinite(values).all():
             raise Refusal.SPARSE_VALUE()
         for part, inside, local in split_indices(out.tensor, indices):
             places, terms = upload([local, values[inside]], part)
             self._on(part.device).scatter_add(places, terms, weight, part)
 
-    def add_sign(
-        self, g: Array, e: Array, e_scales: Array, c: Array, bounds: Array, bits: Array, scales: Array
-    ) -> None:
-        partial_means = []
+    def write_sparse(self, indices: Array, values: Array, starts: Array, out: Array) -> None:
+        check_bounds(starts, indices.size)
+        out.fill(0)
+        for start, stop in pairwise(starts):
+            self.scatter_add(indices[start:stop], values[start:stop], 1.0, out)
+
+    def add_sign(self, g: Array, *rest: Array) -> None:
+        self.add_sign_sum(g, 1.0, None, None, *rest)
+
+    def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
+        (e, e_scales, c, bounds, bits, scales), partial_means = rest, []
         with self._outputs() as output:
             for run, segments, local in _segmented_runs(g, bounds, 8):
                 means = np.empty(len(local) - 1, np.float32)
@@ -159,8 +165,14 @@ class _SpanKernels:
                 (edges,) = upload([local], run.device)
                 before = None if e_scales is None else upload([e_scales[segments]], run.device)[0]
                 outputs = output(run, bits[run.blocks(8)]), output(run, means)
-                with run.write(c) as rest:
-                    self._on(run.device).add_sign(run.read(g), run.read(e), before, rest, edges, *outputs)
+                backend = self._on(run.device)
+                encode = partial(backend.add_sign, run.read(g))
+                if rows is not None:
+                    parts = [rows[:, run.blocks(8)].ravel(), steps[:, segments].ravel()]
+                    terms = (part.reshape(len(rows), -1) for part in upload(parts, run.device))
+                    encode = partial(backend.add_sign_sum, run.read(g), weight, *terms)
+                with run.write(c) as kept:
+                    encode(run.read(e), before, kept, edges, *outputs)
         sums = np.zeros(scales.size, np.float64)
         for segments, lengths, means in partial_means:
             sums[segments] += lengths * means
@@ -177,6 +189,11 @@ class _SpanKernels:
             own_bits, edges, own_scales = upload([bits[run.blocks(8)], local, scales[segments]], run.device)
             with run.write(out) as target:
                 self._on(run.device).add_signs(own_bits, edges, own_scales, weight, target)
+
+    def write_signs(self, bits: Array, bounds: Array, scales: Array, out: Array) -> None:
+        check_bounds(bounds, out.size)
+        out.fill(0)
+        self.add_signs(bits, bounds, scales, 1.0, out)
 
     def add_quantize(
         self, g: Array, e: Array, c: Array, width: int, block: int, key: int, codes: Array, scales: Array
@@ -219,6 +236,32 @@ class _SpanKernels:
             with run.write(out) as target:
                 self._on(run.device).decode_fixed(own, first + run.start, *[*grid, *form, target])
 
+    def write_dequantized(self, codes: Array, scales: Array, width: int, block: int, out: Array) -> None:
+        out.fill(0)
+        self.add_dequantized(codes, scales, width, block, 1.0, out)
+
+    def scale_add(self, x: Array, weight: float, y: Array, out: Array, streams: int) -> int:
+        finite = 1
+        for run in runs_of(x):
+            with run.write(out) as target:
+                finite &= self._on(run.device).scale_add(run.read(x), weight, run.read(y), target, streams)
+        return finite
+
+    def to_halves(self, x: Array, weight: float, y: Array, bf16: int, out: Array, rounded: Array) -> None:
+        with self._outputs() as output:
+            for run in runs_of(x):
+                term = None if y is None else upload([y[run.blocks(1)]], run.device)[0]
+                halves = output(run, out[run.blocks(1)])
+                with run.write(rounded) as target:
+                    self._on(run.device).to_halves(run.read(x), weight, term, bf16, halves, target)
+
+    def from_halves(self, x: Array, bf16: int, out: Array, streams: int) -> None:
+        for run in runs_of(out):
+            with run.write(out) as target:
+                self._on(run.device).from_halves(
+                    *upload([x[run.blocks(1)]], run.device), bf16, target, streams
+                )
+
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array
     ) -> None:
@@ -245,8 +288,7 @@ def overlapping_segments(bounds: Array, start: int, stop: int) -> tuple[slice, A
 
 
 def _segmented_runs(array: TensorArray, bounds: Array, block: int) -> Iterator[tuple[Run, slice, Array]]:
-    if bounds[0] != 0 or bounds[-1] != array.size or (np.diff(bounds) < 0).any():
-        raise Refusal.BOUNDS(array.size)
+    check_bounds(bounds, array.size)
     for run in runs_of(array, block):
         yield run, *overlapping_segments(bounds, run.start, run.stop)
 

@@ -27,6 +27,7 @@ class In:
     """Annotation for a contiguous input array of shape (length,), or (m >= 1, length) with two dimensions.
 
     ``length`` is either a name, which must have one value throughout the call, or a function of such values.
+    The number of rows m has one value too.
     """
 
     dtype: str
@@ -117,8 +118,10 @@ def _array(name: str, x: Any, take: AsBackendArray, rule: In, sizes: dict[str, A
     wanted = rule.length(sizes) if callable(rule.length) else sizes.setdefault(rule.length, size)
     strided = "" if array.flags.c_contiguous else " with gaps"
     matches = array.ndim == rule.dimensions and array.dtype == rule.dtype and size == wanted
-    if strided or not matches or (rule.dimensions == 2 and len(array) == 0):
-        shape = f"({wanted},)" if rule.dimensions == 1 else f"(1 or more, {wanted})"
+    if matches and rule.dimensions == 2:
+        matches = len(array) > 0 and len(array) == sizes.setdefault("m", len(array))
+    if strided or not matches:
+        shape = f"({wanted},)" if rule.dimensions == 1 else f"({sizes.get('m', '1 or more')}, {wanted})"
         raise CodecError(
             f"{name}: {array.dtype} {tuple(array.shape)}{strided} given, "
             f"contiguous {rule.dtype} {shape} expected"

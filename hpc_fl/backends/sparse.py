@@ -3,6 +3,7 @@
 Each method defines its kernel: the annotations give the arguments, and the NumPy body gives the result.
 """
 
+from itertools import pairwise
 from typing import Annotated
 
 import numpy as np
@@ -84,12 +85,38 @@ class SparseKernels:
             WireError: If the indices are out of range or not strictly ascending, or a value is not finite.
                 ``out`` is then unchanged.
         """
-        steps = np.diff(indices.astype(np.int64), prepend=-1)
-        if len(indices) and (indices[-1] >= len(out) or (steps <= 0).any()):
-            raise Refusal.SPARSE_INDEX(len(out))
+        check_indices(indices, len(out))
         if not np.isfinite(values).all():
             raise Refusal.SPARSE_VALUE()
         out[indices] += np.float32(weight) * values
+
+    def write_sparse(
+        self,
+        indices: Indices,
+        values: Annotated[Array, In("float32", "k")],
+        starts: Annotated[Array, In("int64", "edges")],
+        out: Sum,
+    ) -> None:
+        """Overwrite ``out`` with the sum of several sparse vectors, which are added to zeros in order.
+
+        Args:
+            indices: The concatenated indices of the vectors.
+            values: The concatenated values.
+            starts: Vector j is ``starts[j]:starts[j + 1]``. As the bounds of :meth:`add_sign`, they must ascend
+                from 0 to k, which only the CPU checks.
+            out: Receives the sum.
+
+        Raises:
+            WireError: If a vector's indices are out of range or not strictly ascending. ``out`` is then
+                undefined.
+        """
+        check_bounds(starts, len(indices))
+        terms = [slice(start, stop) for start, stop in pairwise(starts)]
+        for term in terms:
+            check_indices(indices[term], len(out))
+        out.fill(0)
+        for term in terms:
+            out[indices[term]] += values[term]
 
     def merge_add(
         self,
@@ -176,6 +203,18 @@ class SparseKernels:
         if len(found) != len(indices) or (len(found) and found[-1] >= n):
             raise Refusal.MASK_BITS(len(found), len(indices), n)
         indices[:] = found
+
+
+def check_indices(indices: Array, n: int) -> None:
+    """Raise :class:`WireError` unless ``indices`` ascend strictly within 0 to n - 1."""
+    if len(indices) and (indices[0] < 0 or indices[-1] >= n or (indices[1:] <= indices[:-1]).any()):
+        raise Refusal.SPARSE_INDEX(n)
+
+
+def check_bounds(bounds: Array, n: int) -> None:
+    """Raise :class:`CodecError` unless ``bounds`` ascend from 0 to n."""
+    if len(bounds) == 0 or bounds[0] != 0 or bounds[-1] != n or (np.diff(bounds) < 0).any():
+        raise Refusal.BOUNDS(n)
 
 
 def corrected(g: Array, e: Array | None) -> NDArray[np.float32]:

@@ -17,6 +17,7 @@ struct Found {
     int64_t room;
 };
 
+// With `streams`, a function writes its floats with streaming stores, which do not read each cache line first.
 struct Blocks {
     const char* name;
     bool (*supported)();
@@ -33,13 +34,17 @@ struct Blocks {
     // Computes c = g + (e - copysign(scale, e)), writes its sign bits as whole bytes, and adds its magnitudes to
     // *sum. The sum is non-finite if an element is, or if a partial sum of 16 overflows float32. A null e means a
     // zero residual; c may be null or g.
-    void (*sign)(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum);
+    void (*sign)(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum,
+                 bool streams);
 
     // out = c - copysign(scale, c); out may be c.
     void (*unsign)(const float* c, float scale, float* out, int64_t n);
 
     // out += step where the bit is clear, -step where it is set.
     void (*add_signs)(const uint8_t* bits, float step, float* out, int64_t n);
+
+    // The same for an `out` of zeros, which is not read.
+    void (*write_signs)(const uint8_t* bits, float step, float* out, int64_t n, bool streams);
 
     // total = g + e; returns the largest magnitude. e may be null, total may be g.
     uint32_t (*add)(const float* g, const float* e, float* total, int64_t n);
@@ -53,6 +58,13 @@ struct Blocks {
     // out += weight * the decoded values. May read any byte from `codes` up to `end`.
     void (*dequantize)(const uint8_t* codes, const uint8_t* end, int width, float scale, float weight, float* out,
                        int64_t n);
+
+    // The last three accept any n. hpc_fl/backends/dense.py defines them, but this scale_add returns the largest
+    // magnitude of x.
+    uint32_t (*scale_add)(const float* x, float weight, const float* y, float* out, int64_t n, bool streams);
+    void (*to_halves)(const float* x, float weight, const uint16_t* y, bool bf16, uint16_t* out, float* rounded,
+                      int64_t n);
+    void (*from_halves)(const uint16_t* x, bool bf16, float* out, int64_t n, bool streams);
 };
 
 extern const Blocks blocks_portable, blocks_avx2, blocks_avx512;

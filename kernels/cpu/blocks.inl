@@ -2,6 +2,8 @@
 // lanes.inl, and after defining these functions in an anonymous namespace:
 //   uint32_t at_least(I a, I b)   bit i: a[i] >= b[i] as signed integers
 //   uint32_t negative(F x)        bit i: the sign bit of x[i]
+//   void stream(float* p, F x)    store to a 32-byte aligned address, bypassing the cache if the set can
+//   Shorts to_shorts(I x), I from_shorts(Shorts x)    convert lanes that hold values below 2^16
 //   and the functions listed in quantize.inl
 // Those files must not include headers with inline functions: the linker could keep the copy compiled for the wider
 // instruction set, which would then run on a processor that lacks it.
@@ -48,6 +50,19 @@ inline bool is_negative(float x) {
 }
 
 inline void prefetch(const float* p, int64_t ahead = AHEAD) { __builtin_prefetch(p + ahead); }
+
+inline bool can_stream(const float* p) { return reinterpret_cast<uintptr_t>(p) % 32 == 0; }
+
+// The ways in which a pass writes its output.
+enum Output { NONE, STORED, STREAMED };
+
+inline Output output_to(const float* p, bool streams) { return !p ? NONE : streams && can_stream(p) ? STREAMED : STORED; }
+
+template <Output output>
+inline void put(float* p, int64_t i, F x) {
+    if (output == STORED) store(p + i, x);
+    if (output == STREAMED) stream(p + i, x);
+}
 
 // Returns false if `found` is full.
 inline bool append(Found* found, int64_t index, float value) {
@@ -121,7 +136,7 @@ void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* abo
     }
 }
 
-template <bool has_e, bool has_c>
+template <bool has_e, Output output>
 void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum) {
     // Sum 16 elements in float32, then accumulate in float64. The relative error is below 1e-6 for any data.
     constexpr int64_t FOUR = 4 * W, SPAN = 16 * FOUR;
@@ -144,7 +159,7 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
                     const F kept = load(e + at);
                     x = x + (kept - with_sign(size, kept));
                 }
-                if (has_c) store(c + at, x);
+                put<output>(c, at, x);
                 part[k] += float_of(magnitude(x));
                 word |= static_cast<uint64_t>(negative(x)) << (k * W);
             }
@@ -156,7 +171,7 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
     for (uint8_t byte = 0; i < n; ++i) {
         float x = g[i];
         if (has_e) x = x + (e[i] - __builtin_copysignf(scale, e[i]));
-        if (has_c) c[i] = x;
+        if (output != NONE) c[i] = x;
         *sum += __builtin_fabsf(x);
         byte |= static_cast<uint8_t>(is_negative(x)) << (i % 8);
         if (i % 8 == 7 || i + 1 == n) {
@@ -166,10 +181,11 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
     }
 }
 
-void sign(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum) {
-    const auto run = e ? (c ? sign_in<true, true> : sign_in<true, false>)
-                       : (c ? sign_in<false, true> : sign_in<false, false>);
-    run(g, e, scale, c, n, bits, sum);
+void sign(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum, bool streams) {
+    constexpr decltype(&sign_in<true, NONE>) runs[2][3] = {
+        {sign_in<false, NONE>, sign_in<false, STORED>, sign_in<false, STREAMED>},
+        {sign_in<true, NONE>, sign_in<true, STORED>, sign_in<true, STREAMED>}};
+    runs[e != nullptr][output_to(c, streams)](g, e, scale, c, n, bits, sum);
 }
 
 void unsign(const float* c, float scale, float* out, int64_t n) {
@@ -195,6 +211,23 @@ void add_signs(const uint8_t* bits, float step, float* out, int64_t n) {
     for (; i < n; ++i) out[i] += bits[i / 8] >> (i % 8) & 1 ? -step : step;
 }
 
+template <Output output>
+void write_signs_in(const uint8_t* bits, float step, float* out, int64_t n) {
+    const F size = F{} + step;
+    int64_t i = 0;
+    // Adding to zero turns -0.0 into 0.0, as add_signs on zeros does.
+    for (; i + 32 <= n; i += 32) {
+        uint32_t word;
+        __builtin_memcpy(&word, bits + i / 8, 4);
+        for (int j = 0; j < 32; j += W) put<output>(out, i + j, F{} + flipped(size, word >> j));
+    }
+    for (; i < n; ++i) out[i] = 0.0f + (bits[i / 8] >> (i % 8) & 1 ? -step : step);
+}
+
+void write_signs(const uint8_t* bits, float step, float* out, int64_t n, bool streams) {
+    (output_to(out, streams) == STREAMED ? write_signs_in<STREAMED> : write_signs_in<STORED>)(bits, step, out, n);
+}
+
 uint32_t add(const float* g, const float* e, float* total, int64_t n) {
     I top{};
     int64_t i = 0;
@@ -212,12 +245,14 @@ uint32_t add(const float* g, const float* e, float* total, int64_t n) {
 }
 
 }  // namespace
+#include "dense.inl"
 #include "quantize.inl"
 
 namespace {
 
 constexpr Blocks table(const char* name, bool (*supported)()) {
-    return {name, supported, select, count, sign, unsign, add_signs, add, quantize, dequantize};
+    return {name,        supported, select,   count,      sign,      unsign,    add_signs,
+            write_signs, add,       quantize, dequantize, scale_add, to_halves, from_halves};
 }
 
 }  // namespace

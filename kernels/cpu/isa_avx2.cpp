@@ -17,6 +17,13 @@ inline uint32_t at_least(I a, I b) { return static_cast<uint32_t>(_mm256_movemas
 
 inline uint32_t negative(F x) { return static_cast<uint32_t>(_mm256_movemask_ps(x)); }
 
+inline void stream(float* p, F x) { _mm256_stream_ps(p, x); }
+
+inline Shorts to_shorts(I x) {
+    return (Shorts)_mm_packus_epi32(_mm256_castsi256_si128((__m256i)x), _mm256_extracti128_si256((__m256i)x, 1));
+}
+inline I from_shorts(Shorts x) { return (I)_mm256_cvtepu16_epi32((__m128i)x); }
+
 inline U first_halves(U x, U y) { return (U)_mm256_unpacklo_epi16((__m256i)x, (__m256i)y); }
 inline U second_halves(U x, U y) { return (U)_mm256_unpackhi_epi16((__m256i)x, (__m256i)y); }
 

@@ -17,6 +17,15 @@ inline uint32_t at_least(I a, I b) { return _mm512_cmpge_epi32_mask((__m512i)a, 
 
 inline uint32_t negative(F x) { return _mm512_movepi32_mask((__m512i)x); }
 
+// Two halves need only 32-byte alignment, and the processor combines them into one write.
+inline void stream(float* p, F x) {
+    _mm256_stream_ps(p, _mm512_maskz_extractf32x8_ps(0xff, x, 0));
+    _mm256_stream_ps(p + 8, _mm512_maskz_extractf32x8_ps(0xff, x, 1));
+}
+
+inline Shorts to_shorts(I x) { return (Shorts)_mm512_maskz_cvtepi32_epi16(0xffff, (__m512i)x); }
+inline I from_shorts(Shorts x) { return (I)_mm512_maskz_cvtepu16_epi32(0xffff, (__m256i)x); }
+
 // The all-ones masks avoid warnings that GCC 12 emits in its own header for the unmasked intrinsics.
 inline U first_halves(U x, U y) { return (U)_mm512_maskz_unpacklo_epi16(~0u, (__m512i)x, (__m512i)y); }
 inline U second_halves(U x, U y) { return (U)_mm512_maskz_unpackhi_epi16(~0u, (__m512i)x, (__m512i)y); }

@@ -22,6 +22,11 @@ inline uint32_t negative(F x) {
     return mask;
 }
 
+inline void stream(float* p, F x) { *reinterpret_cast<Unaligned*>(p) = x; }
+
+inline Shorts to_shorts(I x) { return __builtin_convertvector(x, Shorts); }
+inline I from_shorts(Shorts x) { return __builtin_convertvector(x, I); }
+
 inline U first_halves(U x, U y) {
     return U{(x[0] & 0xffff) | y[0] << 16, x[0] >> 16 | y[0] << 16, (x[1] & 0xffff) | y[0] << 16, x[1] >> 16 | y[0] << 16};
 }

@@ -35,6 +35,9 @@ struct Run {
     int32_t threads(int64_t n) const {
         return n < 2 * grain ? 1 : static_cast<int32_t>(n / grain < most ? n / grain : most);
     }
+
+    // Returns whether an output of n elements (by default 4 MB or more) would leave the cache before it is used.
+    bool streams(int64_t n) const { return n / 16 >= grain; }
 };
 
 // The errors that kernels detect in data. hpc_fl/backends/refusal.py has the messages, in the same order.
@@ -58,20 +61,33 @@ int64_t add_threshold(const Run& run, Array<const float> g, Maybe<const float> e
                       Array<int32_t> indices, Array<float> values);
 void add_sign(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
               Bounds bounds, Array<uint8_t> bits, Array<float> scales);
+void add_sign_sum(const Run& run, Array<const float> g, double weight, Array<const uint8_t, 2> rows,
+                  Array<const float, 2> steps, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
+                  Bounds bounds, Array<uint8_t> bits, Array<float> scales);
 void sign_residual(const Run& run, Array<const float> c, Bounds bounds, Array<const float> scales, Array<float> out);
 void add_signs(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<const float> scales, double weight,
                Array<float> out);
+void write_signs(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<const float> scales, Array<float> out);
 void majority(const Run& run, Array<const uint8_t, 2> rows, Array<uint8_t> out);
 void add_quantize(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<float> c, int64_t width,
                   int64_t block, uint64_t key, Array<uint8_t> codes, Array<float> scales);
 void add_dequantized(const Run& run, Array<const uint8_t> codes, Array<const float> scales, int64_t width,
                      int64_t block, double weight, Array<float> out);
+void write_dequantized(const Run& run, Array<const uint8_t> codes, Array<const float> scales, int64_t width,
+                       int64_t block, Array<float> out);
+int64_t scale_add(const Run& run, Array<const float> x, double weight, Maybe<const float> y, Maybe<float> out,
+                  int64_t streams);
+void to_halves(const Run& run, Array<const float> x, double weight, Maybe<const uint16_t> y, int64_t bf16,
+               Array<uint16_t> out, Maybe<float> rounded);
+void from_halves(const Run& run, Array<const uint16_t> x, int64_t bf16, Array<float> out, int64_t streams);
 void add_chunks(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<float> c, int64_t size, int64_t keep,
                 int64_t bits, Array<uint8_t> codes, Array<float> scales, Array<int32_t> steps);
 void decode_chunks(const Run& run, Array<const uint8_t> codes, Array<const float> scales, Array<const int32_t> ones,
                    int64_t n, int64_t size, int64_t keep, int64_t bits, Array<int32_t> indices, Array<float> values);
 void scatter_add(const Run& run, Array<const int32_t> indices, Array<const float> values, double weight,
                  Array<float> out);
+void write_sparse(const Run& run, Array<const int32_t> indices, Array<const float> values, Bounds starts,
+                  Array<float> out);
 int64_t merge_add(const Run& run, Array<const int32_t> a_indices, Array<const float> a_values,
                   Array<const int32_t> b_indices, Array<const float> b_values, Array<int32_t> indices,
                   Array<float> values);

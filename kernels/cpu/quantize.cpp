@@ -66,3 +66,21 @@ void add_dequantized(const Run& run, Array<const uint8_t> codes, Array<const flo
                                   std::min(size, n - begin));
     });
 }
+
+void write_dequantized(const Run& run, Array<const uint8_t> codes, Array<const float> scales, int64_t width,
+                       int64_t size, Array<float> out) {
+    const int64_t n = out.size;
+    require_format(n, width, size, codes.size, scales.size);
+    const int32_t threads = run.threads(n);
+    const auto add = [&](int64_t first, int64_t length, float* sum) {
+        for (int64_t i = first, stop; i < first + length; i = stop) {
+            stop = std::min(first + length, (i / size + 1) * size);
+            run.blocks.dequantize(codes.from(i / 8 * width), codes.from(codes.size), static_cast<int>(width),
+                                  scales.data[i / size], 1, sum + (i - first), stop - i);
+        }
+    };
+    for_parts(threads, [&](int32_t part) {
+        write_blocks(run.blocks, out.data, part_begin(n, threads, part), part_begin(n, threads, part + 1),
+                     run.streams(n), add);
+    });
+}

@@ -1,4 +1,4 @@
-// 1-bit sign compression with one scale per segment: encoding, residual, decoding and majority vote.
+// 1-bit sign compression with one scale per segment: encoding, residual, decoding, sums and majority vote.
 //
 // Segments need not be aligned to bytes or blocks. Each block is therefore processed in pieces that lie within one
 // segment. A piece that starts inside a byte ends at the next byte at the latest, and takes the scalar path.
@@ -76,30 +76,80 @@ class Sums {
     std::vector<double> sums_;
 };
 
-}  // namespace
+// Returns the sign bits of a piece that starts at element i. `shifted` holds them if i is inside a byte.
+const uint8_t* bits_from(const uint8_t* bits, int64_t i, uint8_t* shifted) {
+    *shifted = static_cast<uint8_t>(bits[i / 8] >> (i % 8));
+    return i % 8 ? shifted : bits + i / 8;
+}
 
-void add_sign(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
-              Bounds bounds, Array<uint8_t> bits, Array<float> scales) {
+// Implements add_sign for the update whose pieces update(segment, i, length, room) returns. It may compute a piece
+// in `room`, which holds a block.
+template <typename Update>
+void encode(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
+            Bounds bounds, Array<uint8_t> bits, Array<float> scales, const Update& update) {
     const int64_t n = g.size;
     require_update(g, e, c);
     require(bits.size == (n + 7) / 8 && !e == !e_scales && e_scales.fits(scales.size));
     const Segments segments(bounds, scales.size, n);
     const int32_t threads = run.threads(n);
+    const bool streams = run.streams(n) && c.data != g.data;
     Sums sums(n, segments);
     for_parts(threads, [&](int32_t part) {
+        alignas(64) float room[BLOCK];
         for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
                    [&](int64_t segment, int64_t i, int64_t length) {
                        uint8_t byte = 0;
                        uint8_t* const to = i % 8 ? &byte : bits.from(i / 8);
                        double sum = 0;
                        const float scale = e ? e_scales.data[segment] : 0;
-                       run.blocks.sign(g.from(i), e.from(i), scale, c.from(i), length, to, &sum);
-                       if (!std::isfinite(sum)) sum = large_sum(g.from(i), e.from(i), scale, c.from(i), length);
+                       const float* const from = update(segment, i, length, room);
+                       run.blocks.sign(from, e.from(i), scale, c.from(i), length, to, &sum, streams);
+                       if (!std::isfinite(sum)) sum = large_sum(from, e.from(i), scale, c.from(i), length);
                        if (i % 8) bits.data[i / 8] |= static_cast<uint8_t>(byte << (i % 8));
                        sums.of(segment, i) += sum;
                    });
     });
     if (!sums.means(scales.data)) throw Refused{NOT_FINITE};
+}
+
+// Runs work(bits, scale, out, length) for each piece of a payload that is decoded to `out`.
+template <typename Work>
+void decode(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<const float> scales, Array<float> out,
+            const Work& work) {
+    const int64_t n = out.size;
+    require(bits.size == (n + 7) / 8);
+    const Segments segments(bounds, scales.size, n);
+    const int32_t threads = run.threads(n);
+    for_parts(threads, [&](int32_t part) {
+        for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
+                   [&](int64_t segment, int64_t i, int64_t length) {
+                       uint8_t shifted;
+                       work(bits_from(bits.data, i, &shifted), scales.data[segment], out.from(i), length);
+                   });
+    });
+}
+
+}  // namespace
+
+void add_sign(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
+              Bounds bounds, Array<uint8_t> bits, Array<float> scales) {
+    encode(run, g, e, e_scales, c, bounds, bits, scales, [&](int64_t, int64_t i, int64_t, float*) { return g.from(i); });
+}
+
+void add_sign_sum(const Run& run, Array<const float> g, double weight, Array<const uint8_t, 2> rows,
+                  Array<const float, 2> steps, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
+                  Bounds bounds, Array<uint8_t> bits, Array<float> scales) {
+    const int64_t m = rows.rows;
+    require(m > 0 && rows.size == m * bits.size && steps.rows == m && steps.size == m * scales.size);
+    encode(run, g, e, e_scales, c, bounds, bits, scales, [&](int64_t segment, int64_t i, int64_t length, float* sum) {
+        run.blocks.scale_add(g.from(i), static_cast<float>(weight), nullptr, sum, length, false);
+        for (int64_t row = 0; row < m; ++row) {
+            uint8_t shifted;
+            run.blocks.add_signs(bits_from(rows.from(row * bits.size), i, &shifted),
+                                 steps.data[row * scales.size + segment], sum, length);
+        }
+        return sum;
+    });
 }
 
 void sign_residual(const Run& run, Array<const float> c, Bounds bounds, Array<const float> scales, Array<float> out) {
@@ -117,18 +167,15 @@ void sign_residual(const Run& run, Array<const float> c, Bounds bounds, Array<co
 
 void add_signs(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<const float> scales, double weight,
                Array<float> out) {
-    const int64_t n = out.size;
-    require(bits.size == (n + 7) / 8);
-    const Segments segments(bounds, scales.size, n);
-    const int32_t threads = run.threads(n);
-    const float times = static_cast<float>(weight);
-    for_parts(threads, [&](int32_t part) {
-        for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
-                   [&](int64_t segment, int64_t i, int64_t length) {
-                       const uint8_t shifted = static_cast<uint8_t>(bits.data[i / 8] >> (i % 8));
-                       run.blocks.add_signs(i % 8 ? &shifted : bits.from(i / 8), times * scales.data[segment],
-                                            out.from(i), length);
-                   });
+    decode(run, bits, bounds, scales, out, [&](const uint8_t* from, float scale, float* to, int64_t length) {
+        run.blocks.add_signs(from, static_cast<float>(weight) * scale, to, length);
+    });
+}
+
+void write_signs(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<const float> scales,
+                 Array<float> out) {
+    decode(run, bits, bounds, scales, out, [&](const uint8_t* from, float scale, float* to, int64_t length) {
+        run.blocks.write_signs(from, scale, to, length, run.streams(out.size));
     });
 }
 

@@ -1,4 +1,5 @@
 // Sparse buffers: ascending int32 indices and their float32 values.
+#include <algorithm>
 #include <cmath>
 #include <vector>
 
@@ -37,6 +38,37 @@ void scatter_add(const Run& run, Array<const int32_t> index, Array<const float> 
             if (j + ahead < end) __builtin_prefetch(out + indices[j + ahead], 1);
             out[indices[j]] += times * values[j];
         }
+    });
+}
+
+void write_sparse(const Run& run, Array<const int32_t> index, Array<const float> value, Bounds starts,
+                  Array<float> out) {
+    const int64_t k = index.size, n = out.size, terms = starts.size - 1;
+    require(value.size == k);
+    const int32_t* const indices = index.data;
+    const int64_t* const at = starts.data;
+    if (terms < 0 || at[0] != 0 || at[terms] != k || !std::is_sorted(at, at + terms + 1)) throw Refused{BOUNDS, k};
+    for (int64_t term = 0; term < terms; ++term) {
+        if (at[term] == at[term + 1]) continue;
+        int32_t bad = indices[at[term]] < 0 || indices[at[term + 1] - 1] >= n;
+        for (int64_t j = at[term] + 1; j < at[term + 1]; ++j) bad |= indices[j] <= indices[j - 1];
+        if (bad) throw Refused{SPARSE_INDEX, n};
+    }
+    const int32_t threads = run.threads(n);
+    for_parts(threads, [&](int32_t part) {
+        const int64_t begin = part_begin(n, threads, part);
+        std::vector<int64_t> next(terms);
+        for (int64_t term = 0; term < terms; ++term)
+            next[term] = std::lower_bound(indices + at[term], indices + at[term + 1], begin) - indices;
+        write_blocks(run.blocks, out.data, begin, part_begin(n, threads, part + 1), run.streams(n),
+                     [&](int64_t first, int64_t length, float* sum) {
+                         for (int64_t term = 0; term < terms; ++term) {
+                             int64_t j = next[term];
+                             for (; j < at[term + 1] && indices[j] < first + length; ++j)
+                                 sum[indices[j] - first] += value.data[j];
+                             next[term] = j;
+                         }
+                     });
     });
 }
 

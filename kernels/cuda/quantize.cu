@@ -3,7 +3,7 @@
 //   quantize_small  blocks up to 1,024: one pass, 12 + width / 8 B per element; at most a warp per block
 //   quantize_scale  larger blocks, first pass: 8 B per element to find the largest magnitudes
 //   quantize_large  larger blocks, second pass: 12 + width / 8 B
-//   quantize_add    8 + width / 8 B: out += weight * value
+//   quantize_add    8 + width / 8 B: out += weight * value; 4 B less if it overwrites
 //
 // Each lane processes 8 elements, whose codes fill ``width`` whole bytes.
 #include "common.cuh"
@@ -158,8 +158,9 @@ quantize_large(const float* g, const float* e, float* c, i64 n, int width, i64 b
     quantize_eight(rule, scales[i / block], i, n, x, c, codes);
 }
 
+// Without ``adds``, out counts as zeros and is not read.
 KERNEL(THREADS)
-quantize_add(const u8* codes, const float* scales, int width, i64 block, float weight, float* out, i64 n) {
+quantize_add(const u8* codes, const float* scales, int width, i64 block, float weight, int adds, float* out, i64 n) {
     const i64 i = ((i64)blockIdx.x * THREADS + threadIdx.x) * 8;
     if (i >= n) return;
     const float levels = (float)((1 << (width - 1)) - 1), unit = __fdiv_rn(scales[i / block], levels);
@@ -167,8 +168,8 @@ quantize_add(const u8* codes, const float* scales, int width, i64 block, float w
     u64 word = 0;
     for (int b = 0; b < width; ++b) word |= (u64)p[b] << 8 * b;
     const u32 mask = (1u << (width - 1)) - 1;
-    float x[8];
-    load_eight(out, nullptr, i, n, x);
+    float x[8] = {};
+    if (adds) load_eight(out, nullptr, i, n, x);
     for (int q = 0; q < 8; ++q) {
         const u32 code = (u32)(word >> width * q);
         const float value = __fmul_rn((float)(code & mask), unit);

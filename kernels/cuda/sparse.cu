@@ -2,6 +2,7 @@
 //
 //   sparse_check    8 B per pair: validates that indices ascend and are in range, and that values are finite
 //   sparse_scatter  8 B per pair + 8 B per updated element of out; does nothing if the check failed
+//   sparse_write    4 B per element of out + 8 B per pair: sums several vectors, tile by tile in shared memory
 //   sparse_merge    at most 16 B per pair: adds two sparse vectors in one pass
 #include "common.cuh"
 
@@ -29,6 +30,38 @@ sparse_scatter(const int* indices, const float* values, i64 k, float weight, flo
     if (j >= k) return;
     float* place = out + indices[j];
     *place = __fadd_rn(*place, __fmul_rn(weight, values[j]));
+}
+
+// Returns the first position in low..high whose index is at least ``bound``.
+DEVICE i64 first_from(const int* indices, i64 low, i64 high, i64 bound) {
+    while (low < high) {
+        const i64 middle = (low + high) / 2;
+        if (indices[middle] < bound)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+KERNEL(THREADS)
+sparse_write(const int* indices, const float* values, const i64* starts, i64 terms, float* out, i64 n, u64* status) {
+    __shared__ float sums[TILE];
+    const i64 first = (i64)blockIdx.x * TILE, last = first + TILE < n ? first + TILE : n;
+    for (int i = threadIdx.x; i < TILE; i += THREADS) sums[i] = 0.0f;
+    for (i64 term = 0; term < terms; ++term) {
+        const i64 low = starts[term], high = starts[term + 1];
+        // The blocks share the validation, because a search in unsorted indices may miss some of them.
+        for (i64 j = low + (i64)blockIdx.x * THREADS + threadIdx.x; j < high; j += (i64)gridDim.x * THREADS)
+            if (indices[j] <= (j > low ? indices[j - 1] : -1) || indices[j] >= n) note(status, SPARSE_INDEX, (u64)n);
+        __syncthreads();  // the previous term has been added
+        for (i64 j = first_from(indices, low, high, first) + threadIdx.x; j < high; j += THREADS) {
+            if (indices[j] < first || indices[j] >= last) break;
+            sums[indices[j] - first] = __fadd_rn(sums[indices[j] - first], values[j]);
+        }
+    }
+    __syncthreads();
+    for (i64 i = first + threadIdx.x; i < last; i += THREADS) out[i] = sums[i - first];
 }
 
 struct Pairs {

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.backends.chunks import code_bytes, selected_count
 from hpc_fl.errors import NotFiniteError, WireError
+from laws import fused_kernels
 from laws.fixed_point_laws import FIXED_POINT_LAWS
 from laws.kernel_checks import (
     GREATEST,
@@ -203,6 +204,42 @@ def law_mask(subject: Subject, n: int) -> None:
         check_mask(subject, sparse_of(n, k, k)[0], n, shift=shift)
 
 
+def law_scale_add(subject: Subject, n: int) -> None:
+    for shift, (_, g, e, keep, _) in enumerate(_choices(n)):
+        if n and shift % 3 == 0:
+            g[(0, n // 2, n - 1, n // 3)[shift // 3]] = SPOILS[shift // 3 % 3]
+        fused_kernels.check_scale_add(subject, g, (0.3, 1.0, 4.0)[shift % 3], e, output=keep, shift=shift)
+
+
+def law_halves(subject: Subject, n: int) -> None:
+    for shift, (kind, g, e, _, _) in enumerate(_choices(n)):
+        if kind == "heavy":
+            g[:3] = SPOILS[:n]
+        for bf16 in (False, True):
+            fused_kernels.check_halves(subject, g, (0.3, 1.0, 1e-5)[shift % 3], e, bf16=bf16, shift=shift)
+
+
+def law_sign_sum(subject: Subject, n: int) -> None:
+    for seed, (kind, g, e, keep, _) in enumerate(_choices(n)):
+        if n and kind == "few":
+            g[n // 2] = np.nan
+        bounds = list(bounds_of(n, seed))[seed % 4]
+        options = {"terms": 1 + seed % 3, "keeps": keep != "none", "shift": seed % 3}
+        fused_kernels.check_add_sign_sum(subject, g, e, bounds, **options)
+
+
+def law_write(subject: Subject, n: int) -> None:
+    """The kernels that overwrite their output equal those that add to zeros."""
+    bits = np.random.default_rng(n).integers(0, 256, -(-n // 8), dtype=np.uint8)
+    for shift, bounds in enumerate(bounds_of(n, n)):
+        fused_kernels.check_write_signs(subject, bits, bounds, shift=shift)
+    for shift, (width, block) in enumerate(((4, 256), (3, 1000), (8, 8), (2, 1 << 20))):
+        fused_kernels.check_write_dequantized(subject, n, width, block, shift=shift)
+    for shift, counts in enumerate(((), (n // 10,), (n, 0, n // 2, min(n, 1), n))):
+        terms = [sparse_of(n, k, seed) for seed, k in enumerate(counts)]
+        fused_kernels.check_write_sparse(subject, terms, n, shift=shift)
+
+
 def law_not_finite(subject: Subject, n: int) -> None:
     """A non-finite element in the update, the residual or their sum raises and leaves e unchanged."""
     bounds = np.array([0, n])
@@ -238,6 +275,10 @@ LAWS: Final[dict[str, Law]] = {
     "chunks": law_chunks,
     "gaps": law_gaps,
     "mask": law_mask,
+    "scale_add": law_scale_add,
+    "halves": law_halves,
+    "sign_sum": law_sign_sum,
+    "write": law_write,
     "not_finite": law_not_finite,
     **FIXED_POINT_LAWS,
 }
@@ -254,6 +295,7 @@ def hostile_scatter(subject: Subject) -> None:
         spoilt = good.copy()
         spoilt[at] = bad
         check_scatter_add(subject, spoilt, values, 1.0, out)
+        fused_kernels.check_write_sparse(subject, [(good, values), (spoilt, values)], 1000)
     # The difference to the index before it wraps around to a positive number.
     spoilt = good.copy()
     spoilt[299] = -(2**31)
@@ -349,6 +391,7 @@ HOSTILE: Final[dict[str, Callable[[Subject], None]]] = {
     "gaps": hostile_gaps,
     "mask": hostile_mask,
     "chunks": hostile_chunks,
+    "halves": fused_kernels.every_half,
     "errors": errors_come_once,
 }
 

@@ -32,6 +32,7 @@ def calls() -> dict[str, Arguments]:
     ints, few = np.array([1, 4, 6], np.int32), np.ones(3, np.float32)
     codes, blocks = np.ones(5 * N // 8, np.uint8), np.ones(N // 8, np.float32)
     bits, out, mask = np.ones(N // 8, np.uint8), floats(N), np.array([82, 0, 0], np.uint8)
+    halves = np.full(N, 0x3C00, np.uint16)
     return {
         "add_topk": update(indices=ints, values=few, hint=0.5),
         "add_threshold": update(tau=0.5, indices=np.zeros(N, np.int32), values=floats(N)),
@@ -39,6 +40,19 @@ def calls() -> dict[str, Arguments]:
             "g": floats(N), "e": floats(N)[::-1].copy(), "e_scales": scales.copy(),
             "c": np.zeros(N, np.float32), "bounds": bounds, "bits": bits, "scales": scales,
         },
+        "add_sign_sum": {
+            "g": floats(N), "weight": 0.5, "rows": np.full((2, N // 8), 5, np.uint8),
+            "steps": np.ones((2, 2), np.float32), "e": floats(N)[::-1].copy(), "e_scales": scales.copy(),
+            "c": np.zeros(N, np.float32), "bounds": bounds, "bits": bits, "scales": scales,
+        },
+        "write_signs": {"bits": bits, "bounds": bounds, "scales": scales, "out": out},
+        "write_dequantized": {"codes": codes, "scales": blocks, "width": 5, "block": 8, "out": out},
+        "write_sparse": {"indices": ints, "values": few, "starts": np.array([0, 2, 3]), "out": out},
+        "scale_add": {"x": floats(N), "weight": 0.5, "y": floats(N), "out": out, "streams": True},
+        "to_halves": {
+            "x": floats(N), "weight": 0.5, "y": halves, "bf16": True, "out": halves.copy(), "rounded": out,
+        },
+        "from_halves": {"x": halves, "bf16": False, "out": out, "streams": False},
         "sign_residual": {"c": floats(N), "bounds": bounds, "scales": scales, "out": out},
         "add_signs": {"bits": bits, "bounds": bounds, "scales": scales, "weight": 0.5, "out": out},
         "majority": {"rows": np.full((3, 4), 5, np.uint8), "out": np.zeros(4, np.uint8)},
@@ -90,7 +104,9 @@ def read_only(x: Any) -> Any:
 
 SPOILT: Final[dict[str, Callable[[Any], object]]] = {
     "another dtype": lambda x: x.astype(np.float16),
-    "another dtype of the size": lambda x: x.view({4: np.uint32, 8: np.float64, 1: np.int8}[x.itemsize]),
+    "another dtype of the size": lambda x: x.view(
+        {4: np.uint32, 8: np.float64, 2: np.int16, 1: np.int8}[x.itemsize]
+    ),
     "the other byte order": lambda x: x.astype(x.dtype.newbyteorder(">")),
     "a dtype with metadata": lambda x: x.view(np.dtype(x.dtype.str, metadata={"mine": 1})),
     "one dimension more": lambda x: x[np.newaxis],
@@ -121,6 +137,8 @@ SPOILT_NUMBERS: Final = {
     "offset": (-1, 2**32 - 1, 2**32, 2**70),
     "shift": (-1, 31, 32, 2**40, 1.0),
     "added": (-1, 0, 4, 2**31, 2**70),
+    "bf16": (-1, 2, 2**70, 0.5, None),
+    "streams": (-1, 2, 2**70, 0.5, None),
     "key": (-1, 2**64, 2**64 - 1),
     "n": (0, -1, 2**31, 2**70),
     "size": (0, 4, 12, 4104, -8, 2**40, 2**70),
