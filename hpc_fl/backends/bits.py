@@ -96,7 +96,7 @@ class BitKernels:
     ) -> None:
         """Add decoded signs to ``weight * g`` and compress the sum as :meth:`add_sign` does, in one pass.
 
-        The m payloads are added in order. Payload j has the sign bits ``rows[j]`` and the scales ``steps[j]``.
+        The m payloads are added in order. Payload j has the signs ``rows[j]`` and the scales ``steps[j]``.
         """
         with np.errstate(over="ignore", invalid="ignore"):
             total = np.float32(weight) * g

@@ -33,7 +33,7 @@ class DenseKernels:
     ) -> int:
         """Compute out = weight * x + y, and return 1 if ``x`` is finite and 0 otherwise.
 
-        Without ``y``, nothing is added. Without ``out``, ``x`` is only checked. ``out`` may be ``x`` or ``y``.
+        Without ``y``, nothing is added. Without ``out``, ``x`` is only checked. ``out`` may be an input.
         """
         finite = int(np.isfinite(x).all())
         if out is not None:

@@ -102,8 +102,8 @@ class SparseKernels:
         Args:
             indices: The concatenated indices of the vectors.
             values: The concatenated values.
-            starts: Vector j is ``starts[j]:starts[j + 1]``. As the bounds of :meth:`add_sign`, they must ascend
-                from 0 to k, which only the CPU checks.
+            starts: Vector j is ``starts[j]:starts[j + 1]``. The starts must ascend from 0 to k, which only
+                the CPU checks.
             out: Receives the sum.
 
         Raises:

@@ -11,7 +11,8 @@ from hpc_fl.collectives.compressed_sum import Linear, Summed
 from hpc_fl.collectives.dense.algorithm import DenseAllreduce, dense_bytes
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.collectives.dense.doubling import Doubling, doubling_bytes
-from hpc_fl.collectives.dense.ring import Halves, Ring, ring_bytes
+from hpc_fl.collectives.dense.halves import Halves
+from hpc_fl.collectives.dense.ring import Ring, ring_bytes
 from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.lowrank import LowRankMean
 from hpc_fl.collectives.messages import Link

@@ -83,7 +83,7 @@ def handshake(
     try:
         transport.allgather(mine, everyone)
     except TransportTimeout as error:
-        raise TransportTimeout(f"{error}; {_roll_call(transport)}") from error
+        raise name_absent_ranks(transport, error) from error
     records = list(_RECORD.iter_unpack(everyone.tobytes()))
     numbers = tuple(value for _, value in records)
     if all(theirs == digest for theirs, _ in records):
@@ -109,6 +109,11 @@ def describe_mismatch(everyone: Mapping[int, Mapping[str, str]]) -> str:
             found = "; ".join(f"{value} on rank {few(of)}" for value, of in ranks.items())
             differing.append(f"{key}: {found}")
     return f"ranks called different collectives: {', '.join(differing)}; all must make the same calls"
+
+
+def name_absent_ranks(transport: Transport, error: TransportTimeout) -> TransportTimeout:
+    """Return the timeout of a collective's first message, extended by the ranks that have not joined it."""
+    return TransportTimeout(f"{error}; {_roll_call(transport)}")
 
 
 def _roll_call(transport: Transport) -> str:

@@ -31,8 +31,13 @@ class CollectiveCall:
     def shares(self, left_out: Sequence[int] = ()) -> list[float]:
         """Return each rank's factor: its weight, normalised for a mean, or 0 if it is in ``left_out``."""
         weights = [0.0 if rank in left_out else weight for rank, weight in enumerate(self.weights)]
-        total = sum(weights) if self.mean else 1.0
-        return [weight / total if total > 0 else 0.0 for weight in weights]
+        return shares_of(weights, mean=self.mean)
+
+
+def shares_of(weights: list[float], *, mean: bool) -> list[float]:
+    """Return the ``weights``, divided by their sum if it is positive and ``mean`` is set."""
+    total = sum(weights)
+    return [weight / total for weight in weights] if mean and total > 0 else weights
 
 
 @dataclass(eq=False)

@@ -9,20 +9,23 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.collective import Collective
+from hpc_fl.collectives.collective import Collective, Reduced
 from hpc_fl.collectives.compressed import CollectiveCall, Compressed
-from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce
+from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce, floats
 from hpc_fl.collectives.dense.auto import AutoDense
-from hpc_fl.collectives.dense.ring import Halves
+from hpc_fl.collectives.dense.halves import Halves
+from hpc_fl.collectives.dense.shared_mean import SharedMean
+from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
+from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.comm.buffers import is_split
-from hpc_fl.comm.staging import on_host
+from hpc_fl.comm.gate import gate_of
+from hpc_fl.comm.staging import on_host, uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, Codec, Identity, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
 from hpc_fl.errors import NotFiniteError
 from hpc_fl.telemetry.ledger import Ledger
 
-_SHORT: Final = 1 << 12
 MakeCollective = Callable[[Transport, Ledger], Collective]
 _DENSE: Final[dict[type[Codec], MakeCollective]] = {
     Identity: AutoDense,
@@ -52,6 +55,13 @@ class Summed(Compressed):
         super().__post_init__()
         self._make = self.dense or _DENSE.get(type(self.codec), AutoDense)
         self._dense: Collective | None = None
+        self._short: ShortMean | None = None
+        # Another collective may mask the buffers, and a site's gate admits only the declared messages.
+        plain = type(self) is Summed and self._make is AutoDense and self.dense is None and not self.feedback
+        direct = (
+            self._transport.size > 1 and gate_of(self._transport) is None and not uses_nccl(self._transport)
+        )
+        self._may_shorten = plain and direct
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -59,26 +69,76 @@ class Summed(Compressed):
 
     def close(self) -> None:
         self._lane.close()
+        if self._short is not None:
+            self._short.close()
         if isinstance(self._dense, AutoDense):
             self._dense.close()
         super().close()
 
+    def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
+        if self._short is not None:
+            if (reduced := self._short.allreduce(buffer, weight, number, note)) is not None:
+                return reduced
+            self._short.close()
+            self._short = None
+        reduced = super()._call(buffer, weight, number, note)
+        # Only the first call decides, so calls of varying sizes waste one message at most.
+        if self._may_shorten and 0 < len(buffer) <= SHORT and not any(reduced.notes):
+            ranks, signature = self._transport, self._facts_of(buffer)
+            self._short = ShortMean(
+                ranks, self.ledger, signature, len(buffer), mean=self.mean, add=self._add_scaled
+            )
+        self._may_shorten = False
+        return reduced
+
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        rank = self._transport.rank
-        left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
-        self._add(scale_by_share(x, call.shares(left_out)[rank]))
+        rank, shared = self._transport.rank, self._shared_mean(x)
+        if shared is None:
+            left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
+        elif not (left_out := self._reduce_shared(shared, x, call)):
+            return ()
+        self._add_scaled(x, call.shares(left_out)[rank])
         return left_out
+
+    def _shared_mean(self, x: Tensor) -> SharedMean | None:
+        """Return the fused weighted sum, if the dense allreduce of ``x`` is in shared memory (collective)."""
+        dense = self._collective()
+        algorithm = dense.algorithm(x.numel()) if isinstance(dense, AutoDense) else dense
+        return algorithm.shared_mean(x) if type(algorithm) is TwoLevel else None
+
+    def _reduce_shared(self, shared: SharedMean, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        """Overwrite ``x`` with the result, or else return the ranks whose buffers are not finite."""
+        rank = self._transport.rank
+        if call.weights[rank] == 0:
+            x.zero_()
+        with on_host(x) as host:
+            left_out = self._not_finite(shared.add(floats(host), call.shares()[rank]))
+            if not left_out:
+                shared.write(floats(host))
+        return left_out
+
+    def _add_scaled(self, x: Tensor, share: float) -> None:
+        """Sum ``share`` times ``x`` over the ranks in place. A share of 0 also clears NaNs."""
+        dense = self._collective()
+        if share > 0 and type(dense) is Halves:
+            dense.allreduce_scaled(x, share)
+        else:
+            self._add(scale_by_share(x, share))
 
     def _add(self, x: Tensor) -> None:
         """Sum ``x`` over the ranks in place. A user's own collective is given host memory."""
+        dense = self._collective()
+        if isinstance(dense, AutoDense | DenseAllreduce | Algorithm):
+            dense.allreduce(x)
+            return
+        with on_host(x) as host:
+            dense.allreduce(host)
+
+    def _collective(self) -> Collective:
         if self._dense is None:
             # Construction is collective, so it waits until the handshake has shown that all ranks agree.
             self._dense = self._make(self._transport, self.ledger)
-        if isinstance(self._dense, AutoDense | DenseAllreduce | Algorithm):
-            self._dense.allreduce(x)
-            return
-        with on_host(x) as host:
-            self._dense.allreduce(host)
+        return self._dense
 
 
 class Linear(Summed):
@@ -108,7 +168,9 @@ class Linear(Summed):
 
 def scale_by_share(x: Tensor, share: float) -> Tensor:
     """Multiply ``x`` in place by a rank's share and return it. A share of 0 also clears NaNs."""
-    if share > 0 and x.is_cpu and x.numel() <= _SHORT and not is_split(x):
+    if share == 1:
+        return x
+    if share > 0 and x.is_cpu and x.numel() <= SHORT and not is_split(x):
         array = x.numpy()
         np.multiply(array, array.dtype.type(share), out=array)  # Bitwise equal to torch, with less overhead.
         return x

@@ -16,7 +16,8 @@ from typing import ClassVar, Final
 
 import numpy as np
 
-from hpc_fl.collectives.dense.algorithm import Floats, cut, length
+from hpc_fl.backends import cpu
+from hpc_fl.collectives.dense.algorithm import STREAMED_FROM, Floats, cut, length
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.control import MACHINE
@@ -106,30 +107,54 @@ class SharedNode(Node):
         return 2 * 4 * ranks * max(ranks, min(ranks * _PIECE, _SHARED // (2 * ranks)))
 
     def gather(self, array: Floats, slices: Sequence[slice]) -> None:
+        self.gather_scaled(array, slices, 1.0, self._own(array, slices))
+
+    def gather_scaled(self, array: Floats, slices: Sequence[slice], share: float, sums: Floats) -> bool:
+        """Write the sum of ``share`` times the ranks' arrays over this rank's slice to ``sums``.
+
+        Return whether this rank's ``array`` is finite. ``sums`` may be its slice of ``array``.
+        """
         rank, width = self._transport.rank, self._halves[0].shape[1] // len(slices)
-        for pieces in _pieces(slices, width):
+        others = [other for other in range(self._transport.size) if other != rank]
+        scale_add, finite = cpu().scale_add, 1
+        streams = len(others) == 1 and not np.may_share_memory(sums, array)
+        for step, pieces in enumerate(_pieces(slices, width)):
             self._halves.reverse()
             half = self._halves[0]
             for i, piece in enumerate(pieces):
                 if i != rank:
-                    half[rank, i * width : i * width + length(piece)] = array[piece]
+                    row = half[rank, i * width : i * width + length(piece)]
+                    finite &= scale_add(array[piece], share, None, row, False)
             self._transport.barrier()
             if rank < len(slices):
                 mine = array[pieces[rank]]
-                for other in (r for r in range(len(half)) if r != rank):
-                    np.add(mine, half[other, rank * width : rank * width + len(mine)], out=mine)
+                total = sums[step * width : step * width + len(mine)]
+                first, *rest = [half[other, rank * width : rank * width + len(mine)] for other in others] or [
+                    None
+                ]
+                finite &= scale_add(mine, share, first, total, streams)
+                for row in rest:
+                    scale_add(total, 1.0, row, total, False)
+        return bool(finite)
 
     def spread(self, array: Floats, slices: Sequence[slice]) -> None:
-        rank = self._transport.rank
-        for pieces in _pieces(slices, self._halves[0].shape[1]):
+        self.spread_from(self._own(array, slices), array, slices)
+
+    def spread_from(self, sums: Floats, array: Floats, slices: Sequence[slice]) -> None:
+        """Copy each rank's ``sums`` to its slice of every rank's ``array``, of which it may be that slice."""
+        rank, width = self._transport.rank, self._halves[0].shape[1]
+        scale_add, streams = cpu().scale_add, len(array) >= STREAMED_FROM
+        in_place = np.may_share_memory(sums, array)
+        for step, pieces in enumerate(_pieces(slices, width)):
             self._halves.reverse()
             half = self._halves[0]
             if rank < len(slices):
-                half[rank, : length(pieces[rank])] = array[pieces[rank]]
+                own = sums[step * width : (step + 1) * width]
+                scale_add(own, 1.0, None, half[rank, : len(own)], False)
             self._transport.barrier()
             for i, piece in enumerate(pieces):
-                if i != rank:
-                    array[piece] = half[i, : length(piece)]
+                if i != rank or not in_place:
+                    scale_add(half[i, : length(piece)], 1.0, None, array[piece], streams)
 
     def close(self) -> None:
         self._halves.clear()

@@ -15,11 +15,10 @@ from numpy.typing import NDArray
 
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Payload
+from hpc_fl.compression.payload import ENVELOPE, Frame
 from hpc_fl.errors import CodecError, WireError
 from hpc_fl.telemetry.ledger import Ledger
 
-ENVELOPE: Final = 1024
-"""The room in bytes that a receiver reserves for a payload's header, meta and table."""
 _MAGIC: Final = 4
 
 
@@ -61,10 +60,11 @@ def send_payload(
     """
     if not ranks:
         return []
-    message = np.frombuffer(b"" if payload is None else payload.tobytes(), np.uint8)
+    message = np.empty(0, np.uint8) if payload is None else payload.message()
     if payload is not None:
-        ledger.add(kind, len(ranks) * payload.nbytes)
-        ledger.add("headers", len(ranks) * (len(message) - payload.nbytes))
+        nbytes = payload.nbytes
+        ledger.add(kind, len(ranks) * nbytes)
+        ledger.add("headers", len(ranks) * (len(message) - nbytes))
     return [transport.isend(message, rank) for rank in ranks]
 
 
@@ -79,6 +79,7 @@ class PendingPayload:
     n: int
     _memory: NDArray[np.uint8]
     _request: Request
+    _frame: Frame | None = None
 
     @classmethod
     def expect(cls, transport: Transport, source: int, n: int, nbytes: int) -> Self:
@@ -86,6 +87,12 @@ class PendingPayload:
         memory = np.empty(nbytes + ENVELOPE, np.uint8)
         memory[:_MAGIC] = 0
         return cls(source, n, memory, transport.irecv(memory, source))
+
+    @classmethod
+    def expect_frame(cls, transport: Transport, source: int, frame: Frame) -> Self:
+        """Post a nonblocking receive into ``frame``. A payload of another format counts as corrupt."""
+        frame.memory[:_MAGIC] = 0
+        return cls(source, frame.n, frame.memory, transport.irecv(frame.memory, source), frame)
 
     def done(self) -> bool:
         """Return whether the message has arrived. Polling also lets MPI make progress."""
@@ -102,12 +109,19 @@ class PendingPayload:
             WireError: If the message is corrupt or has the wrong size. The error names the sender.
         """
         self._request.wait()
-        if not self._memory[:_MAGIC].any():
+        if self._frame is not None and self._frame.is_intact():
+            return self._frame
+        if not any(self._memory.data[:_MAGIC]):
             return None
         with sent_by(self.source):
             payload = Payload.at_head(self._memory.data)
             if payload.n != self.n:
                 raise WireError(f"payload of {payload.n} elements, {self.n} expected")
+            if self._frame is not None:
+                raise WireError(
+                    f"payload of codec {payload.codec} with meta {payload.meta[:8]} does not have the "
+                    f"expected format of codec {self._frame.codec} with meta {self._frame.meta[:8]}"
+                )
         return payload
 
 

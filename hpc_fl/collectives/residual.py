@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.backends import Array
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.codec import apply_decay, require_decay
 from hpc_fl.errors import CodecError
@@ -25,6 +26,10 @@ class Piece:
 
     def __len__(self) -> int:
         return self.stop - self.start
+
+    def shifted(self, by: int) -> Self:
+        """Return the range of the same length that starts ``by`` elements later."""
+        return type(self)(self.start + by, self.stop + by) if by else self
 
     def of(self, x: Tensor) -> Tensor:
         """Return this range of ``x`` as a view."""
@@ -53,6 +58,7 @@ class Residual:
         self._layout: DeviceLayout | None = None
         self._omitted = Piece(0, 0)
         self._buffers: tuple[Tensor, Tensor] | None = None
+        self._over = False
         self._restored: Tensor | None = None
         """A restored residual, until the next commit. It waits on the host to save device memory."""
 
@@ -62,20 +68,22 @@ class Residual:
         Args:
             x: The buffer that will be encoded.
             over: Whether the new residual overwrites ``x``. After the commit, the second tensor of
-                :meth:`both` is then free to hold the next ``x``.
+                :meth:`both` is then free to hold the next ``x``. A piece of such a buffer need not be filled
+                before it is encoded, so :meth:`encode` adds a restored residual instead.
 
         Raises:
             CodecError: If n differs from that of earlier calls.
         """
         if self._restored is not None:
             _require_length(x, self._restored.numel())
-            x.add_(place_like(self._restored, x))
+            if not over:
+                x.add_(place_like(self._restored, x))
         if self._layout is None:
             self._layout = layout_of(x)
         _require_length(x, self._layout.n)
         if over:
             self._buffers = _zeros(self._layout) if self._buffers is None else self._buffers[0], x
-        self._new = {}
+        self._new, self._over = {}, over
 
     def omit(self, piece: Piece) -> None:
         """Allocate no memory for a piece that is never encoded. This has no effect after the allocation."""
@@ -85,12 +93,35 @@ class Residual:
     def encode(self, codec: Codec, x: Tensor, piece: Piece) -> Payload:
         """Return the payload of a piece of ``x`` plus its residual. Every call must use the same pieces."""
         now, after = self.both()
-        stored = self._stored(piece)
+        stored, part = self._stored(piece), piece.of(x)
+        if self._over and self._restored is not None:
+            part.add_(place_like(piece.of(self._restored), part))
         before = {RESIDUAL: stored.of(now), **self._kept[piece][1]} if piece in self._kept else None
-        payload, new = codec.encode_keeping(piece.of(x), before, stored.of(after))
+        payload, new = codec.encode_keeping(part, before, stored.of(after))
         new = apply_decay(new, self.decay)
         self._new[piece] = codec, {name: tensor for name, tensor in new.items() if name != RESIDUAL}
         return payload
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether a restored residual has not been committed yet."""
+        return self._restored is not None
+
+    def on_host(self, piece: Piece) -> tuple[Array | None, Kept | None, Array]:
+        """Return a piece's residual, the codec's other state and the memory for the next residual.
+
+        This is for a caller that runs the codec's kernel on host arrays itself and then calls :meth:`keep`.
+        The first two results are None before the piece's first commit.
+        """
+        stored, kept = self._stored(piece), self._kept.get(piece)
+        now, after = (buffer.numpy()[stored.start : stored.stop] for buffer in self.both())
+        return (None, None, after) if kept is None else (now, kept[1], after)
+
+    def keep(self, codec: Codec, piece: Piece, others: Kept) -> None:
+        """Record that the next residual of a piece has been written, with the codec's ``others`` state."""
+        if self.decay != 1:
+            self._stored(piece).of(self.both()[1]).mul_(self.decay)
+        self._new[piece] = codec, apply_decay(others, self.decay)
 
     def both(self) -> tuple[Tensor, Tensor]:
         """Return the current residual and the buffer for the next one.
@@ -143,8 +174,7 @@ class Residual:
 
     def _stored(self, piece: Piece) -> Piece:
         """Return the position of a piece in the two buffers, which lack the omitted elements."""
-        shift = len(self._omitted) if piece.start >= self._omitted.stop else 0
-        return Piece(piece.start - shift, piece.stop - shift) if shift else piece
+        return piece.shifted(-len(self._omitted)) if piece.start >= self._omitted.stop else piece
 
 
 def _zeros(layout: DeviceLayout) -> Tensor:

@@ -2,23 +2,23 @@
 
 ::
 
-    phase 1   a rank encodes its buffer piece by piece, and sends each to the owner of the shard; meanwhile
-              it sums the pieces of its own shard as they arrive: its own uncompressed, the others decoded
+    phase 1   a rank encodes its buffer piece by piece, and sends each to the owner of the shard; an owner
+              sums each of its pieces, its own uncompressed and the others decoded, and encodes the sum
     check     ranks with non-finite buffers are excluded, and the owners recompute their sums without them
-    phase 2   an owner encodes its sums and sends them to all; all decode them, the owner as well
+    phase 2   an owner sends its encoded sums to all; all decode them, the owner as well
 
 Both encodings have error feedback; that of the second one is kept by the owner. A rank sends 2 (P-1) encoded
 shards of n/P elements, whatever P is. Where some ranks are ``servers``, these own all shards: any other sends
 its buffer once, encoded, and gets the sums once.
 
-On a GPU the sign codecs process all pieces of a phase together: see :mod:`hpc_fl.collectives.sign_batch`.
+On a GPU the sign codecs process all pieces of a phase together: see :mod:`hpc_fl.collectives.sign_batch`. On
+the CPU the 1-bit codec has fused kernels: see :mod:`hpc_fl.collectives.sign_coder`.
 
 With 1 bit: Tang et al.: 1-bit Adam, ICML 2021; Zheng, Huang, Kwok: Communication-Efficient Distributed
 Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
 """
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -27,18 +27,16 @@ from torch import Tensor
 from hpc_fl.collectives.compressed import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.messages import PendingPayload, other_ranks, progress, send_payload, sent_by, wait_for
 from hpc_fl.collectives.ownership import ShardOwnership
-from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.collectives.piece_coder import Found, PieceCoder
+from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sharded_state import ShardedState
 from hpc_fl.collectives.sign_batch import SignBatch, can_batch, encode_pieces, join, receive
+from hpc_fl.collectives.sign_coder import SignCoder, SignMessages
 from hpc_fl.comm.transport import Request
-from hpc_fl.compression import Codec, Payload
+from hpc_fl.compression import Codec, OneBit, Payload
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.signs import Signed
-from hpc_fl.errors import NotFiniteError
 from hpc_fl.multidevice import MultiDeviceTensor
-
-Found = dict[int, Payload | None]
-"""Each rank's payload of one piece, or None if the piece was not finite or was not encoded."""
 
 
 def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0) -> int:
@@ -91,6 +89,10 @@ class Sharded(ShardedState):
     """
 
     name = "sharded"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._messages = SignMessages(self.codec) if type(self.codec) is OneBit else None
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -145,7 +147,7 @@ class Sharded(ShardedState):
         """Run phase 2 on all pieces at once."""
         transport, shards, peers = self._transport, self._shards.of, other_ranks(self._transport)
         arrivals = {piece: self._expect(owner, piece) for owner in peers for piece in shards[owner]}
-        own = {piece: self._within(piece) for piece in shards[transport.rank]}
+        own = {piece: piece.shifted(-self._shards.start(transport.rank)) for piece in shards[transport.rank]}
         if self._server is not None:
             self._server.begin(sums, over=True)
         encoded = encode_pieces(codec, sums, list(own.values()), self._server) or {}
@@ -161,82 +163,63 @@ class Sharded(ShardedState):
         SignBatch.decode(result, x)
         self._commit_sums()
 
-    def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
-        transport, rank = self._transport, self._transport.rank
-        own, sums = self._shards.of[rank], self._allocate_sums(x)
-        expected = deque(
-            (piece, [self._expect(one, piece) for one in other_ranks(transport)]) for piece in own
-        )
-        found: dict[Piece, Found] = {}
-
-        def add_up(piece: Piece, shares: Sequence[float]) -> None:
-            self._add_up(self.codec, piece.of(x), found[piece], shares, self._within(piece).of(sums))
-
-        def take(wait: bool) -> None:
-            """Sum, in order, the pieces that have arrived from all ranks, or all pieces if ``wait``."""
-            while expected:
-                piece, arrivals = expected[0]
-                if not (wait or (piece in found and all(arrival.done() for arrival in arrivals))):
-                    return
-                found[piece] |= {arrival.source: arrival.payload() for arrival in arrivals}
-                add_up(piece, call.shares())
-                expected.popleft()
-
-        sends, finite = self._scatter(x, call, found, lambda: take(False))
-        take(True)
-        wait_for(sends)
-        left_out = self._not_finite(finite, commit=call.shares()[rank] > 0)
-        for piece in own if left_out else ():
-            add_up(piece, call.shares(left_out))
-        self._spread(x, sums, call)
-        return left_out
-
-    def _within(self, piece: Piece) -> Piece:
-        """Convert a piece of this rank's shard to its position in the buffer of sums."""
-        start = self._shards.start(self._transport.rank)
-        return Piece(piece.start - start, piece.stop - start)
-
     def _expect(self, source: int, piece: Piece) -> PendingPayload:
         return PendingPayload.expect(self._transport, source, len(piece), self.codec.nbytes(len(piece)))
 
-    def _scatter(
-        self, x: Tensor, call: CollectiveCall, found: dict[Piece, Found], take: Callable[[], None]
-    ) -> tuple[list[Request], bool]:
-        """Encode and send each piece, calling ``take`` in between to add the pieces that have arrived.
+    def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
+        rank, peers, shares = self._transport.rank, other_ranks(self._transport), call.shares()
+        coder, own, takes_part = self._coder(x, call), self._shards.of[rank], shares[rank] > 0
+        arrivals = [[coder.expect(source, piece) for source in peers] for piece in own]
+        kept, sends, finite = self._scatter(coder, takes_part=takes_part)
+        found, sums = [], []
+        for piece, coming in zip(own, arrivals, strict=True):
+            found.append({rank: kept.get(piece), **{arrival.source: arrival.payload() for arrival in coming}})
+            sums.append(coder.encode_sum(piece, found[-1], shares))
+            progress(sends)
+        wait_for(sends)
+        # A finite sum shows that the own term was finite, so that term rarely needs a pass of its own.
+        if finite and takes_part and None in sums:
+            finite = all_finite(self._shards.shard(rank).of(x))
+        left_out = self._not_finite(finite, commit=takes_part)
+        if left_out:
+            shares = call.shares(left_out)
+            sums = [coder.encode_sum(piece, terms, shares) for piece, terms in zip(own, found, strict=True)]
+        self._spread(coder, sums)
+        return left_out
 
-        Return the sends in flight and whether the buffer was finite. Messages are empty from the first
-        non-finite piece on, and on a rank whose weight is 0.
+    def _coder(self, x: Tensor, call: CollectiveCall) -> PieceCoder:
+        """Prepare the memory for the sums, and return the fastest coder for the codec and the device."""
+        sums, first = self._allocate_sums(x), self._shards.start(self._transport.rank)
+        if self._server is not None:
+            self._server.begin(sums, over=True)
+        fields = self._transport, self.codec, call.number, x, self._residual, sums, self._server, first
+        if self._messages is not None and x.is_cpu and not isinstance(x, MultiDeviceTensor):
+            return SignCoder(*fields, self._add_up, self._messages)
+        return PieceCoder(*fields, self._add_up)
+
+    def _scatter(
+        self, coder: PieceCoder, *, takes_part: bool
+    ) -> tuple[dict[Piece, Payload | None], list[Request], bool]:
+        """Encode each piece, and send those that other ranks own.
+
+        Return the payloads of own pieces if those are encoded, the sends in flight, and whether all encoded
+        pieces were finite. Messages are empty from the first non-finite piece on, and with a weight of 0.
         """
-        rank = self._transport.rank
+        rank, kept, finite = self._transport.rank, {}, True
         sends: list[Request] = []
-        takes_part = call.shares()[rank] > 0
-        own = self._shards.of[rank]
-        finite = not takes_part or self.encodes_own or all(all_finite(one.of(x)) for one in own)
         # A rank begins with its neighbour, or all would send to rank 0 first.
         for owner, piece in self._shards.turns(rank + 1):
-            encodes = takes_part and finite and (owner != rank or self.encodes_own)
-            payload = self._try_encode(self._residual, x, piece, call, 0) if encodes else None
-            finite = finite and (payload is not None or not encodes)
-            if owner != rank:
-                sends += send_payload(self._transport, self.ledger, payload, [owner], "allreduce")
+            if owner == rank and not self.encodes_own:
+                continue
+            payload = coder.encode(piece) if takes_part and finite else None
+            finite = payload is not None or not takes_part
+            if owner == rank:
+                kept[piece] = payload
             else:
-                found[piece] = {rank: payload}
+                sends += send_payload(self._transport, self.ledger, payload, [owner], "allreduce")
             progress(sends)
-            take()
-        return sends, finite
-
-    def _try_encode(
-        self, residual: Residual | None, x: Tensor, piece: Piece, call: CollectiveCall, phase: int
-    ) -> Payload | None:
-        """Return the payload of a piece of ``x``, or None if the piece is not finite."""
-        # Each rank, phase and piece needs its own random stream.
-        stream = (2 * self._transport.rank + phase) * x.numel() + piece.start
-        codec = self.codec.at(call.number, stream)
-        try:
-            return codec.encode(piece.of(x)) if residual is None else residual.encode(codec, x, piece)
-        except NotFiniteError:
-            return None
+        return kept, sends, finite
 
     def _add_up(self, codec: Codec, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
         """Write the weighted sum of the ranks' pieces to ``out``: ``own`` first, then the others by rank."""
@@ -249,35 +232,26 @@ class Sharded(ShardedState):
         ]
         add_up(codec, [(one, shares[one], payload) for one, payload in received_payloads], out, begun=begun)
 
-    def _spread(self, x: Tensor, sums: Tensor, call: CollectiveCall) -> None:
-        """Encode and send the own sums, and decode the sums of all owners into ``x``."""
+    def _spread(self, coder: PieceCoder, sums: Sequence[Payload | None]) -> None:
+        """Send the own encoded ``sums`` to all ranks, and decode the sums of all owners into the buffer."""
         rank, peers = self._transport.rank, other_ranks(self._transport)
-        turns = [(owner, piece) for owner, piece in self._shards.turns(rank + 1) if owner != rank]
-        arrivals = deque((self._expect(owner, piece), piece) for owner, piece in turns)
-        if self._server is not None:
-            self._server.begin(sums, over=True)
-        sends, finite = [], True
-
-        def take(wait: bool) -> bool:
-            """Decode the sums that have arrived, or all if ``wait``. Return whether they were finite."""
-            received_finite = True
-            while arrivals and (wait or arrivals[0][0].done()):
-                arrival, piece = arrivals.popleft()
-                payload = arrival.payload()
-                received_finite = received_finite and payload is not None
-                if payload is not None:
-                    with sent_by(arrival.source):
-                        self.codec.decode(payload, piece.of(x))
-            return received_finite
-
-        for piece in self._shards.of[rank]:
-            payload = self._try_encode(self._server, sums, self._within(piece), call, 1)
+        turns = self._shards.turns(rank + 1)
+        arrivals = [(coder.expect(owner, piece), piece) for owner, piece in turns if owner != rank]
+        sends: list[Request] = []
+        for payload in sums:
             sends += send_payload(self._transport, self.ledger, payload, peers, "allreduce")
             progress(sends)
+        for piece, payload in zip(self._shards.of[rank], sums, strict=True):
             if payload is not None:
-                self.codec.decode(payload, piece.of(x))
-            finite = take(False) and payload is not None and finite
-        finite = take(True) and finite
+                coder.decode(payload, piece)
+            progress(sends)
+        finite = None not in sums
+        for arrival, piece in arrivals:
+            payload = arrival.payload()
+            finite = finite and payload is not None
+            if payload is not None:
+                with sent_by(arrival.source):
+                    coder.decode(payload, piece)
         wait_for(sends)
         if not finite:
             raise sum_overflow_error()

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from typing import Final
 
 import numpy as np
@@ -32,9 +33,8 @@ class ShardedState(Compressed):
         self._server = Residual(self.decay) if self.feedback and not self.encodes_own else None
         self._sums = torch.empty(0)
         self._shards = ShardOwnership(())
-
-    def _cut(self, n: int) -> ShardOwnership:
-        return ShardOwnership.cut(n, self._transport.size, self.servers, self.codec.grain)
+        ranks, grain = self._transport.size, self.codec.grain
+        self._cut = lru_cache(1)(partial(ShardOwnership.cut, ranks=ranks, servers=self.servers, grain=grain))
 
     def _allocate_sums(self, x: Tensor) -> Tensor:
         """Return the buffer for the sums of the own shard, on the devices of that shard of ``x``."""

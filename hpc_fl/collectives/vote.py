@@ -13,7 +13,8 @@ from torch import Tensor
 from hpc_fl.backends import backend_of, upload
 from hpc_fl.collectives.compressed import CollectiveCall
 from hpc_fl.collectives.messages import sent_by
-from hpc_fl.collectives.sharded import Found, Sharded
+from hpc_fl.collectives.piece_coder import Found
+from hpc_fl.collectives.sharded import Sharded
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import HOST, move_like
 

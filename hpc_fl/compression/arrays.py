@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array, download, on_device, upload
+from hpc_fl.backends import Array, cpu, download, on_device, upload
 from hpc_fl.backends.cupy_launcher import import_cupy
 from hpc_fl.backends.tensor_array import TensorArray, split_indices
 from hpc_fl.errors import CodecError, ConfigError
@@ -39,7 +39,7 @@ def as_array(x: Any, what: str = "buffer") -> Array:
         CodecError: If ``x`` has another type, dtype, shape, layout or device.
     """
     if isinstance(x, Tensor):
-        return _tensor_as_array(x.detach(), what)
+        return _tensor_as_array(x.detach() if x.requires_grad else x, what)
     if isinstance(x, (np.ndarray, TensorArray)):
         array = x
     elif hasattr(x, "__cuda_array_interface__"):
@@ -142,8 +142,16 @@ def set_elements(tensor: Tensor, indices: Array, values: Tensor | int) -> None:
 def all_finite(array: Array) -> bool:
     """Return whether a tensor or array holds no NaN and no infinity.
 
-    A finite sum proves it. Large finite terms may overflow the sum, and only then is each element tested.
+    Float32 in host memory is checked by a kernel. Otherwise a finite sum proves it. Large finite terms may
+    overflow the sum, and only then is each element tested.
     """
+    host = (
+        array.detach().numpy()
+        if type(array) is Tensor and array.is_cpu and array.dtype is torch.float32
+        else array
+    )
+    if type(host) is np.ndarray and host.dtype == np.float32 and host.ndim == 1 and host.flags.c_contiguous:
+        return bool(cpu().scale_add(host, 1.0, None, None, False))
     tensor = as_tensor(array)
     return math.isfinite(tensor.sum().item()) or all(part.isfinite().all() for part in parts_of(tensor))
 

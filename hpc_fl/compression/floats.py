@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
+from hpc_fl.backends import Array, cpu
 from hpc_fl.backends.tensor_array import spans_of
 from hpc_fl.compression.arrays import CHUNK, as_array, as_tensor, chunks, module_of, move_like
 from hpc_fl.compression.codec import (
@@ -58,21 +58,20 @@ def _device_reading(values: Array, floats: Callable[[Array], Tensor]) -> Reading
     return Reading(lambda weight, out: add_part(weight, 0, out), write, add_part=add_part)
 
 
-def _host_reading(n: int, values: Array, widen: Callable[[Array], Array]) -> Reading:
-    """Return a Reading of n ``values`` for NumPy outputs. ``widen`` converts a slice to float32."""
-
-    def add(weight: float, out: Array) -> None:
-        for piece in chunks(n):
-            out[piece] += out.dtype.type(weight) * widen(values[piece])
-
-    def write(out: Array) -> None:
-        for piece in chunks(n):
-            out[piece] = widen(values[piece])
+def _host_reading(bits: Array, *, bf16: bool) -> Reading:
+    """Return a Reading of 16-bit floats for NumPy outputs."""
 
     def add_part(weight: float, start: int, out: Array) -> None:
-        out += out.dtype.type(weight) * widen(values[start : start + out.size])
+        wide = np.empty(min(CHUNK, out.size), np.float32)
+        for piece in chunks(out.size):
+            term = wide[: piece.stop - piece.start]
+            cpu().from_halves(bits[start + piece.start : start + piece.stop], bf16, term, False)
+            cpu().scale_add(term, weight, out[piece], out[piece], False)
 
-    return Reading(add, write, add_part=add_part)
+    def write(out: Array) -> None:
+        cpu().from_halves(bits, bf16, out, False)
+
+    return Reading(lambda weight, out: add_part(weight, 0, out), write, add_part=add_part)
 
 
 @dataclass(frozen=True)
@@ -132,6 +131,9 @@ class Half(Codec):
 
     def _payload(self, g: Array) -> Payload:
         narrow = module_of(g).empty(g.size, self.part)
+        if isinstance(g, np.ndarray):
+            cpu().to_halves(g, 1.0, None, self.id == Bf16Spec.id, narrow.view(np.uint16), None)
+            return Payload(self.id, g.size, (narrow,))
         for piece, source in _pieces(g):
             target, clamped = self.floats(narrow[piece]), source.clamp(-self.largest, self.largest)
             # Round before a download, which then moves two bytes per element.
@@ -148,7 +150,7 @@ class Half(Codec):
         require(finite, payload, "a value is not finite")
         if not isinstance(like, np.ndarray):
             return _device_reading(narrow, cls.floats)
-        return _host_reading(payload.n, narrow, lambda piece: as_array(cls.floats(piece).float()))
+        return _host_reading(bits, bf16=cls.id == Bf16Spec.id)
 
     @staticmethod
     @abstractmethod

@@ -71,9 +71,8 @@ def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
     """
     n, backend = payload.n, backend_of(part)
     require(k <= n, payload, f"{k} elements chosen of {n}")
-    found = f"{part.size} {part.dtype} are not"
     if coding == PLAIN:
-        require(part.dtype == np.int32 and part.size == k, payload, f"{found} {k} int32 indices")
+        _require_part(part.dtype == np.int32 and part.size == k, part, payload, f"{k} int32 indices")
         inside = k == 0 or (int(part[0]) >= 0 and int(part[-1]) < n and bool((part[1:] > part[:-1]).all()))
         require(inside, payload, f"indices must ascend within 0..{n - 1}")
         return part
@@ -83,9 +82,14 @@ def read_indices(coding: int, part: Array, k: int, payload: Payload) -> Array:
         fits, expected = k <= part.size <= 5 * k, f"{k} gaps"
     else:
         raise WireError(f"payload codes its indices by {coding}, known are {[PLAIN, MASK, GAPS]}")
-    require(part.dtype == np.uint8 and fits, payload, f"{found} {expected}")
+    _require_part(part.dtype == np.uint8 and fits, part, payload, expected)
     indices = backend.empty(k, "int32")
     decode = backend.decode_mask if coding == MASK else backend.decode_gaps
     decode(part, n, indices)
     backend.check()
     return indices
+
+
+def _require_part(fits: bool, part: Array, payload: Payload, expected: str) -> None:
+    if not fits:  # Formatting a dtype takes longer than decoding a short payload.
+        require(fits, payload, f"{part.size} {part.dtype} are not {expected}")

@@ -12,21 +12,25 @@ All integers are little-endian; the checksum covers all but its own field, which
 """
 
 import struct
-import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 import numpy as np
 from numpy.typing import NDArray
+from zlib_ng.zlib_ng import crc32
 
 from hpc_fl.backends import download
 from hpc_fl.errors import WireError
 
 _HEADER: Final = struct.Struct("<4sBBHHQQI")
 _PART: Final = struct.Struct("<BQ")
+_CHECKSUM: Final = struct.Struct("<I")
+_CHECKSUM_AT: Final = _HEADER.size - _CHECKSUM.size
 _MAGIC: Final = b"HFLP"
 _VERSION: Final = 1
 _COUNT: Final = 2**16
+ENVELOPE: Final = 1024
+"""The room in bytes that a receiver reserves for a payload's header, meta and table."""
 _CODES: Final[dict[str, int]] = {"<f4": 1, "<f2": 2, "|u1": 3, "<i4": 4, "<u2": 5, "<u4": 6, "<i8": 7}
 _DTYPES: Final = {code: np.dtype(name) for name, code in _CODES.items()}
 
@@ -74,10 +78,14 @@ class Payload:
         bodies = [part.view(np.uint8).data for part in parts]
         size = sum(body.nbytes for body in bodies)
         fields = (_MAGIC, _VERSION, self.codec, len(parts), len(self.meta), self.n, size)
-        checksum = zlib.crc32(table, zlib.crc32(_HEADER.pack(*fields, 0)))
+        checksum = crc32(table, crc32(_HEADER.pack(*fields, 0)))
         for body in bodies:
-            checksum = zlib.crc32(body, checksum)
+            checksum = crc32(body, checksum)
         return b"".join((_HEADER.pack(*fields, checksum), table, *bodies))
+
+    def message(self) -> NDArray[np.uint8]:
+        """Return the result of :meth:`tobytes` as an array, to be sent."""
+        return np.frombuffer(self.tobytes(), np.uint8)
 
     @classmethod
     def at_head(cls, data: memoryview) -> Self:
@@ -105,10 +113,49 @@ class Payload:
                 f"payload has {len(view)} bytes, its header promises {start + size}: truncated or too long"
             )
         unsigned = _HEADER.pack(magic, version, codec, count, metas, n, size, 0)
-        if zlib.crc32(view[_HEADER.size :], zlib.crc32(unsigned)) != checksum or any(view[stop:start]):
+        if crc32(view[_HEADER.size :], crc32(unsigned)) != checksum or any(view[stop:start]):
             raise WireError("payload checksum does not match: the data is corrupt")
         meta = struct.unpack_from(f"<{metas}Q", view, _HEADER.size)
         return cls(codec, n, _parts(view, table, count, start), meta)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Frame(Payload):
+    """A payload whose parts are writable views of its message, which is reused for payloads of one format.
+
+    Attributes:
+        memory: The message, followed by room for a longer one that a faulty peer might send.
+        size: The length of the message in bytes.
+        head: The bytes before the body, with a checksum of zero.
+    """
+
+    memory: NDArray[np.uint8] = field(repr=False)
+    size: int
+    head: bytes = field(repr=False)
+
+    @classmethod
+    def like(cls, payload: Payload) -> Self:
+        """Return a frame that holds a copy of ``payload``."""
+        wire = payload.tobytes()
+        memory, start = np.frombuffer(bytearray(wire + bytes(ENVELOPE)), np.uint8), len(wire) - payload.nbytes
+        head = wire[:_CHECKSUM_AT] + bytes(_CHECKSUM.size) + wire[_HEADER.size : start]
+        parts = _parts(
+            memory.data[: len(wire)], _HEADER.size + 8 * len(payload.meta), len(payload.parts), start
+        )
+        return cls(payload.codec, payload.n, parts, payload.meta, memory=memory, size=len(wire), head=head)
+
+    def message(self) -> NDArray[np.uint8]:
+        """Return the message with the checksum of the current parts, without copying them."""
+        self.memory.data[: len(self.head)] = self._signed_head()
+        return self.memory[: self.size]
+
+    def is_intact(self) -> bool:
+        """Return whether the memory holds a message of this format with the right checksum."""
+        return self.memory.data[: len(self.head)] == self._signed_head()
+
+    def _signed_head(self) -> bytes:
+        checksum = crc32(self.memory.data[len(self.head) : self.size], crc32(self.head))
+        return self.head[:_CHECKSUM_AT] + _CHECKSUM.pack(checksum) + self.head[_HEADER.size :]
 
 
 def size_at_head(data: memoryview) -> int:

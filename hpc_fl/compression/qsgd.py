@@ -77,7 +77,10 @@ class QSGD(QsgdSpec, Codec):
         def add(weight: float, out: Array) -> None:
             backend_of(out).add_dequantized(codes, scales, width, block, weight, out)
 
-        return Reading(add)
+        def write(out: Array) -> None:
+            backend_of(out).write_dequantized(codes, scales, width, block, out)
+
+        return Reading(add, write)
 
 
 def _representable(scales: Array, width: int) -> bool:

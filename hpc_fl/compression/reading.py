@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from hpc_fl.backends import Array
 from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_output, move_all_like
@@ -54,17 +55,19 @@ def validation_site(payload: Payload, like: Array) -> Array:
     return HOST if payload.parts and isinstance(payload.parts[0], np.ndarray) else like
 
 
-def validated_parts(payload: Payload, like: Array, *layout: tuple[str, int | None]) -> tuple[Array, ...]:
+def validated_parts(
+    payload: Payload, like: Array, *layout: tuple[DTypeLike, int | None]
+) -> tuple[Array, ...]:
     """Check the (dtype, size or None) of each part, and return the parts on the device of ``like``."""
-    found = [(str(part.dtype), part.size) for part in payload.parts]
-    fits = len(found) == len(layout) and all(
-        dtype == expected and size in (None, given) and part.ndim == 1
-        for (expected, size), (dtype, given), part in zip(layout, found, payload.parts, strict=True)
+    fits = len(payload.parts) == len(layout) and all(
+        part.dtype == dtype and size in (None, part.size) and part.ndim == 1
+        for (dtype, size), part in zip(layout, payload.parts, strict=True)
     )
     if not fits:
+        found = [(str(part.dtype), part.size) for part in payload.parts]
         raise WireError(
             f"payload of codec {payload.codec} with n = {payload.n} and meta {payload.meta[:8]} has parts "
-            f"{found}, expected {list(layout)}"
+            f"{found}, expected {[(str(dtype), size) for dtype, size in layout]}"
         )
     return tuple(move_all_like(payload.parts, like))
 

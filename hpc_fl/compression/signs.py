@@ -20,7 +20,7 @@ from torch import Tensor
 
 from hpc_fl.backends import Array, backend_of
 from hpc_fl.backends.multidevice import overlapping_segments
-from hpc_fl.compression.arrays import as_array, as_tensor, chunks, module_of, move_all_like, move_like
+from hpc_fl.compression.arrays import as_array, as_tensor, module_of, move_all_like, move_like
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
@@ -97,9 +97,7 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
         backend_of(out).add_signs(bits, bounds, scales, weight, out)
 
     def write(out: Array) -> None:
-        for piece in chunks(out.size):  # The zeros are still in the CPU's cache when the signs are added.
-            out[piece].fill(0)
-            add_part(1.0, piece.start, out[piece])
+        backend_of(out).write_signs(bits, bounds, scales, out)
 
     def add_part(weight: float, start: int, out: Array) -> None:
         stop, segments = start + out.size, slice(None)
@@ -112,8 +110,7 @@ def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) ->
             local = move_like(local, like)
         backend_of(out).add_signs(bits[start // 8 : -(-stop // 8)], local, scales[segments], weight, out)
 
-    in_chunks = scales.size == 1 and isinstance(like, np.ndarray)
-    return Reading(add, write if in_chunks else None, add_part=add_part)
+    return Reading(add, write, add_part=add_part)
 
 
 @dataclass(frozen=True)

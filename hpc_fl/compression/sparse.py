@@ -156,7 +156,7 @@ def sparse_parts(payload: Payload, like: Array) -> tuple[Array, Array]:
     )
     k, coding = payload.meta
     site = validation_site(payload, like)
-    values, part = validated_parts(payload, site, ("float32", k), (str(payload.parts[1].dtype), None))
+    values, part = validated_parts(payload, site, ("float32", k), (payload.parts[1].dtype, None))
     indices = read_indices(coding, part, k, payload)
     require_values(values, payload)
     indices, values = move_all_like([indices, values], like)

@@ -16,13 +16,14 @@ from torch import Tensor
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
 from hpc_fl.collectives.dense.algorithm import TAG, keep_alive_on_error, wait_all
-from hpc_fl.collectives.messages import ENVELOPE, send_gossip
+from hpc_fl.collectives.messages import send_gossip
 from hpc_fl.collectives.reduction import Ranks, is_communicator, transport_of
 from hpc_fl.comm.buffers import unusable_buffer_error
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Request, Transport, exchange
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.compression.payload import ENVELOPE
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.columns import MAX_UNCHECKED_BYTES, Floats, SegmentMixer, compare_lengths
 from hpc_fl.gossip.encoded import IncomingPayloads

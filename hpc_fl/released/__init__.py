@@ -44,6 +44,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         "state": "NodeStates=PartyStates",
     },
     "hpc_fl.collectives.dense": {"collectives": "DenseAllreduce dense_bytes"},
+    "hpc_fl.collectives.dense.ring": {"collectives.dense.halves": "Halves"},
     "hpc_fl.collectives.sharded": {"collectives.ownership": "Ownership=ShardOwnership"},
     "hpc_fl.comm": {"comm.threads.transport": "InProcessTransport run_ranks solo"},
     "hpc_fl.comm.staging": {"comm.buffers": "on_device=is_device_buffer"},

@@ -10,7 +10,8 @@ import torch
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.dense import chunked
 from hpc_fl.collectives.dense.auto import ALGORITHMS, AutoDense
-from hpc_fl.collectives.dense.ring import Halves, Ring
+from hpc_fl.collectives.dense.halves import Halves
+from hpc_fl.collectives.dense.ring import Ring
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, FP16, Identity, RandomK
 from hpc_fl.errors import TransportError

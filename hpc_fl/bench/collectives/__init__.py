@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from hpc_fl.bench import BenchmarkOptions
-from hpc_fl.bench.collectives.cases import CASES, DENSE, PEERS, installed
+from hpc_fl.bench.collectives.cases import CASES, DENSE, PEERS, POWERSGD, installed
 from hpc_fl.bench.collectives.display import draw, print_table
 from hpc_fl.bench.collectives.ranks import Series, Timing, timings_of
-from hpc_fl.bench.collectives.records import SMALL, Place, records_of
+from hpc_fl.bench.collectives.records import MEDIUM, SMALL, Place, records_of
 from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.bench.record import Record
 from hpc_fl.errors import ConfigError, TransportTimeout
@@ -23,10 +23,9 @@ from hpc_fl.telemetry.track import track
 
 _LAB_N: Final = 25_000_000
 _LOCAL_N: Final = 1 << 24
-_SWEEP_N: Final = 1_000_000
 _SMALL_REPEATS: Final = 100
 _HANGS_AFTER: Final = 600.0
-_STRESS_SCHEME: Final = "lowrank 4"
+_LOW_RANK: Final = "lowrank 4"
 
 show = print_table
 
@@ -68,7 +67,9 @@ def _places(opts: BenchmarkOptions) -> list[Place]:
 def _series(opts: BenchmarkOptions, n: int, **more: Any) -> Series:
     """Build a series of ``n`` elements from the options, with ``more`` overriding its fields."""
     peers = [peer for peer in PEERS if opts["peers"] != "0" and installed(peer)]
-    asked: dict[str, Any] = {"schemes": opts.names("schemes", CASES), "peers": peers}
+    schemes = more.get("schemes", opts.names("schemes", CASES))
+    peers += [POWERSGD] if peers and _LOW_RANK in schemes else []
+    asked: dict[str, Any] = {"schemes": schemes, "peers": peers, "floors": n > SMALL}
     asked |= {"times": opts.number("times"), "warmup": opts.number("warmup")}
     return Series(n, **(asked | more))
 
@@ -84,9 +85,9 @@ def _lab_series(opts: BenchmarkOptions) -> dict[str, Series]:
     series_by_name = {f"lab: {n} elements": _series(opts, n, wire=True) for n in sizes} | {
         "lab: 4 KB": _small(opts)
     }
-    if runs and _STRESS_SCHEME in opts.names("schemes", CASES):
-        stress = _series(opts, sizes[0], schemes=(), peers=(), endure={_STRESS_SCHEME: runs})
-        series_by_name[f"lab: {runs} runs of {_STRESS_SCHEME}"] = stress
+    if runs and _LOW_RANK in opts.names("schemes", CASES):
+        stress = _series(opts, sizes[0], schemes=(), peers=(), endure={_LOW_RANK: runs})
+        series_by_name[f"lab: {runs} runs of {_LOW_RANK}"] = stress
     return series_by_name
 
 
@@ -100,14 +101,14 @@ def _measure_in_lab(series_by_name: dict[str, Series], hosts: int, rate: str) ->
             except TransportTimeout:
                 if not series.endure:
                     raise
-                name = f"{_STRESS_SCHEME}, {series.endure[_STRESS_SCHEME]} runs"
+                name = f"{_LOW_RANK}, {series.endure[_LOW_RANK]} runs"
                 yield [Timing(name, series.n, hosts, 1, limit, ended=0)]
 
 
 def _local_series(opts: BenchmarkOptions) -> dict[str, tuple[int, Series]]:
     """Return the shared-memory jobs by title, each as (ranks, series)."""
     n, ranks = opts.numbers("n", 8), opts.number("ranks", 2)
-    few = _series(opts, min([_SWEEP_N, *n]))
+    few = _series(opts, min([MEDIUM, *n]))
     jobs = [(ranks, _series(opts, size)) for size in n or (_LOCAL_N,)]
     jobs += [(ranks, _small(opts)), *((count, few) for count in opts.numbers("p", 2))]
     return {f"local: {series.n} elements, {count} ranks": (count, series) for count, series in jobs}

@@ -3,7 +3,7 @@
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from math import prod
@@ -12,9 +12,11 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 from torch import Tensor, distributed
 
-from hpc_fl import compression
+from hpc_fl.bench.collectives.floors import floor_of
+from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd
 from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
 from hpc_fl.comm.transport import Transport
+from hpc_fl.compression import BF16, QSGD, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, Ternary, TopK
 from hpc_fl.telemetry.ledger import Ledger
 
 HOROVOD: Final = "Horovod"
@@ -23,10 +25,15 @@ MPI: Final = "MPI.Allreduce"
 PEERS: Final = (HOROVOD, GLOO, MPI)
 """The other libraries' allreduces, which serve as baselines."""
 SENDRECV: Final = "MPI.Sendrecv"
-DENSE: Final = ("dense", "ring", "dense mean")
+POWERSGD: Final = "torch PowerSGD"
+PLAIN_SUM: Final = "dense"
+DENSE: Final = (PLAIN_SUM, "ring", "dense mean")
 """The schemes that send uncompressed float32."""
 LIMIT: Final = "link limit"
 """The baseline that no scheme can beat: the time that the link needs for the scheme's bytes."""
+FLOOR: Final = "floor"
+"""The baseline of the unavoidable work: the time of the scheme's ``floor`` plus its ``LIMIT``."""
+_FLOOR_TARGET: Final = 1.25
 
 Call: TypeAlias = Callable[[Tensor], object]
 """A timed in-place operation on a buffer."""
@@ -45,9 +52,11 @@ class Case:
         open: Creates the timed call.
         lab: The target time ratios on the virtual cluster, by baseline.
         local: The target time ratios in shared memory, by baseline.
+        medium: The target time ratios for a million elements on two ranks in shared memory, by baseline.
         short: The target time ratios for 4 KB messages, by baseline.
         break_even: The target break-even bandwidth in Gbit/s.
         formula: Returns the payload bytes that a rank should send, given n and the number of ranks.
+        floor: Creates the computation that the scheme cannot avoid.
         has_residual: Whether the scheme has an error-feedback residual, and so needs warm-up calls.
         isolated: Whether the scheme has a background thread, and so must be closed while others are timed.
     """
@@ -56,6 +65,8 @@ class Case:
     lab: Mapping[str, float] = field(default_factory=dict)
     local: Mapping[str, float] = field(default_factory=dict)
     short: Mapping[str, float] = field(default_factory=dict)
+    medium: Mapping[str, float] = field(default_factory=dict, kw_only=True)
+    floor: Open | None = field(default=None, kw_only=True)
     break_even: float | None = None
     formula: Callable[[int, int], float] | None = None
     has_residual: bool = False
@@ -89,16 +100,19 @@ def reducing(make: Callable[[Transport, Ledger, int], Any]) -> Open:
     return opened
 
 
-def _reduction(name: str, *, scheme: str = "", **options: Any) -> Open:
-    """Open the default reduction of codec class ``name``. ``scheme`` selects a sparse allreduce algorithm."""
+def _reduction(codec: Codec, *, scheme: str = "", **fields: Any) -> Case:
+    """Return the case of a codec's default reduction. ``scheme`` selects a sparse allreduce algorithm."""
+    options: dict[str, Any] = {"scheme": scheme} if scheme else {}
+    return Case(
+        reducing(lambda transport, ledger, _: reduction(transport, codec, ledger=ledger, **options)),
+        floor=lambda transport, _, n: nullcontext(floor_of(codec, n, transport.size)),
+        has_residual=codec.needs_feedback,
+        **fields,
+    )
 
-    def make(transport: Transport, ledger: Ledger, n: int) -> Compressed:
-        shapes = {"shapes": transformer_shapes(n)} if name == "LowRank" else {}
-        codec = getattr(compression, name)(**options, **shapes)
-        more: dict[str, Any] = {"scheme": scheme} if scheme else {}
-        return reduction(transport, codec, ledger=ledger, **more)
 
-    return reducing(make)
+def _low_rank(transport: Transport, ledger: Ledger, n: int) -> Compressed:
+    return reduction(transport, LowRank(rank=4, shapes=transformer_shapes(n)), ledger=ledger)
 
 
 def _ring_bytes(itemsize: int) -> Callable[[int, int], float]:
@@ -106,35 +120,39 @@ def _ring_bytes(itemsize: int) -> Callable[[int, int], float]:
 
 
 CASES: Final[Mapping[str, Case]] = {
-    "dense": Case(
+    PLAIN_SUM: Case(
         reducing(lambda transport, ledger, _: AutoDense(transport, ledger)),
         {LIMIT: 1 / 0.92, HOROVOD: 1.05},
         short={MPI: 1.5},
         formula=_ring_bytes(4),
     ),
     "ring": Case(reducing(lambda transport, ledger, _: Ring(transport, ledger)), formula=_ring_bytes(4)),
-    "dense mean": Case(_reduction("Identity"), formula=_ring_bytes(4)),
-    "bf16": Case(_reduction("BF16"), formula=_ring_bytes(2)),
-    "qsgd 4 bit": Case(_reduction("QSGD", width=4)),
-    "onebit": Case(
-        _reduction("OneBit"),
-        {HOROVOD: 1 / 6, GLOO: 1 / 8},
-        {HOROVOD: 1.3},
+    "dense mean": _reduction(Identity(), local={PLAIN_SUM: 1.15}, short={MPI: 3.0}, formula=_ring_bytes(4)),
+    "bf16": _reduction(BF16(), local={HOROVOD: 0.7}, formula=_ring_bytes(2)),
+    "qsgd 4 bit": _reduction(QSGD(width=4), local={HOROVOD: 0.9}),
+    "onebit": _reduction(
+        OneBit(),
+        lab={HOROVOD: 1 / 8, GLOO: 1 / 8, FLOOR: _FLOOR_TARGET},
+        local={HOROVOD: 0.7, FLOOR: _FLOOR_TARGET},
+        medium={HOROVOD: 1.0},
         break_even=15.0,
         formula=lambda n, ranks: 2 * (ranks - 1) * (-(-n // (8 * ranks)) + 4),
-        has_residual=True,
     ),
-    "vote": Case(_reduction("SignSGD")),
-    "topk 1%": Case(_reduction("TopK", ratio=0.01), {HOROVOD: 1 / 5}, break_even=15.0, has_residual=True),
-    "topk 0.1%": Case(_reduction("TopK", ratio=0.001), {HOROVOD: 1 / 9}, has_residual=True),
-    "regions 1%": Case(
-        _reduction("TopK", scheme="regions", ratio=0.01),
-        formula=lambda n, ranks: 24 * (ranks - 1) / ranks * n * 0.01,
-        has_residual=True,
+    "vote": _reduction(SignSGD()),
+    "topk 1%": _reduction(
+        TopK(ratio=0.01),
+        lab={HOROVOD: 1 / 8, FLOOR: _FLOOR_TARGET},
+        local={HOROVOD: 0.55, FLOOR: _FLOOR_TARGET},
+        medium={HOROVOD: 1.0},
+        break_even=15.0,
     ),
-    "ternary 1%": Case(_reduction("Ternary", ratio=0.01), has_residual=True),
-    "randomk 1%": Case(_reduction("RandomK", ratio=0.01), has_residual=True),
-    "lowrank 4": Case(_reduction("LowRank", rank=4), {HOROVOD: 1 / 5}, has_residual=True),
+    "topk 0.1%": _reduction(TopK(ratio=0.001), lab={HOROVOD: 1 / 9}),
+    "regions 1%": _reduction(
+        TopK(ratio=0.01), scheme="regions", formula=lambda n, ranks: 24 * (ranks - 1) / ranks * n * 0.01
+    ),
+    "ternary 1%": _reduction(Ternary(ratio=0.01)),
+    "randomk 1%": _reduction(RandomK(ratio=0.01)),
+    "lowrank 4": Case(reducing(_low_rank), {HOROVOD: 1 / 5}, medium={POWERSGD: 1.0}, has_residual=True),
 }
 """The schemes by name. ``dense`` and ``ring`` are plain sums, like the other libraries' allreduces.
 
@@ -204,8 +222,14 @@ OTHERS: Final[Mapping[str, Case]] = {
     GLOO: Case(gloo_group),
     MPI: Case(_mpi),
     SENDRECV: Case(_sendrecv),
+    POWERSGD: Case(open_torch_powersgd(transformer_shapes), has_residual=True),
 }
 """Operations of other libraries, by name."""
+
+
+def floor_name(scheme: str) -> str:
+    """Return the name under which the floor of a scheme is timed."""
+    return f"{scheme} {FLOOR}"
 
 
 def installed(peer: str) -> bool:

@@ -5,12 +5,12 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
-from hpc_fl.bench.collectives.cases import CASES, PEERS
+from hpc_fl.bench.collectives.cases import CASES, FLOOR, PEERS
 from hpc_fl.bench.collectives.records import ANY
 from hpc_fl.bench.record import TITLES, Record, format_value, print_records
 from hpc_fl.telemetry.units import plain_table, terminal
 
-_TITLES: Final = ("scheme", "time", "MB sent", "on the wire", "of limit", "break-even")
+_TITLES: Final = ("scheme", "time", "over floor", "MB sent", "on the wire", "of limit", "break-even")
 _HEADERS: Final = 1000
 """Byte counts up to this are only control messages, and are not plotted."""
 _MARKS: Final = "os^vD"
@@ -43,6 +43,7 @@ def _cells(records: Sequence[Record]) -> list[str]:
     return [
         one.case,
         format_value(one.seconds, one.unit),
+        f"{ratio:.2f}" if (ratio := ratios.get(FLOOR)) else "",
         f"{one.bytes / 1e6:.3f}",
         "" if one.wire is None else f"{one.wire / 1e6:.3f}",
         "" if one.share is None else f"{one.share:.0%}",

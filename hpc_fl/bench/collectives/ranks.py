@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import numpy as np
 import torch
 
-from hpc_fl.bench.collectives.cases import HOROVOD, MPI, OTHERS, Call, Case
+from hpc_fl.bench.collectives.cases import HOROVOD, MPI, OTHERS, Call, Case, floor_name
 from hpc_fl.bench.collectives.wire import wire_bytes
 from hpc_fl.bench.processes import TIME_LIMIT, run_worker, worker
 from hpc_fl.bench.record import format_value
@@ -61,6 +61,7 @@ class Series:
         endure: The number of short runs with fresh objects, by scheme, to test for hangs.
         cases: The module whose ``CASES`` defines the schemes.
         statistic: How to summarise the samples. The minimum ("least") filters out other load.
+        floors: Whether to time each scheme's floor too.
     """
 
     n: int
@@ -73,6 +74,7 @@ class Series:
     endure: Mapping[str, int] = field(default_factory=dict)
     cases: str = "hpc_fl.bench.collectives.cases"
     statistic: Literal["median", "mean", "least"] = "median"
+    floors: bool = False
 
     def case(self, name: str) -> Case:
         """Return the scheme or the other library's operation called ``name``."""
@@ -194,6 +196,11 @@ class _CallTimer:
 def measure(transport: Transport, series: Series) -> list[Timing]:
     """Time every scheme and baseline of a series. Every rank must call this, and all get the same timings."""
     subjects = [_Subject(name, series.case(name)) for name in (*series.schemes, *series.peers)]
+    subjects += [
+        _Subject(floor_name(one.name), Case(one.case.floor, has_residual=one.case.has_residual))
+        for one in subjects
+        if series.floors and one.case.floor is not None
+    ]
     # A background thread would disturb other subjects, so its owner is open only for its own calls.
     isolated = [subject for subject in subjects if subject.case.isolated]
     others = [subject for subject in subjects if not subject.case.isolated]

@@ -6,15 +6,16 @@ from functools import cached_property
 from itertools import groupby
 from typing import Any, Final
 
-from hpc_fl.bench.collectives.cases import CASES, DENSE, HOROVOD, LIMIT, MPI, Case
+from hpc_fl.bench.collectives.cases import CASES, DENSE, FLOOR, HOROVOD, LIMIT, MPI, PEERS, Case, floor_name
 from hpc_fl.bench.collectives.ranks import Timing
 from hpc_fl.bench.record import Record
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 
 SMALL: Final = 1024
 """Elements of the short messages, 4 KB."""
+MEDIUM: Final = 1_000_000
 LONG: Final = 10_000_000
-"""The smallest size in elements to which the time targets apply."""
+"""The smallest size in elements to which the targets for long buffers apply."""
 FORMULA: Final = "formula"
 COUNTED: Final = "interface - ledger"
 BREAK_EVEN: Final = "break-even"
@@ -74,6 +75,11 @@ class _Scheme:
         for peer in peers:
             other = self.found.get(peer)
             yield self._compare(peer, other.seconds) if other else self._missing_baseline(peer)
+        if floor := self.found.get(floor_name(timing.name)):
+            yield self._compare(FLOOR, floor.seconds + (self._limit or 0.0))
+        # A target may also name another scheme, or a baseline that only this scheme has.
+        for name in self.found.keys() & {*self.case.local, *self.case.medium} - {*PEERS}:
+            yield self._compare(name, self.found[name].seconds)
         if self._break_even_gbit is not None:
             wanted = self.case.break_even if timing.n >= LONG else None
             record = Record.at_least(
@@ -122,6 +128,8 @@ class _Scheme:
     def _target(self, baseline: str) -> float | None:
         if self.timing.n == SMALL:
             return self.case.short.get(baseline)
+        if (self.timing.n, self.timing.ranks, self.place.name) == (MEDIUM, 2, "local"):
+            return self.case.medium.get(baseline)
         targets = self.case.lab if self.place.name == "lab" else self.case.local
         return targets.get(baseline) if self.timing.n >= LONG else None
 

@@ -28,6 +28,8 @@ from hpc_fl.telemetry.ledger import Ledger
 Floats: TypeAlias = NDArray[np.float32]
 TAG: Final = 0x4446
 """The tag of these algorithms' messages, which separates them from other traffic on the transport."""
+STREAMED_FROM: Final = 1 << 22
+"""The number of elements from which a result is written past the cache, in which it would not stay."""
 _NOT_FLOAT32: Final = "this allreduce adds float32; convert it with x.float()"
 _BUSY_POLLS: Final = 5
 _MIN_SLEEP: Final = 10e-6

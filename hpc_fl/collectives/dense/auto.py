@@ -94,7 +94,7 @@ class AutoDense:
     def start(self, buffer: Tensor) -> Handle:
         if not _is_float32(buffer):
             return self._native.start(buffer)
-        return self._lane.submit(partial(self._algorithm(buffer.numel()).allreduce, buffer))
+        return self._lane.submit(partial(self.algorithm(buffer.numel()).allreduce, buffer))
 
     def choice(self, n: int) -> DenseChoice:
         """Return the choice for ``n`` elements, measuring it if needed. Every rank must call this."""
@@ -110,7 +110,7 @@ class AutoDense:
 
     def _find_allreduce(self, n: int) -> Callable[[Tensor], None]:
         """Return the blocking allreduce function for buffers of ``n`` elements."""
-        algorithm = self._algorithm(n)
+        algorithm = self.algorithm(n)
         # MPI's allreduce uses the original transport, so it need not wait for the duplicate's queue.
         mpi = algorithm.name == DenseAllreduce.name
         return self._native.allreduce if mpi else partial(self._run_in_order, algorithm)
@@ -121,8 +121,8 @@ class AutoDense:
         else:
             self._native.allreduce(buffer)
 
-    def _algorithm(self, n: int) -> Collective:
-        """Return the fastest algorithm for ``n`` elements, on the duplicate transport."""
+    def algorithm(self, n: int) -> Collective:
+        """Return the fastest algorithm for ``n`` elements, on the duplicate transport (collective)."""
         index = bisect_left(_UP_TO, n)
         # Cached, because choice() has to wait for all queued calls.
         if index not in self._chosen:

@@ -14,15 +14,12 @@ flight. So every link is busy in both directions from the first step to the last
 """
 
 from collections import deque
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, cut, keep_alive_on_error, length, wait_all
-from hpc_fl.collectives.dense.chunked import ChunkedStaging
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -34,7 +31,6 @@ Gbit/s.
 """
 AHEAD: Final = 64
 """Segments in flight in each direction. Their 16 MB hide a neighbour's delay of 134 ms at 1 Gbit/s."""
-_HALVES: Final = {"fp16": torch.float16, "bf16": torch.bfloat16}
 
 
 def ring_bytes(n: int, ranks: int, rank: int, itemsize: int = 4) -> int:
@@ -167,75 +163,3 @@ class Ring(Algorithm):
         if not self._scratch:
             self._scratch = [np.empty(self._segment, np.float32) for _ in range(self._ahead)]
         return self._scratch[item % self._ahead][: length(part)]
-
-
-class Halves(Ring):
-    """A :class:`Ring` allreduce that sends fp16 or bf16 and adds in float32: 2 (P-1)/P * 2n bytes per rank.
-
-    A segment is rounded each time it is sent, P times in all: to nearest with ties to even, saturating at the
-    largest finite value. The rank that completes a sum rounds its own copy too, so the result is bitwise
-    identical on all ranks. IEEE 754-2008 (binary16); Kalamkar et al.: A Study of BFLOAT16 for Deep Learning
-    Training, 2019.
-
-    A device buffer is rounded on the device, so only 2n bytes are copied each way. Its values are therefore
-    rounded once more than a CPU buffer's, before they are added.
-
-    Args:
-        transport: The ranks.
-        ledger: Counts the bytes sent.
-        kind: The wire format.
-        segment: The maximum number of elements per message.
-        ahead: The number of segments in flight.
-    """
-
-    itemsize = 2
-
-    def __init__(
-        self,
-        transport: Transport,
-        ledger: Ledger,
-        kind: Literal["fp16", "bf16"],
-        *,
-        segment: int = 2 * SEGMENT,
-        ahead: int = AHEAD,
-    ) -> None:
-        self.name = f"ring-{kind}"
-        super().__init__(transport, ledger, segment=segment, ahead=ahead)
-        self._dtype = _HALVES[kind]
-        self._staging = ChunkedStaging(transport, self._dtype)
-        self._largest = torch.finfo(self._dtype).max
-        self._halves: list[Tensor] = []
-        self._wide = torch.empty(0)
-
-    def _target(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
-        return _wire(self._half(item % self._ahead, plan.received(item)))
-
-    def _source(self, array: NDArray[Any], plan: RingPlan, item: int) -> NDArray[Any]:
-        part = plan.sent(item)
-        mine, half = torch.from_numpy(array[part]), self._half(self._ahead + item % self._ahead, part)
-        half.copy_(torch.clamp(mine, -self._largest, self._largest, out=self._wide[: len(mine)]))
-        if plan.added <= item < plan.added + plan.segments:
-            mine.copy_(half)  # Round the complete sum to the value that the other ranks will receive.
-        # Final values were received in 16 bits, so rounding them again changes nothing.
-        return _wire(half)
-
-    def _on_received(self, array: NDArray[Any], plan: RingPlan, item: int) -> None:
-        part = plan.received(item)
-        mine, half = torch.from_numpy(array[part]), self._half(item % self._ahead, part)
-        if item < plan.added:
-            mine.add_(self._wide[: len(mine)].copy_(half))
-        else:
-            mine.copy_(half)
-
-    def _half(self, slot: int, part: slice) -> Tensor:
-        """Return a 16-bit scratch slot. The first ``ahead`` slots are for receiving, the rest for sending."""
-        if not self._halves:
-            self._wide = torch.empty(self._segment)
-            self._halves = list(torch.empty(2 * self._ahead, self._segment, dtype=self._dtype))
-        return self._halves[slot][: length(part)]
-
-
-def _wire(half: Tensor) -> NDArray[Any]:
-    """View a 16-bit tensor as a NumPy int16 array, because NumPy has no bfloat16."""
-    bits: NDArray[Any] = half.view(torch.int16).numpy()
-    return bits

@@ -15,11 +15,14 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 import torch
+from torch import Tensor
 
 from hpc_fl.collectives.collective import Collective
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, cut
 from hpc_fl.collectives.dense.ring import Ring
-from hpc_fl.collectives.intranode import Node, host_names, node_of
+from hpc_fl.collectives.dense.shared_mean import SharedMean
+from hpc_fl.collectives.intranode import Node, SharedNode, host_names, node_of
+from hpc_fl.comm.buffers import is_device_buffer
 from hpc_fl.comm.transport import Transport
 from hpc_fl.telemetry.ledger import Ledger
 
@@ -58,7 +61,20 @@ class TwoLevel(Algorithm):
         self._place, self._owners = local.rank, min(Counter(nodes).values())
         self._across = transport.split(local.rank)
         self._between = between(self._across, ledger)
-        self._node = inside(local)
+        self._node = node = inside(local)
+        self._mean = None
+        if local.size == transport.size and isinstance(node, SharedNode):
+            self._mean = SharedMean(local, ledger, node)
+
+    def shared_mean(self, buffer: Tensor) -> SharedMean | None:
+        """Return a weighted sum in this algorithm's shared memory, for buffers like ``buffer`` (collective).
+
+        Every rank gets None unless all are on one machine, and the buffer is long but not staged in chunks.
+        """
+        n, staging = buffer.numel(), self._staging
+        if self._mean is None or n <= staging.chunk or staging.cuts(n, staged=is_device_buffer(buffer)):
+            return None
+        return self._mean
 
     def _sum(self, array: Floats) -> None:
         slices = cut(len(array), self._owners)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Self
 
 import numpy as np
@@ -12,7 +13,7 @@ import numpy as np
 from hpc_fl.backends import Array, backend_of
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.compression import Identity, Payload, TopK
-from hpc_fl.compression.arrays import CHUNK, all_finite
+from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.indices import max_index_bytes
 from hpc_fl.compression.reading import require_id, require_values, validated_parts
 from hpc_fl.compression.sparse import sparse_parts, sparse_payload
@@ -136,7 +137,7 @@ def sum_vectors(parts: Sequence[SparseVector]) -> SparseVector:
 
 
 def concat_vectors(parts: Sequence[SparseVector]) -> SparseVector:
-    """Concatenate one or more vectors of the same buffer whose indices ascend from one to the next."""
+    """Concatenate the entries of one or more vectors of the same buffer, in the given order."""
     indices = np.concatenate([part.indices for part in parts])
     return SparseVector(parts[0].n, indices, np.concatenate([part.values for part in parts]))
 
@@ -150,19 +151,13 @@ def sum_is_finite(parts: Sequence[SparseVector]) -> bool:
 
 
 def write(parts: Sequence[SparseVector], out: Array) -> None:
-    """Write the sum of ``parts`` to the host array ``out`` (n,), in blocks that stay in the cache."""
-    n = out.size
-    if len(parts) == 1 and len(parts[0]) == n:
+    """Write the sum of one or more ``parts`` to the host array ``out`` (n,), in one pass."""
+    if len(parts) == 1 and len(parts[0]) == out.size:
         out[:] = parts[0].values
         return
-    starts = range(0, n, CHUNK)
-    edges = [part.edges([*starts, n]) for part in parts]
-    for block, start in enumerate(starts):
-        out[start : start + CHUNK] = 0
-        for part, edge in zip(parts, edges, strict=True):
-            some = part.at(slice(edge[block], edge[block + 1]))
-            if len(some):
-                backend_of(out).scatter_add(some.indices, some.values, 1.0, out)
+    joined = concat_vectors(parts) if len(parts) > 1 else parts[0]
+    starts = np.array([*accumulate(map(len, parts), initial=0)], np.int64)
+    backend_of(out).write_sparse(joined.indices, joined.values, starts, out)
 
 
 def growth_exponent(union: int, one: int, ranks: int) -> float:

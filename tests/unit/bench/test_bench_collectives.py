@@ -13,11 +13,14 @@ import pytest
 from hpc_fl.bench import collectives, run_benchmark
 from hpc_fl.bench.collectives.cases import (
     CASES,
+    FLOOR,
     GLOO,
     HOROVOD,
     LIMIT,
     MPI,
     PEERS,
+    POWERSGD,
+    floor_name,
     transformer_shapes,
 )
 from hpc_fl.bench.collectives.display import draw
@@ -27,6 +30,7 @@ from hpc_fl.bench.collectives.records import (
     BREAK_EVEN,
     COUNTED,
     FORMULA,
+    MEDIUM,
     SMALL,
     Place,
     break_even,
@@ -103,7 +107,7 @@ def test_targets_on_the_virtual_cluster() -> None:
     assert limit.share == pytest.approx(0.96)
     assert limit.holds
     assert only(records, "dense", HOROVOD).holds
-    assert only(records, "onebit", HOROVOD).bar == 1 / 6
+    assert only(records, "onebit", HOROVOD).bar == 1 / 8
     assert only(records, "onebit", HOROVOD).holds is False
     assert only(records, "onebit", GLOO).holds is False
     assert only(records, "topk 0.1%", HOROVOD).holds
@@ -117,7 +121,7 @@ def test_horovod_targets_are_skipped_without_horovod(capsys: pytest.CaptureFixtu
     records = records_of(LAB, [sample("onebit", 0.1, 4_690_000), sample(GLOO, 1.3)], PEERS)
     absent = only(records, "onebit", f"{HOROVOD} (not installed)")
     assert absent.holds is None
-    assert absent.bar == 1 / 6
+    assert absent.bar == 1 / 8
     assert (absent.ratio, absent.yardstick_seconds) == (None, None)
     print_records([absent])
     assert " 0.000 " not in capsys.readouterr().out
@@ -140,6 +144,26 @@ def test_break_even_uses_the_fastest_dense_allreduce() -> None:
     assert pays["onebit"].holds
     assert pays["topk 1%"].seconds == ANY
     assert "dense" not in pays
+
+
+def test_floor_is_the_kernels_time_plus_the_wire_time(capsys):
+    samples = [sample("onebit", 0.11, 5_000_000), sample(floor_name("onebit"), 0.05)]
+    in_lab, local = (only(records_of(place, samples, ()), "onebit", FLOOR) for place in (LAB, LOCAL))
+    assert (in_lab.yardstick_seconds, in_lab.holds) == (pytest.approx(0.09), True)
+    assert (local.yardstick_seconds, local.holds) == (0.05, False)
+    collectives.show([local])
+    assert " 2.20 " in capsys.readouterr().out.partition("baseline")[0]
+
+
+def test_targets_may_name_a_scheme_or_a_baseline_of_their_own():
+    long = records_of(LOCAL, [sample("dense", 0.010), sample("dense mean", 0.012)], ())
+    assert only(long, "dense mean", "dense").holds is False
+    for ranks, holds in ((2, True), (4, None)):
+        samples = [
+            sample("lowrank 4", 0.1, n=MEDIUM, ranks=ranks),
+            sample(POWERSGD, 0.2, n=MEDIUM, ranks=ranks),
+        ]
+        assert only(records_of(LOCAL, samples, ()), "lowrank 4", POWERSGD).holds is holds
 
 
 def test_small_messages_have_their_own_targets() -> None:
@@ -205,6 +229,8 @@ def test_a_small_benchmark_from_end_to_end(
         assert only([r for r in records if r.n == 20_000], "onebit", peer).yardstick_seconds
         assert only([r for r in records if r.n == SMALL], "dense", peer).yardstick_seconds
     assert all(r.holds for r in records if r.yardstick == FORMULA and r.case.startswith("dense"))
+    assert all(r.yardstick_seconds for r in records if r.yardstick == FLOOR)
+    assert {r.case.partition(",")[0] for r in records if r.yardstick == FLOOR} == {"onebit"}
     assert {r.ranks for r in records} == {2}
     assert plot.exists()
     assert "onebit, 20000 x 2, local" in capsys.readouterr().out

@@ -1,0 +1,133 @@
+"""A weighted mean of short buffers with fewer round trips, which take longer than the arithmetic.
+
+A reduction normally takes three: the handshake, the check for non-finite buffers, and the sum. Once the ranks
+have agreed on one call, each knows the size of the others' next message, and the first two become one. Two
+ranks add their buffers to that message too, which sends the bytes of an allreduce::
+
+    buffer (4n bytes, only between two ranks) | digest u64 | weight f64 | status u8
+
+A rank whose call differs from the agreed one sends a message of the same size that says so.
+"""
+
+import math
+import struct
+from collections.abc import Callable
+from typing import Any, Final
+
+import numpy as np
+from torch import Tensor
+
+from hpc_fl.backends import cpu
+from hpc_fl.collectives.agreement import CallSignature, name_absent_ranks
+from hpc_fl.collectives.collective import Reduced
+from hpc_fl.collectives.compressed import shares_of
+from hpc_fl.collectives.dense.algorithm import Floats
+from hpc_fl.comm.staging import on_host
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.errors import HpcFlError, TransportTimeout
+from hpc_fl.telemetry.ledger import Ledger
+
+SHORT: Final = 1 << 12
+"""The largest number of elements of a short buffer."""
+_RECORD: Final = struct.Struct("<QdB")
+_NOT_FINITE, _FINITE, _DIFFERENT = range(3)
+_TAG: Final = 0x534D
+
+
+class ShortMean:
+    """The calls of a dense reduction that repeat an agreed call on ``n`` elements.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent.
+        signature: The properties of the agreed call.
+        n: The number of elements.
+        mean: Whether to divide the weighted sum by the total weight.
+        add: Given a buffer and this rank's share, sums the scaled buffers over the ranks in place.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        ledger: Ledger,
+        signature: CallSignature,
+        n: int,
+        *,
+        mean: bool,
+        add: Callable[[Tensor, float], None],
+    ) -> None:
+        self._transport, self._ledger, self._signature = transport, ledger, signature
+        self._shape, self._mean, self._add, self._scale_add = (n,), mean, add, cpu().scale_add
+        self._notes = (b"",) * transport.size
+        self._close: Callable[[], None] = lambda: None
+        if transport.size == 2:
+            self._offset, other = 4 * n, 1 - transport.rank
+            self._messages = [np.zeros(4 * n + _RECORD.size, np.uint8) for _ in range(2)]
+            self._rows = [message[: 4 * n].view(np.float32) for message in self._messages]
+            self._mine, self._own_row = self._messages[transport.rank], self._rows[transport.rank]
+            swap = transport.persistent([(self._mine, other)], [(self._messages[other], other)], _TAG, "no")
+            self._exchange, self._close = swap.run, swap.close
+        else:
+            table = np.zeros((transport.size, _RECORD.size), np.uint8)
+            self._offset, self._messages, self._rows = 0, list(table), []
+            self._mine, self._own_row = np.zeros(_RECORD.size, np.uint8), np.empty(n, np.float32)
+            self._exchange = lambda: transport.allgather(self._mine, table)
+
+    def allreduce(self, buffer: Any, weight: float, number: int, note: bytes) -> Reduced | None:
+        """Reduce ``buffer`` in place. Every rank must call this.
+
+        Returns:
+            The outcome. If any rank's call is not like the agreed one, every rank gets None with its buffer
+            unchanged, and must make the call in the general way, which also reports mistakes.
+        """
+        try:
+            array = as_array(buffer)
+        except HpcFlError:
+            array = None
+        if array is None or array.shape != self._shape or note or not 0 <= weight < math.inf:
+            return self._reduce(None, 0.0, number)
+        if isinstance(array, np.ndarray):
+            return self._reduce(array, weight, number)
+        with on_host(as_tensor(array)) as host:
+            return self._reduce(host.numpy(), weight, number)
+
+    def _reduce(self, array: Floats | None, weight: float, number: int) -> Reduced | None:
+        status, digest = _DIFFERENT, self._signature.digest(number, b"")
+        if array is not None:
+            status = self._scale_add(array, 1.0, None, self._own_row, False) or int(weight == 0)
+        _RECORD.pack_into(self._mine, self._offset, digest, weight, status)
+        try:
+            self._exchange()
+        except TransportTimeout as error:
+            raise name_absent_ranks(self._transport, error) from error
+        self._ledger.add("headers", _RECORD.size * (len(self._messages) - 1))
+        if self._rows:
+            self._ledger.add("allreduce", self._offset)
+        weights, left_out = [], ()
+        for rank, message in enumerate(self._messages):
+            their_digest, their_weight, status = _RECORD.unpack_from(message, self._offset)
+            if their_digest != digest or status == _DIFFERENT or array is None:
+                return None
+            weights.append(their_weight if status == _FINITE else 0.0)
+            if status == _NOT_FINITE:
+                left_out += (rank,)
+        assert array is not None
+        shares = shares_of(weights, mean=self._mean)
+        if self._rows:
+            self._add_rows(shares, array)
+        else:
+            self._add(as_tensor(array), shares[self._transport.rank])
+        return Reduced(sum(weights), left_out, self._notes)
+
+    def _add_rows(self, shares: list[float], out: Floats) -> None:
+        """Write the weighted sum of the two ranks' buffers to ``out``."""
+        for row, share in zip(self._rows, shares, strict=True):
+            if share == 0:
+                row.fill(0)  # The row may hold NaNs, which a product would keep.
+        self._scale_add(self._rows[0], shares[0], None, out, False)
+        self._scale_add(self._rows[1], shares[1], out, out, False)
+
+    def close(self) -> None:
+        """Free the persistent requests."""
+        self._close()

@@ -1,0 +1,73 @@
+"""The encoding, summing and decoding of the pieces of a sharded reduction, for any codec and device."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from hpc_fl.collectives.messages import PendingPayload
+from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression import Codec, Payload
+from hpc_fl.errors import NotFiniteError
+
+Found = Mapping[int, Payload | None]
+"""Each rank's payload of one piece, or None if the piece was not finite or was not encoded."""
+AddUp = Callable[[Codec, Tensor, Found, Sequence[float], Tensor], None]
+"""A function of (codec, own piece, payloads, shares, output) that writes the weighted sum of a piece."""
+
+
+@dataclass
+class PieceCoder:
+    """Computes the messages of one call of a sharded reduction. Pieces are ranges of ``x``.
+
+    Attributes:
+        transport: The ranks.
+        codec: The codec.
+        number: The call's number.
+        x: The buffer, which :meth:`decode` overwrites.
+        residual: The error feedback of ``x``, if any.
+        sums: The memory for the sums of the own shard.
+        sums_residual: The error feedback of the sums, if any.
+        first: The position of the own shard in ``x``.
+        add_up: Sums a piece.
+    """
+
+    transport: Transport
+    codec: Codec
+    number: int
+    x: Tensor
+    residual: Residual | None
+    sums: Tensor
+    sums_residual: Residual | None
+    first: int
+    add_up: AddUp
+
+    def expect(self, source: int, piece: Piece) -> PendingPayload:
+        """Post the receive of a piece: a term of the own shard, or the sum of another shard."""
+        return PendingPayload.expect(self.transport, source, len(piece), self.codec.nbytes(len(piece)))
+
+    def encode(self, piece: Piece) -> Payload | None:
+        """Return the payload of a piece of the buffer, or None if the piece is not finite."""
+        return self._encode(self.residual, self.x, piece, phase=0)
+
+    def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
+        """Return the payload of the weighted sum of an own piece, or None if the sum is not finite.
+
+        The buffer is not changed, so this can be repeated with other ``shares``.
+        """
+        local = piece.shifted(-self.first)
+        self.add_up(self.codec, piece.of(self.x), found, shares, local.of(self.sums))
+        return self._encode(self.sums_residual, self.sums, local, phase=1)
+
+    def decode(self, payload: Payload, piece: Piece) -> None:
+        """Overwrite a piece of the buffer with its decoded sum."""
+        self.codec.decode(payload, piece.of(self.x))
+
+    def _encode(self, residual: Residual | None, x: Tensor, piece: Piece, phase: int) -> Payload | None:
+        # Each rank, phase and piece needs its own random stream.
+        codec = self.codec.at(self.number, (2 * self.transport.rank + phase) * x.numel() + piece.start)
+        try:
+            return codec.encode(piece.of(x)) if residual is None else residual.encode(codec, x, piece)
+        except NotFiniteError:
+            return None

@@ -1,0 +1,110 @@
+"""The pieces of a sharded 1-bit reduction in host memory, with one kernel call for each.
+
+The messages and residuals are bitwise those of :class:`PieceCoder`. The kernels work directly on messages
+that are reused in every call, and an owner decodes, sums and encodes a piece in one pass.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import torch
+
+from hpc_fl.backends import Array, cpu
+from hpc_fl.collectives.messages import PendingPayload, sent_by
+from hpc_fl.collectives.piece_coder import Found, PieceCoder
+from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.compression import OneBit, Payload
+from hpc_fl.compression.arrays import move_like
+from hpc_fl.compression.payload import Frame
+from hpc_fl.compression.reading import require_scales
+from hpc_fl.errors import NotFiniteError
+
+_SCALES: Final = "scales"
+
+
+class SignMessages:
+    """The reusable message and the segment bounds of each piece of a reduction."""
+
+    def __init__(self, codec: OneBit) -> None:
+        self._codec = codec
+        self._made: dict[tuple[int, int, int], tuple[Frame, Array]] = {}
+
+    def of(self, piece: Piece, source: int = -1) -> tuple[Frame, Array]:
+        """Return the message and bounds for a piece. Each ``source`` of an own piece has its own message."""
+        key = piece.start, piece.stop, source
+        if key not in self._made:
+            n, bounds = len(piece), self._codec.bounds(len(piece))
+            parts = np.zeros(len(bounds) - 1, np.float32), np.zeros(-(-n // 8), np.uint8)
+            self._made[key] = Frame.like(Payload(self._codec.id, n, parts, self._codec.layout(n))), bounds
+        return self._made[key]
+
+
+@dataclass
+class SignCoder(PieceCoder):
+    """A :class:`PieceCoder` for the 1-bit codec and a buffer in host memory.
+
+    Attributes:
+        messages: The memory of the messages. The sum of another rank's piece arrives in the memory from which
+            that piece was sent, so the sends of the first phase must be complete by then.
+    """
+
+    messages: SignMessages
+
+    def __post_init__(self) -> None:
+        self._array, self._kernels = self.x.numpy(), cpu()
+        self._shard = range(self.first, self.first + self.sums.numel())
+
+    def expect(self, source: int, piece: Piece) -> PendingPayload:
+        frame, _ = self.messages.of(piece, source if piece.start in self._shard else -1)
+        return PendingPayload.expect_frame(self.transport, source, frame)
+
+    def encode(self, piece: Piece) -> Payload | None:
+        return self._compress(self.residual, piece, piece, ())
+
+    def encode_sum(self, piece: Piece, found: Found, shares: Sequence[float]) -> Payload | None:
+        share, residual = shares[self.transport.rank], self.sums_residual
+        terms = [(rank, one) for rank, one in sorted(found.items()) if one is not None and shares[rank] > 0]
+        if share == 0 or not terms or (residual is not None and residual.is_restored):
+            return super().encode_sum(piece, found, shares)
+        for rank, payload in terms:
+            with sent_by(rank):
+                require_scales(payload.parts[0], payload)
+        rows = np.array([payload.parts[1] for _, payload in terms])
+        steps = np.array([payload.parts[0] * np.float32(shares[rank]) for rank, payload in terms])
+        return self._compress(residual, piece, piece.shifted(-self.first), (share, rows, steps))
+
+    def decode(self, payload: Payload, piece: Piece) -> None:
+        scales, bits = payload.parts
+        require_scales(scales, payload)
+        self._kernels.write_signs(
+            bits, self.messages.of(piece)[1], scales, self._array[piece.start : piece.stop]
+        )
+
+    def _compress(
+        self,
+        residual: Residual | None,
+        piece: Piece,
+        stored: Piece,
+        terms: tuple[float, Array, Array] | tuple[()],
+    ) -> Payload | None:
+        """Encode a piece into its message. ``terms`` makes it a sum, whose residual lies at ``stored``."""
+        frame, bounds = self.messages.of(piece)
+        (scales, bits), g = frame.parts, self._array[piece.start : piece.stop]
+        feedback = (None, None, None) if residual is None else self._feedback(residual, stored, scales)
+        try:
+            if terms:
+                self._kernels.add_sign_sum(g, *terms, *feedback, bounds, bits, scales)
+            else:
+                self._kernels.add_sign(g, *feedback, bounds, bits, scales)
+        except NotFiniteError:
+            return None
+        if residual is not None:
+            residual.keep(self.codec, stored, {_SCALES: torch.from_numpy(scales.copy())})
+        return frame
+
+    def _feedback(self, residual: Residual, piece: Piece, scales: Array) -> tuple[Array, Array, Array]:
+        """Return the kernels' arguments ``e``, ``e_scales`` and ``c``."""
+        e, kept, c = residual.on_host(piece)
+        return e, None if kept is None else move_like(kept[_SCALES].numpy(), scales), c

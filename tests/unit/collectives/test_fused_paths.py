@@ -1,0 +1,211 @@
+"""The fused and shortened paths of the reductions give bitwise the results of the general ones."""
+
+import numpy as np
+import pytest
+import torch
+
+from hpc_fl.collectives import DenseAllreduce, Halves, Ring, TwoLevel, reduction
+from hpc_fl.collectives.dense import chunked
+from hpc_fl.collectives.dense.shared_mean import SharedMean
+from hpc_fl.collectives.sign_coder import SignCoder
+from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
+from hpc_fl.compression import BF16, FP16, OneBit, Payload, TopK
+from hpc_fl.compression.payload import Frame
+from hpc_fl.errors import CodecError, TransportError, WireError
+from hpc_fl.telemetry import Ledger
+
+CALLS = 7
+
+
+class UnfusedOneBit(OneBit):
+    """A subclass, which the sharded reduction encodes through the codec's general interface."""
+
+
+def inputs(call, rank, size, n):
+    """Return a buffer and a weight. Calls 2 to 4 have a NaN, a weight of 0 beside a NaN, and only NaNs."""
+    x = torch.randn(n, generator=torch.Generator().manual_seed(100 * call + rank))
+    x[:2] = torch.tensor([-0.0, 0.0])[:n]
+    weight = 0.0 if (call, rank) == (3, 0) else 1.0 + rank * (call % 3) / 3
+    if (call, rank) in {(2, size - 1), (3, 0), (5, 0)} or call == 4:
+        x[(n - 1) * (call % 2)] = torch.nan
+    return x, weight
+
+
+def history(transport, n, codec=None, **options):
+    """Return the bytes of each call's result and state, its outcome and the ledger, with one resume."""
+    ledger, found = Ledger(), []
+    reducer = reduction(transport, codec, ledger=ledger, **options)
+    serves = transport.rank >= transport.size - options.get("servers", 0)
+    for call in range(CALLS):
+        x, weight = inputs(call, transport.rank, transport.size, n)
+        outcome = reducer.allreduce(x, 0.0 if serves else weight)
+        state = {name: tensor.clone() for name, tensor in reducer.state().items()} if call % 2 else {}
+        if call == 1:
+            reducer.restore(state)
+        sent = {kind: count for kind, count in ledger.take().items() if kind != "measuring"}
+        found.append((x.numpy().tobytes(), {k: v.numpy().tobytes() for k, v in state.items()}, outcome, sent))
+    reducer.close()
+    return found
+
+
+def count_calls(monkeypatch, cls, method):
+    calls, original = [], getattr(cls, method)
+    monkeypatch.setattr(cls, method, lambda *given: calls.append(1) or original(*given))
+    return calls
+
+
+@pytest.mark.parametrize(("size", "n"), [(2, 5), (2, 20_011), (3, 1003), (4, 77)])
+@pytest.mark.parametrize(
+    ("block", "options"),
+    [(None, {}), (100, {"decay": 0.5, "mean": False}), (None, {"feedback": False}), (8, {"servers": 1})],
+)
+def test_fused_one_bit_equals_the_general_path(monkeypatch, size, n, block, options):
+    monkeypatch.setattr("hpc_fl.collectives.ownership._PIECE", 2000)
+    fused = count_calls(monkeypatch, SignCoder, "decode")
+    expected = run_ranks(size, lambda t: history(t, n, UnfusedOneBit(block=block), **options))
+    assert not fused
+    assert run_ranks(size, lambda t: history(t, n, OneBit(block=block), **options)) == expected
+    assert fused
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("n", [1, 1003])
+@pytest.mark.parametrize("mean", [True, False])
+def test_short_mean_equals_the_general_path(monkeypatch, size, n, mean):
+    monkeypatch.setattr("hpc_fl.collectives.dense.auto._MARGINS", (0.0,) * 5)  # The default algorithm wins.
+    expected = run_ranks(size, lambda t: history(t, n, mean=mean, dense=DenseAllreduce))
+    assert run_ranks(size, lambda t: history(t, n, mean=mean)) == expected
+
+
+@pytest.mark.parametrize(("size", "allgathers"), [(2, 0), (3, 1)])
+def test_repeated_short_mean_saves_round_trips(monkeypatch, size, allgathers):
+    calls = count_calls(monkeypatch, InProcessTransport, "allgather")
+
+    def rank(transport):
+        reducer = reduction(transport)
+        reducer.allreduce(torch.ones(8))
+        transport.barrier()
+        before = len(calls)
+        transport.barrier()
+        reducer.allreduce(torch.ones(8))
+        transport.barrier()
+        return len(calls) - before
+
+    assert run_ranks(size, rank) == [size * allgathers] * size
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize(
+    ("odd", "error", "named"),
+    [
+        ({"buffer": torch.ones(9)}, TransportError, r"shape: \(9,\) on rank 0"),
+        ({"buffer": torch.ones(8).double()}, TransportError, "dtype: float64 on rank 0"),
+        ({"buffer": [1.0]}, TransportError, "list on rank 0"),
+        ({"round_": 7}, TransportError, "round: 7 on rank 0"),
+        ({"weight": -1.0}, CodecError, "weights of the ranks"),
+        ({"weight": float("nan")}, CodecError, "weights of the ranks"),
+    ],
+)
+def test_mistake_after_an_agreed_short_call_is_reported_on_every_rank(size, odd, error, named):
+    def rank(transport):
+        reducer = reduction(transport)
+        reducer.allreduce(torch.ones(8))
+        with pytest.raises(error, match=named):
+            reducer.allreduce(**{"buffer": torch.ones(8)} | (odd if transport.rank == 0 else {}))
+
+    run_ranks(size, rank)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_short_mean_accepts_other_sizes_and_notes_later(size):
+    def rank(transport):
+        reducer, note = reduction(transport), bytes([transport.rank])
+        for n, sent in ((8, b""), (8, b""), (8, note), (9, b""), (8, b"")):
+            x = np.full(n, transport.rank, np.float32)
+            notes = reducer.allreduce(x, note=sent).notes
+            np.testing.assert_allclose(x, (size - 1) / 2, rtol=1e-6)
+            assert notes == tuple(bytes([one]) if sent else b"" for one in range(size))
+
+    run_ranks(size, rank)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_mean_in_shared_memory_equals_scaling_and_then_summing(monkeypatch, size):
+    class Unfused(TwoLevel):
+        pass
+
+    monkeypatch.setattr(chunked, "CHUNK_PER_RANK", 16)
+    monkeypatch.setattr("hpc_fl.collectives.intranode._PIECE", 100)
+    monkeypatch.setattr("hpc_fl.collectives.intranode.STREAMED_FROM", 0)
+    fused = count_calls(monkeypatch, SharedMean, "write")
+    expected = run_ranks(size, lambda t: history(t, 1003, dense=Unfused))
+    assert not fused
+    assert run_ranks(size, lambda t: history(t, 1003, dense=TwoLevel)) == expected
+    assert fused
+
+
+@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize(("codec", "dtype"), [(FP16(), torch.float16), (BF16(), torch.bfloat16)])
+def test_16_bit_mean_rounds_once_at_each_hop(size, codec, dtype):
+    n, weights = 1003, [1.0 + rank for rank in range(size)]
+    terms = [inputs(0, rank, size, n)[0] for rank in range(size)]
+    expected = torch.empty(n)
+    for first in range(size):
+        chunk, total = slice(first * n // size, (first + 1) * n // size), -0.0
+        for rank in ((first + step) % size for step in range(size)):
+            total = (terms[rank][chunk] * (weights[rank] / sum(weights)) + total).to(dtype).float()
+        expected[chunk] = total
+
+    def rank(transport):
+        x = terms[transport.rank].clone()
+        reducer = reduction(transport, codec, dense=lambda *ranks: Halves(*ranks, codec.name, segment=37))
+        reducer.allreduce(x, weights[transport.rank])
+        return x.numpy().tobytes()
+
+    assert run_ranks(size, rank) == [expected.numpy().tobytes()] * size
+
+
+def test_own_dense_collective_sees_every_call():
+    """A collective that masks the buffers must never be bypassed."""
+    seen = []
+
+    class Counted(Ring):
+        def allreduce(self, buffer):
+            seen.append(1)
+            super().allreduce(buffer)
+
+    run_ranks(2, lambda transport: history(transport, 8, dense=Counted))
+    assert len(seen) == 2 * CALLS
+
+
+def test_frame_is_the_wire_format_and_notices_any_changed_byte():
+    payload = OneBit(block=16).encode(torch.randn(45))
+    frame = Frame.like(OneBit(block=16).encode(torch.zeros(45)))
+    for part, content in zip(frame.parts, payload.parts, strict=True):
+        part[:] = content
+    assert frame.message().tobytes() == payload.tobytes()
+    for place in range(frame.size):
+        assert frame.is_intact()
+        frame.memory[place] ^= 4
+        assert not frame.is_intact()
+        frame.memory[place] ^= 4
+
+
+@pytest.mark.parametrize("phase", [0, 1])
+@pytest.mark.parametrize(
+    ("forged", "named"),
+    [
+        (TopK(k=1).encode(torch.ones(8)), "expected format"),
+        (OneBit().encode(torch.ones(9)), "9 elements, 8 expected"),
+        (Payload(OneBit.id, 8, (-np.ones(1, np.float32), np.ones(1, np.uint8)), (0, 8)), "scale is negative"),
+    ],
+    ids=["codec", "size", "scale"],
+)
+def test_fused_one_bit_names_the_sender_of_an_invalid_payload(monkeypatch, phase, forged, named):
+    method = ("encode", "encode_sum")[phase]
+    honest = getattr(SignCoder, method)
+    monkeypatch.setattr(SignCoder, method, lambda c, *rest: forged if c.transport.rank else honest(c, *rest))
+    decode = SignCoder.decode
+    monkeypatch.setattr(SignCoder, "decode", lambda c, *rest: None if c.transport.rank else decode(c, *rest))
+    with pytest.raises(WireError, match=f"message of rank 1: .*{named}"):
+        run_ranks(2, lambda transport: reduction(transport, OneBit()).allreduce(torch.ones(16)))
