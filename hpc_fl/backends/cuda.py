@@ -99,21 +99,26 @@ class Cuda:
         self._run("threshold", "threshold_select", tiles, args)
         return self._read()
 
-    def add_sign(self, g: Array, *rest: Array) -> None:
-        self.add_sign_sum(g, 1.0, None, None, *rest)
-
-    def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
-        e, e_scales, c, bounds, bits, scales = rest
+    def add_sign(
+        self, g: Array, e: Array, e_scales: Array, c: Array, bounds: Array, bits: Array, scales: Array
+    ) -> None:
         n, segments = np.int64(g.size), np.int64(scales.size)
         chunks = _parts(g.size, CHUNK)
         sums = self._memory("sums", chunks + scales.size, "float64")
-        terms = _float32(weight), rows, steps, np.int64(0 if rows is None else rows.shape[0])
-        args = (g, *terms, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
+        args = (g, e, e_scales, c, n, bounds, segments, bits, sums, self._status())
         self._run("sign", "sign_pack", _parts(chunks, WARPS), args)
         # With few segments, each has many partial sums and gets a block. Otherwise each gets a thread.
         per_block = 1 if scales.size <= 4096 else THREADS
         means = (sums, bounds, segments, np.int32(per_block), scales)
         self._run("sign", "sign_scales", _parts(scales.size, per_block), means)
+
+    def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
+        _, _, c, bounds, _, scales = rest
+        total = self.empty(g.size, "float32") if c is None else c
+        terms = g, _float32(weight), rows, steps, np.int64(rows.shape[0])
+        args = (*terms, np.int64(g.size), bounds, np.int64(scales.size), total)
+        self._run("sign", "sign_sum", _parts(g.size, CHUNK * WARPS), args)
+        self.add_sign(total, *rest)
 
     def sign_residual(self, c: Array, bounds: Array, scales: Array, out: Array) -> None:
         args = (c, np.int64(c.size), bounds, np.int64(scales.size), scales, out)

@@ -1,8 +1,8 @@
 // 1-bit sign compression: fused error feedback, scaling and bit packing; decoding; and majority vote.
 //
 //   sign_pack      12.125 B an element: c = g + (e - copysign(scale, e)); bits; sums of |c|
-//                  and 1/8 B for each payload whose signs are first added to g
 //   sign_scales    the sums of each segment, in a fixed order: 8 B for each 1,024 elements
+//   sign_sum       8 + m / 8 B: weight * g plus m payloads, which sign_pack then encodes
 //   sign_residual  8 B; sign_add 8.125 B, or 4.125 B if it overwrites; sign_majority (m + 1) / 8 B
 //
 // Each warp processes a chunk of 1,024 elements. Chunk c writes its partial sum of segment s to slot c + s.
@@ -49,38 +49,13 @@ DEVICE float scale_at(const float* scales, const i64* bounds, const Chunk& chunk
     return scales[segment_of(bounds, chunk.first, chunk.last, at)];
 }
 
-// The update weight * g plus m decoded payloads. If m is 0, the update is g.
-struct Update {
-    const float* g;
-    float weight;
-    const u8* rows;
-    const float* steps;
-    i64 m, segments;
-};
-
-// Turns the elements i to i + 3 of g into those of the update.
-DEVICE void add_payloads(const Update& update, const i64* bounds, const Chunk& chunk, i64 i, i64 n, float (&x)[4]) {
-    if (update.m == 0 || i >= n) return;
-    for (int q = 0; q < 4; ++q) x[q] = __fmul_rn(update.weight, x[q]);
-    for (i64 row = 0; row < update.m; ++row) {
-        const u32 signs = (u32)update.rows[row * ((n + 7) / 8) + i / 8] >> (i & 4);
-        for (int q = 0; q < 4; ++q) {
-            const float step = scale_at(update.steps + row * update.segments, bounds, chunk, i + q);
-            x[q] = __fadd_rn(x[q], signs >> q & 1 ? -step : step);
-        }
-    }
-}
-
 template <bool FAST>
-DEVICE void correct(const Update& update, const float* e, const float* e_scales, const i64* bounds, const Chunk& chunk,
-                    i64 n, int half, float (&x)[RUNS][4]) {
+DEVICE void correct(const float* g, const float* e, const float* e_scales, const i64* bounds, const Chunk& chunk, i64 n,
+                    int half, float (&x)[RUNS][4]) {
     float y[RUNS / 2][4];
 #pragma unroll
     for (int j = 0; j < RUNS / 2; ++j)
-        load_quad<FAST>(update.g, chunk.start + (half + j) * 128 + lane() * 4, n, x[half + j]);
-#pragma unroll
-    for (int j = 0; j < RUNS / 2; ++j)
-        add_payloads(update, bounds, chunk, chunk.start + (half + j) * 128 + lane() * 4, n, x[half + j]);
+        load_quad<FAST>(g, chunk.start + (half + j) * 128 + lane() * 4, n, x[half + j]);
     if (!e) return;
 #pragma unroll
     for (int j = 0; j < RUNS / 2; ++j) load_quad<FAST>(e, chunk.start + (half + j) * 128 + lane() * 4, n, y[j]);
@@ -123,10 +98,10 @@ DEVICE void sum_segments(const float (&x)[RUNS][4], const i64* bounds, const Chu
 }
 
 template <bool FAST>
-DEVICE void pack_chunk(const Update& update, const float* e, const float* e_scales, float* c, const i64* bounds,
+DEVICE void pack_chunk(const float* g, const float* e, const float* e_scales, float* c, const i64* bounds,
                        const Chunk& chunk, i64 n, u8* bits, double* partials, u64* status) {
     float x[RUNS][4];
-    for (int half = 0; half < RUNS; half += RUNS / 2) correct<FAST>(update, e, e_scales, bounds, chunk, n, half, x);
+    for (int half = 0; half < RUNS; half += RUNS / 2) correct<FAST>(g, e, e_scales, bounds, chunk, n, half, x);
     bool bad = false;
 #pragma unroll
     for (int j = 0; j < RUNS; ++j) {
@@ -144,15 +119,14 @@ DEVICE void pack_chunk(const Update& update, const float* e, const float* e_scal
 }
 
 KERNEL(THREADS)
-sign_pack(const float* g, float weight, const u8* rows, const float* steps, i64 m, const float* e, const float* e_scales,
-          float* c, i64 n, const i64* bounds, i64 segments, u8* bits, double* partials, u64* status) {
-    const Update update{g, weight, rows, steps, m, segments};
+sign_pack(const float* g, const float* e, const float* e_scales, float* c, i64 n, const i64* bounds, i64 segments,
+          u8* bits, double* partials, u64* status) {
     if (((i64)blockIdx.x * WARPS + warp()) * CHUNK >= n) return;
     const Chunk chunk = chunk_of(n, bounds, segments);
     if (chunk.start + CHUNK <= n && aligned(g, 16) && aligned(e, 16) && aligned(c, 16))
-        pack_chunk<true>(update, e, e_scales, c, bounds, chunk, n, bits, partials, status);
+        pack_chunk<true>(g, e, e_scales, c, bounds, chunk, n, bits, partials, status);
     else
-        pack_chunk<false>(update, e, e_scales, c, bounds, chunk, n, bits, partials, status);
+        pack_chunk<false>(g, e, e_scales, c, bounds, chunk, n, bits, partials, status);
 }
 
 // Each block reduces ``each`` segments: one thread per short segment, and all threads together for a long one.
@@ -231,6 +205,22 @@ sign_add(const u8* bits, i64 n, const i64* bounds, i64 segments, const float* sc
             store_quad<true>(out, i, n, x);
         else
             store_quad<false>(out, i, n, x);
+    }
+}
+
+KERNEL(THREADS)
+sign_sum(const float* g, float weight, const u8* rows, const float* steps, i64 m, i64 n, const i64* bounds,
+         i64 segments, float* out) {
+    if (((i64)blockIdx.x * WARPS + warp()) * CHUNK >= n) return;
+    const Chunk chunk = chunk_of(n, bounds, segments);
+    for (i64 i = chunk.start + lane(); i < chunk.stop; i += 32) {
+        const i64 segment = segment_of(bounds, chunk.first, chunk.last, i);
+        float sum = __fmul_rn(weight, g[i]);
+        for (i64 row = 0; row < m; ++row) {
+            const float step = steps[row * segments + segment];
+            sum = __fadd_rn(sum, rows[row * ((n + 7) / 8) + i / 8] >> (i & 7) & 1 ? -step : step);
+        }
+        out[i] = sum;
     }
 }
 
