@@ -124,9 +124,12 @@ class Averaging(AgreedNames, ABC):
             trainable: The number of leading elements that are parameters, or None for all. The update is
                 added to the others unchanged.
         """
-        update, count = mixed["update"], len(params) if trainable is None else trainable
-        self.step(params[:count], update[:count], state)
-        params[count:] += update[count:]
+        update = mixed["update"]
+        if trainable is None:
+            self.step(params, update, state)
+        else:
+            self.step(params[:trainable], update[:trainable], state)
+            params[trainable:] += update[trainable:]
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
         """Change ``params`` and ``state`` in place, given the mean ``update``, which may be overwritten."""
