@@ -1,0 +1,152 @@
+"""The description of one benchmark that the main process and the ranks share, and its stored results."""
+
+import os
+import platform
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+import hpc_fl
+from hpc_fl.bench.record import header
+from hpc_fl.bench.time_to_loss.glosses import FILES, Splits, read_glosses
+from hpc_fl.bench.time_to_loss.model import MODEL_FILES, model_folder
+from hpc_fl.bench.time_to_loss.protocol import RANKS, Curve, Outcome, Point, Run, Setting, Task, outcome_of
+from hpc_fl.bench.time_to_loss.store import Store, digest_of
+from hpc_fl.versions import version_of
+
+_TRAINING_VERSION: Final = 1
+"""Part of every key. Raise it when a change to this benchmark's code alters curves or timings."""
+_TIMED_PACKAGES: Final = (
+    "_kernels", "backends", "collectives", "comm", "compression", "exchange", "horovod", "optimizers",
+)  # fmt: skip
+"""The packages whose code is timed, so that a change in them invalidates stored timings."""
+
+
+class Timing(NamedTuple):
+    """The measured cost of a method on a link.
+
+    Attributes:
+        first_steps: The number of warm-up steps.
+        first_seconds: Their total time.
+        step_seconds: The mean time of a later step, over whole periods.
+        step_bytes: The mean bytes that the busier host's interface sent in such a step.
+        parameters: The number of trained parameters.
+    """
+
+    first_steps: int
+    first_seconds: float
+    step_seconds: float
+    step_bytes: int
+    parameters: int
+
+    def until(self, steps: int) -> float:
+        """Return the seconds that ``steps`` steps take, the warm-up included."""
+        first = min(steps, self.first_steps)
+        return self.first_seconds * first / self.first_steps + (steps - first) * self.step_seconds
+
+
+class _NotStoredError(Exception):
+    """A run that an outcome needs has not been trained yet."""
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """The inputs of the benchmark, as JSON types.
+
+    Attributes:
+        task: The settings that all runs share.
+        seeds: The seeds of the held-out runs.
+        model: The pretrained model's folder.
+        data: WordNet's folder.
+        results: The results folder.
+        inputs: Everything besides a run's own settings that its curve depends on.
+        system: Everything else that a timing depends on.
+    """
+
+    task: Task
+    seeds: Sequence[int]
+    model: str
+    data: str
+    results: str
+    inputs: Mapping[str, Any]
+    system: Mapping[str, Any]
+
+    @classmethod
+    def open(cls, task: Task, seeds: Sequence[int], model: str, data: Path, results: Path) -> Self:
+        """Check the data, fetch the model and create the results folder.
+
+        Raises:
+            HpcFlError: If the data, the model or a library is missing, or the folder cannot be created.
+        """
+        _splits(data, task)
+        folder, package = model_folder(model), Path(hpc_fl.__file__).parent
+        inputs = {
+            **asdict(task),
+            "version": _TRAINING_VERSION,
+            "model": digest_of(folder / name for name in MODEL_FILES),
+            "data": digest_of(data / name for name in FILES),
+            **{name: version_of(name) for name in ("torch", "transformers", "numpy")},
+        }
+        code = (file for name in _TIMED_PACKAGES for file in sorted((package / name).rglob("*")))
+        system = {
+            "processor": [
+                header("time_to_loss")["processor"],
+                platform.machine(),
+                len(os.sched_getaffinity(0)),
+            ],
+            "horovod": version_of("horovod"),
+            "code": digest_of(file for file in code if file.suffix in (".py", ".so")),
+        }
+        experiment = cls(
+            task, seeds, str(folder), str(data.resolve()), str(results.resolve()), inputs, system
+        )
+        experiment.curves.create()
+        experiment.times.create()
+        return experiment
+
+    @classmethod
+    def from_dict(cls, fields: Mapping[str, Any]) -> Self:
+        """Invert ``dataclasses.asdict``."""
+        return cls(**{**fields, "task": Task(**fields["task"])})
+
+    @property
+    def curves(self) -> Store:
+        """The stored training runs."""
+        return Store(Path(self.results, "curves"), self.inputs)
+
+    @property
+    def times(self) -> Store:
+        """The stored measurements on the virtual cluster."""
+        return Store(Path(self.results, "times"), {**self.inputs, **self.system})
+
+    @staticmethod
+    def key(rate: str, method: str, setting: Setting, **run: int) -> dict[str, Any]:
+        """Return the key of a method's timing, or with ``seed`` and ``steps`` that of a whole run."""
+        return {"rate": rate, "method": method, "setting": asdict(setting), **run}
+
+    def splits(self) -> Splits:
+        """Read and split the data."""
+        return _splits(Path(self.data), self.task)
+
+    def curve(self, run: Run) -> Curve | None:
+        """Return the stored curve of a run, or None."""
+        points = self.curves.get(asdict(run))
+        return None if points is None else [Point(*point) for point in points]
+
+    def outcome(self, name: str) -> Outcome | None:
+        """Return the outcome of the curve ``name``, or None unless all of its runs are stored."""
+
+        def stored(run: Run) -> Curve:
+            if (curve := self.curve(run)) is None:
+                raise _NotStoredError
+            return curve
+
+        try:
+            return outcome_of(name, self.task, self.seeds, stored)
+        except _NotStoredError:
+            return None
+
+
+def _splits(data: Path, task: Task) -> Splits:
+    return Splits.of(read_glosses(data), task.tuning, task.held_out, RANKS * task.batch * task.limit)

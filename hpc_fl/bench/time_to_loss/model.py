@@ -1,0 +1,91 @@
+"""The pretrained text encoder, with a linear classifier on its mean token embedding."""
+
+from collections.abc import Sequence
+from copy import deepcopy
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.bench.time_to_loss.glosses import CLASSES, Row
+from hpc_fl.errors import HpcFlError, ModelError
+
+MODEL_FILES: Final = ("config.json", "model.safetensors", "tokenizer.json")
+
+
+def model_folder(name: str) -> Path:
+    """Return the folder ``name``, or download the model of that name from the Hugging Face hub.
+
+    Raises:
+        HpcFlError: If transformers is not installed.
+        ModelError: If the model cannot be downloaded, or lacks one of ``MODEL_FILES``.
+    """
+    if find_spec("transformers") is None:
+        raise HpcFlError('bench time_to_loss needs the package transformers: pip install "transformers>=5"')
+    advice = f"Set model= to a BERT-like model on the hub, or to a folder with {', '.join(MODEL_FILES)}."
+    folder = Path(name)
+    if not folder.is_dir():
+        try:
+            hub = import_module("huggingface_hub")
+            folder = Path(hub.snapshot_download(name, allow_patterns=list(MODEL_FILES)))
+        except (OSError, ValueError) as error:
+            reason = str(error).strip().partition("\n")[0]
+            message = f"model: {name!r} is no folder and cannot be downloaded ({reason}). {advice}"
+            raise ModelError(message) from None
+    if missing := [file for file in MODEL_FILES if not (folder / file).is_file()]:
+        raise ModelError(f"model: {name!r} has no {missing[0]}. {advice}")
+    return folder.resolve()
+
+
+class Batch(NamedTuple):
+    """Token ids (rows, tokens), their padding mask (rows, tokens), and labels (rows,)."""
+
+    ids: Tensor
+    mask: Tensor
+    labels: Tensor
+
+
+class Classifier(nn.Module):
+    """An encoder and a linear head. The head starts at zero, so all ranks start equal without a broadcast."""
+
+    def __init__(self, encoder: Any) -> None:
+        super().__init__()
+        self.encoder = encoder
+        self.head = nn.Linear(encoder.config.hidden_size, CLASSES, bias=False)
+        nn.init.zeros_(self.head.weight)
+
+    def forward(self, ids: Tensor, mask: Tensor, labels: Tensor) -> Tensor:
+        """Return the mean cross-entropy of a batch, in nats."""
+        states = self.encoder(input_ids=ids, attention_mask=mask).last_hidden_state
+        pooled = (states * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
+        return nn.functional.cross_entropy(self.head(pooled), labels)
+
+
+class Pretrained:
+    """The model and tokenizer in ``folder``. Texts are cut or padded to ``tokens`` tokens."""
+
+    def __init__(self, folder: Path, tokens: int) -> None:
+        encoder = import_module("transformers").AutoModel.from_pretrained(folder, dtype=torch.float32)
+        encoder.pooler = None  # The loss does not use it, so it would get no gradient.
+        self._model = Classifier(encoder).eval()  # Evaluation mode turns dropout off.
+        self._tokenizer = import_module("tokenizers").Tokenizer.from_file(str(folder / "tokenizer.json"))
+        self._tokenizer.enable_truncation(tokens)
+        self._tokenizer.enable_padding(length=tokens, pad_id=encoder.config.pad_token_id or 0)
+        self.parameters = sum(one.numel() for one in self._model.parameters())
+        linear = (one for one in self._model.modules() if isinstance(one, nn.Linear))
+        self.flops_per_row = 6 * tokens * sum(one.weight.numel() for one in linear)
+        """The approximate floating-point operations of a forward and a backward pass."""
+
+    def copy(self) -> Classifier:
+        """Return a new model with the pretrained weights."""
+        return deepcopy(self._model)
+
+    def batches(self, rows: Sequence[Row], size: int) -> list[Batch]:
+        """Tokenise rows, and cut them into batches of at most ``size``."""
+        encoded = [self._tokenizer.encode(row.text) for row in rows]
+        columns = [one.ids for one in encoded], [one.attention_mask for one in encoded]
+        whole = [torch.tensor(one) for one in (*columns, [row.label for row in rows])]
+        return [Batch(*(one[start : start + size] for one in whole)) for start in range(0, len(rows), size)]

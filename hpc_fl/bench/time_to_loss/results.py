@@ -1,0 +1,119 @@
+"""The times to the target, which combine loss curves with step times, as records and as a table."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Final
+
+from hpc_fl.bench.record import Record
+from hpc_fl.bench.time_to_loss.experiment import Timing
+from hpc_fl.bench.time_to_loss.methods import FREE, HOROVOD_FP32, METHODS
+from hpc_fl.bench.time_to_loss.protocol import RANKS, Outcome, best_loss, crossing
+
+_WANTED_SPEEDUP: Final = 8
+_WANTED_AT: Final = "100mbit"
+"""The link on which hpc_fl should be ``_WANTED_SPEEDUP`` times as fast as Horovod."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """The results on one link: the outcome of each curve, and the timing of each installed method."""
+
+    rate: str
+    outcomes: Mapping[str, Outcome]
+    timings: Mapping[str, Timing]
+
+    def outcome(self, method: str) -> Outcome:
+        """Return the outcome of the method's curve."""
+        return self.outcomes[METHODS[method].curve]
+
+    def seconds(self, method: str) -> float | None:
+        """Return the mean time to the target, or None if the method is not installed or a seed missed it."""
+        steps = self.outcome(method).steps
+        if steps is None or method not in self.timings:
+            return None
+        return fmean(map(self.timings[method].until, steps))
+
+    def fastest(self) -> tuple[str, float] | None:
+        """Return the method of hpc_fl that reaches the target first, and its time, or None if none does."""
+        ours = {
+            name: seconds for name, one in METHODS.items() if one.ours and (seconds := self.seconds(name))
+        }
+        return min(ours.items(), key=lambda pair: pair[1], default=None)
+
+    def records(self) -> list[Record]:
+        """Return each method's time to the target, and the comparisons of hpc_fl's fastest with the peers."""
+        records = [
+            self._record(f"{name}, time to target", self.seconds(name), name, HOROVOD_FP32, None)
+            for name in self.timings
+            if self.outcome(name).steps
+        ]
+        if (fastest := self.fastest()) is None:
+            return records
+        best, seconds = fastest
+        targets: list[tuple[str, float | None]] = [
+            (name, None if name == FREE else 1.0) for name, one in METHODS.items() if not one.ours
+        ]
+        if self.rate == _WANTED_AT:
+            targets.insert(0, (HOROVOD_FP32, 1 / _WANTED_SPEEDUP))
+        case = f"fastest of hpc_fl ({best})"
+        return records + [self._record(case, seconds, best, peer, target) for peer, target in targets]
+
+    def _record(
+        self, case: str, seconds: float | None, method: str, peer: str, target: float | None
+    ) -> Record:
+        assert seconds is not None
+        case, timing = f"{self.rate}, {case}", self.timings[method]
+        n, sent = timing.parameters, timing.step_bytes
+        if (baseline := self.seconds(peer)) is not None:
+            return Record.of(case, seconds, peer, baseline, target, n=n, ranks=RANKS, bytes=sent)
+        # A peer that is not installed, or that missed the target, has no time to compare with.
+        name = f"{peer} ({'not reached' if peer in self.timings else 'not installed'})"
+        return Record(case, n, RANKS, 1, seconds, name, None, None, sent, target, None)
+
+
+def curve_record(name: str, outcome: Outcome) -> Record:
+    """Return a record of a curve's lowest held-out loss, which holds if every seed reached the target."""
+    reached = [
+        point.step if (point := crossing(c, outcome.target)) else "not reached" for c in outcome.curves
+    ]
+    case = f"{name} ({outcome.setting}), best loss; steps to target: {', '.join(map(str, reached))}"
+    loss = fmean(map(best_loss, outcome.curves))
+    return Record.at_most(case, loss, outcome.target, "nats", ranks=RANKS, holds=outcome.steps is not None)
+
+
+def trial_lines(name: str, outcome: Outcome) -> list[str]:
+    """Describe each tuning trial of a curve."""
+    return [
+        f"  tuning {name} ({setting}): loss {curve[-1].loss:.4f} after {curve[-1].step} steps"
+        + (", chosen" if setting == outcome.setting else "")
+        for setting, curve in outcome.trials
+    ]
+
+
+def table(links: Sequence[Link]) -> str:
+    """Format each method's setting, steps, bytes and time to the target as a Markdown table."""
+    rows = [["method", "setting", "steps to target", "sent per step", *(f"time at {x.rate}" for x in links)]]
+    for name in METHODS:
+        outcome, timing = links[-1].outcome(name), links[-1].timings.get(name)
+        if outcome.steps:
+            steps = f"{fmean(outcome.steps):.0f} ({min(outcome.steps)} to {max(outcome.steps)})"
+        else:
+            missed = sum(crossing(curve, outcome.target) is None for curve in outcome.curves)
+            loss = fmean(map(best_loss, outcome.curves))
+            steps = f"{missed} of {len(outcome.curves)} seeds missed; best loss {loss:.3f}"
+        sent = "" if timing is None else f"{timing.step_bytes / 1e6:.2f} MB"
+        rows.append([name, str(outcome.setting), steps, sent, *(_time(link, name) for link in links)])
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rows.insert(1, ["-" * width for width in widths])
+    lines = (" | ".join(map(str.ljust, row, widths)) for row in rows)
+    return "\n".join(f"| {line} |" for line in lines)
+
+
+def _time(link: Link, method: str) -> str:
+    if method not in link.timings:
+        return "not installed"
+    seconds, baseline = link.seconds(method), link.seconds(HOROVOD_FP32)
+    if seconds is None:
+        return "not reached"
+    return f"{seconds:.1f} s" + ("" if baseline is None else f" ({baseline / seconds:.1f}x)")

@@ -1,0 +1,54 @@
+"""The results folder, with one file for each finished run or timing."""
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+from hpc_fl.errors import HpcFlError
+from hpc_fl.resilience.files import replace_durably
+
+
+def digest_of(files: Iterable[Path]) -> str:
+    """Return a digest of the files' contents."""
+    digest = blake2b(digest_size=12)
+    for file in files:
+        digest.update(blake2b(file.read_bytes()).digest())
+    return digest.hexdigest()
+
+
+@dataclass(frozen=True)
+class Store:
+    """JSON results in ``folder``, each named after a digest of ``shared`` and of its own key."""
+
+    folder: Path
+    shared: Mapping[str, Any]
+
+    def _path(self, key: Mapping[str, Any]) -> Path:
+        text = json.dumps([self.shared, key], sort_keys=True)
+        return self.folder / f"{blake2b(text.encode(), digest_size=12).hexdigest()}.json"
+
+    def create(self) -> None:
+        """Create the folder, or raise :class:`HpcFlError`."""
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            message = f"results: cannot create {self.folder} ({error.strerror}). Choose another folder."
+            raise HpcFlError(message) from None
+
+    def get(self, key: Mapping[str, Any]) -> Any:
+        """Return the stored result, or None. Raise :class:`HpcFlError` if its file is damaged."""
+        path = self._path(key)
+        try:
+            return json.loads(path.read_text())["result"]
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise HpcFlError(f"results: cannot read {path} ({error}). Delete it to measure again.") from None
+
+    def put(self, key: Mapping[str, Any], result: object) -> None:
+        """Store a result atomically, together with the settings that it depends on."""
+        text = json.dumps({"shared": self.shared, "key": key, "result": result})
+        replace_durably(self._path(key), text.encode())

@@ -1,0 +1,67 @@
+"""Train a tiny random encoder with every method of ``bench time_to_loss``, on 2 ranks.
+
+The arguments are a folder that holds the data, and the task as JSON. Rank 0 writes ``found.json`` there.
+"""
+
+import json
+import sys
+from itertools import count
+from pathlib import Path
+
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import BertConfig, BertModel
+
+from hpc_fl.bench.collectives.cases import HOROVOD, gloo_group, installed
+from hpc_fl.bench.processes import worker
+from hpc_fl.bench.time_to_loss import ranks
+from hpc_fl.bench.time_to_loss.experiment import Experiment
+from hpc_fl.bench.time_to_loss.methods import METHODS
+from hpc_fl.bench.time_to_loss.protocol import CURVES, GRIDS, Setting, Task, outcome_of
+
+
+def write_model(folder):
+    words = {word: index for index, word in enumerate(["pad", "other", "kind0", "kind1", "kind2"])}
+    sizes = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 32}
+    torch.manual_seed(0)
+    BertModel(BertConfig(vocab_size=len(words), max_position_embeddings=8, **sizes)).save_pretrained(folder)
+    tokenizer = Tokenizer(models.WordLevel(words, unk_token="other"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / "tokenizer.json"))
+
+
+def try_method(host, name):
+    curve = METHODS[name].curve
+    setting = Setting(curve, 4e-4, GRIDS[curve][-1] if curve in GRIDS else {})
+    steps = max(8, setting.period)
+    with host._start(name, setting, 0, steps) as training:
+        training.advance(steps)
+        with training.trainer.synchronised():
+            weights = torch.cat([one.detach().flatten() for one in training.trainer.module.parameters()])
+        loss = training.loss(host._evaluation["held_out"])
+    other = weights.clone()
+    torch.distributed.broadcast(other, 1)
+    return {"loss": loss, "agree": torch.equal(weights, other)}
+
+
+def main(folder, task):
+    with worker(threads=1) as (transport, _), gloo_group(transport):
+        if transport.rank == 0:
+            write_model(folder / "model")
+        transport.barrier()
+        experiment = Experiment.open(task, [0], str(folder / "model"), folder, folder / "results")
+        host = ranks.Host(transport, experiment)
+        names = [name for name in METHODS if not name.startswith("Horovod") or installed(HOROVOD)]
+        found = {"methods": {name: try_method(host, name) for name in names}}
+        outcomes = {name: outcome_of(name, task, [0], host.stored_or_trained) for name in CURVES}
+        setting, [curve] = outcomes["diloco"].setting, outcomes["diloco"].curves
+        confirmed = host.confirm("hpc_fl DiLoCo + chunks", setting, 0, curve[-1].step)
+        found["losses"] = [confirmed[1], curve[-1].loss]
+        ranks.wire_bytes = count(0, 1400).__next__
+        found["timing"] = host.time("torch local SGD", Setting("local_sgd", 1e-4, {"period": 7}))
+        if transport.rank == 0:
+            (folder / "found.json").write_text(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), Task(**json.loads(sys.argv[2])))
