@@ -7,7 +7,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-import hpc_fl
 from hpc_fl.bench.record import header
 from hpc_fl.bench.time_to_loss.glosses import FILES, Splits, read_glosses
 from hpc_fl.bench.time_to_loss.model import MODEL_FILES, model_folder
@@ -80,7 +79,7 @@ class Experiment:
             HpcFlError: If the data, the model or a library is missing, or the folder cannot be created.
         """
         _splits(data, task)
-        folder, package = model_folder(model), Path(hpc_fl.__file__).parent
+        folder, package = model_folder(model), Path(__file__).parents[2]
         inputs = {
             **asdict(task),
             "version": _TRAINING_VERSION,
