@@ -4,6 +4,7 @@ import os
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -79,7 +80,7 @@ class Experiment:
             HpcFlError: If the data, the model or a library is missing, or the folder cannot be created.
         """
         _splits(data, task)
-        folder, package = model_folder(model), Path(__file__).parents[2]
+        folder = model_folder(model)
         inputs = {
             **asdict(task),
             "version": _TRAINING_VERSION,
@@ -87,7 +88,8 @@ class Experiment:
             "data": digest_of(data / name for name in FILES),
             **{name: version_of(name) for name in ("torch", "transformers", "numpy")},
         }
-        code = (file for name in _TIMED_PACKAGES for file in sorted((package / name).rglob("*")))
+        packages = (place for name in _TIMED_PACKAGES for place in import_module(f"hpc_fl.{name}").__path__)
+        code = (file for package in packages for file in sorted(Path(package).rglob("*")))
         system = {
             "processor": [
                 header("time_to_loss")["processor"],
