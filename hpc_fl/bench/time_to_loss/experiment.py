@@ -4,10 +4,10 @@ import os
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
+from hpc_fl.backends.library import find_library
 from hpc_fl.bench.record import header
 from hpc_fl.bench.time_to_loss.glosses import FILES, Splits, read_glosses
 from hpc_fl.bench.time_to_loss.model import MODEL_FILES, model_folder
@@ -18,7 +18,7 @@ from hpc_fl.versions import version_of
 _TRAINING_VERSION: Final = 1
 """Part of every key. Raise it when a change to this benchmark's code alters curves or timings."""
 _TIMED_PACKAGES: Final = (
-    "_kernels", "backends", "collectives", "comm", "compression", "exchange", "horovod", "optimizers",
+    "backends", "collectives", "comm", "compression", "exchange", "horovod", "optimizers",
 )  # fmt: skip
 """The packages whose code is timed, so that a change in them invalidates stored timings."""
 
@@ -88,8 +88,8 @@ class Experiment:
             "data": digest_of(data / name for name in FILES),
             **{name: version_of(name) for name in ("torch", "transformers", "numpy")},
         }
-        packages = (place for name in _TIMED_PACKAGES for place in import_module(f"hpc_fl.{name}").__path__)
-        code = (file for package in packages for file in sorted(Path(package).rglob("*")))
+        package = Path(__file__).parents[2]
+        code = [file for name in _TIMED_PACKAGES for file in sorted((package / name).rglob("*.py"))]
         system = {
             "processor": [
                 header("time_to_loss")["processor"],
@@ -97,7 +97,7 @@ class Experiment:
                 len(os.sched_getaffinity(0)),
             ],
             "horovod": version_of("horovod"),
-            "code": digest_of(file for file in code if file.suffix in (".py", ".so")),
+            "code": digest_of(filter(None, [*code, find_library()])),
         }
         experiment = cls(
             task, seeds, str(folder), str(data.resolve()), str(results.resolve()), inputs, system
