@@ -23,10 +23,10 @@ struct Blocks {
     bool (*supported)();
 
     // Computes c = g + e. A null e means zeros; c may be null (nothing is written) or g. Appends the elements with
-    // a magnitude of at least `lower` to `found` until it is full, and zeroes in c those appended that reach
-    // `upper`. Returns the largest magnitude.
+    // a magnitude of at least `lower` to `found` until it is full, and zeroes in c those of them that reach
+    // `upper`, appended or not. Returns the largest magnitude.
     uint32_t (*select)(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
-                       uint32_t upper, Found* found);
+                       uint32_t upper, Found* found, bool streams);
 
     // Adds the number of magnitudes of g + e above `bar` to *above, and the number equal to it to *equal.
     void (*count)(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* above, int64_t* equal);

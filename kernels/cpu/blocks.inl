@@ -64,58 +64,65 @@ inline void put(float* p, int64_t i, F x) {
     if (output == STREAMED) stream(p + i, x);
 }
 
-// Returns false if `found` is full.
-inline bool append(Found* found, int64_t index, float value) {
-    if (found->count == found->room) return false;
-    found->indices[found->count] = static_cast<int32_t>(index);
-    found->values[found->count++] = value;
-    return true;
-}
-
-template <bool has_e, bool has_c>
+template <bool has_e, Output output>
 uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
                    uint32_t upper, Found* found) {
     constexpr int64_t SPAN = 64;
     const I bar = I{} + static_cast<int32_t>(lower);
+    const uint32_t cleared = lower > upper ? lower : upper;
+    alignas(64) float sums[BLOCK];
+    uint64_t hits[BLOCK / SPAN];
     I top{};
-    uint32_t rest_top = 0;
     int64_t i = 0;
-    // Clearing is branch-free, because the condition is unpredictable.
-    const auto emit = [&](int64_t at, float value) {
-        if (!append(found, first + at, value)) return;
-        if (has_c) c[at] = key_of(value) >= upper ? 0 : value;
-    };
+    // This loop has no unpredictable branch, which would stall the loads from memory.
     for (; i + SPAN <= n; i += SPAN) {
-        uint64_t hits = 0;
+        uint64_t word = 0;
         for (int j = 0; j < SPAN; j += W) {
             prefetch(g + i + j);
             if (has_e) prefetch(e + i + j);
             const F x = has_e ? load(g + i + j) + load(e + i + j) : load(g + i + j);
-            if (has_c) store(c + i + j, x);
             const I size = magnitude(x);
+            store(sums + i + j, x);
+            put<output>(c, i + j, size >= static_cast<int32_t>(cleared) ? F{} : x);
             top = larger(top, size);
-            hits |= static_cast<uint64_t>(at_least(size, bar)) << j;
+            word |= static_cast<uint64_t>(at_least(size, bar)) << j;
         }
-        for (; hits; hits &= hits - 1) {
-            const int j = __builtin_ctzll(hits);
-            emit(i + j, has_c ? c[i + j] : has_e ? g[i + j] + e[i + j] : g[i + j]);
-        }
+        hits[i / SPAN] = word;
     }
+    // Most words have at most two hits. Those are written unconditionally, and overwritten if they do not exist.
+    uint16_t places[BLOCK + 2];
+    int64_t count = 0;
+    for (int64_t start = 0; start < i; start += SPAN) {
+        uint64_t word = hits[start / SPAN];
+        const auto take = [&] {
+            places[count] = static_cast<uint16_t>(start + __builtin_ctzll(word | uint64_t{1} << 63));
+            count += word != 0;
+            word &= word - 1;
+        };
+        take(), take();
+        while (word) take();
+    }
+    uint32_t highest = largest(top);
     for (; i < n; ++i) {
-        const float x = has_e ? g[i] + e[i] : g[i];
-        if (has_c) c[i] = x;
-        const uint32_t size = key_of(x);
-        rest_top = size > rest_top ? size : rest_top;
-        if (size >= lower) emit(i, x);
+        const float x = sums[i] = has_e ? g[i] + e[i] : g[i];
+        if (output != NONE) c[i] = key_of(x) >= cleared ? 0 : x;
+        highest = key_of(x) > highest ? key_of(x) : highest;
+        if (key_of(x) >= lower) places[count++] = static_cast<uint16_t>(i);
     }
-    return largest(top) > rest_top ? largest(top) : rest_top;
+    count = count < found->room - found->count ? count : found->room - found->count;
+    int32_t* const indices = found->indices + found->count;
+    float* const values = found->values + found->count;
+    for (int64_t j = 0; j < count; ++j) indices[j] = static_cast<int32_t>(first + places[j]), values[j] = sums[places[j]];
+    found->count += count;
+    return highest;
 }
 
 uint32_t select(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
-                uint32_t upper, Found* found) {
-    const auto run = e ? (c ? select_in<true, true> : select_in<true, false>)
-                       : (c ? select_in<false, true> : select_in<false, false>);
-    return run(g, e, c, n, first, lower, upper, found);
+                uint32_t upper, Found* found, bool streams) {
+    constexpr decltype(&select_in<true, NONE>) runs[2][3] = {
+        {select_in<false, NONE>, select_in<false, STORED>, select_in<false, STREAMED>},
+        {select_in<true, NONE>, select_in<true, STORED>, select_in<true, STREAMED>}};
+    return runs[e != nullptr][output_to(c, streams)](g, e, c, n, first, lower, upper, found);
 }
 
 void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* above, int64_t* equal) {

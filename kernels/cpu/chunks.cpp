@@ -78,7 +78,7 @@ bool select(const Blocks& blocks, const float* g, const float* e, float* c, int6
     for (uint64_t step = 1 << 20;; step *= 8) {  // lower by 6 to 12%, then by half, then by more
         lower = lower > step ? lower - static_cast<uint32_t>(step) : 0;
         found->count = 0;
-        top = blocks.select(g, e, c, n, 0, lower, INFINITE, found);
+        top = blocks.select(g, e, c, n, 0, lower, INFINITE, found, false);
         if (top >= INFINITE) return false;
         if (found->count >= k) break;
         if (c) g = c, e = nullptr, c = nullptr;

@@ -13,14 +13,15 @@ int64_t add_threshold(const Run& run, Array<const float> g, Maybe<const float> e
     require(tau >= 0 && indices.size == n && values.size == n);
     const int32_t threads = run.threads(n);
     const uint32_t bar = std::min(key_of(static_cast<float>(tau)), INFINITE) + 1;
+    const bool streams = run.streams(n) && c.data != g.data;
     std::vector<Found> parts(threads);
     const uint32_t top = largest_of_parts(threads, [&](int32_t part) {
         const int64_t begin = part_begin(n, threads, part), end = part_begin(n, threads, part + 1);
         Found found{indices.from(begin), values.from(begin), 0, end - begin};
         uint32_t largest = 0;
         for_blocks(begin, end, [&](int64_t i, int64_t length) {
-            largest = std::max(largest,
-                               run.blocks.select(g.from(i), e.from(i), c.from(i), length, i, bar, bar, &found));
+            largest = std::max(
+                largest, run.blocks.select(g.from(i), e.from(i), c.from(i), length, i, bar, bar, &found, streams));
         });
         parts[part] = found;
         return largest;

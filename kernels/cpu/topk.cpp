@@ -39,10 +39,9 @@ constexpr int MAX_PRUNES = 16;  // the number of times that a thread's candidate
 
 class TopK {
   public:
-    TopK(const Blocks& blocks, int32_t threads, Source source, float* c, int64_t n, int64_t k, int32_t* indices,
-         float* values)
-        : blocks_(blocks), threads_(threads), source_(source), c_(c), n_(n), k_(k), indices_(indices),
-          values_(values), found_(threads) {}
+    TopK(const Run& run, Source source, float* c, int64_t n, int64_t k, int32_t* indices, float* values)
+        : blocks_(run.blocks), threads_(run.threads(n)), streams_(run.streams(n)), source_(source), c_(c), n_(n), k_(k),
+          indices_(indices), values_(values), found_(threads_) {}
 
     // Runs the selection and returns the smallest selected magnitude.
     uint32_t run(uint32_t hint, int32_t* work_indices, float* work_values, int64_t room) {
@@ -94,6 +93,7 @@ class TopK {
     // Runs the pass that collects candidates. Returns false if an element is not finite.
     bool collect(const Guess& guess) {
         std::atomic<bool> full{false};
+        const bool streams = streams_ && c_ != source_.g;
         const uint32_t top = largest_of_parts(threads_, [&](int32_t part) {
             Found found = found_[part];
             found.count = 0;
@@ -108,7 +108,7 @@ class TopK {
                            }
                            highest = std::max(
                                highest, blocks_.select(source_.g + i, source_.e_from(i), c_ ? c_ + i : nullptr,
-                                                       length, i, lower, guess.middle, &found));
+                                                       length, i, lower, guess.middle, &found, streams));
                        });
             found_[part] = found;
             return highest;
@@ -236,7 +236,7 @@ class TopK {
                        [&](int64_t i, int64_t length) {
                            Found found{at, value, 0, BLOCK};
                            blocks_.select(source_.g + i, source_.e_from(i), nullptr, length, i, bar + (*ties <= 0),
-                                          INFINITE, &found);
+                                          INFINITE, &found, false);
                            for (int64_t j = 0; j < found.count; ++j) take(at[j], value[j], false);
                        });
         });
@@ -313,6 +313,7 @@ class TopK {
 
     const Blocks& blocks_;
     const int32_t threads_;
+    const bool streams_;
     Source source_;
     float* const c_;
     const int64_t n_, k_;
@@ -336,7 +337,7 @@ float add_topk(const Run& run, Array<const float> g, Maybe<const float> e, Maybe
     const int64_t room = std::min(part, 2 * k + 65536) + 1;
     thread_local Workspace workspace;
     char* const work = workspace.of(threads * room * (sizeof(int32_t) + sizeof(float)));
-    TopK topk(run.blocks, threads, {g.data, e.data}, c.data, n, k, indices.data, values.data);
+    TopK topk(run, {g.data, e.data}, c.data, n, k, indices.data, values.data);
     const float known = hint > 0 ? static_cast<float>(std::min<double>(hint, GREATEST)) : 0;
     return magnitude_of(topk.run(key_of(known), reinterpret_cast<int32_t*>(work),
                                  reinterpret_cast<float*>(work) + threads * room, room));

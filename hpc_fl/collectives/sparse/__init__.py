@@ -20,16 +20,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.backends import Array
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.compressed import CollectiveCall, Compressed, sum_overflow_error
 from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
-from hpc_fl.compression.arrays import HOST
-from hpc_fl.compression.sparse import Sparse, sparse_parts
+from hpc_fl.compression.arrays import HOST, as_array
+from hpc_fl.compression.codec import Inputs
+from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError
 
 AUTO: Final = "auto"
@@ -119,14 +122,26 @@ class SparseSum(Compressed):
             return none, 0
         codec = self.codec.at(call.number, self._transport.rank)
         try:
-            payload = self._encode(codec, x)
+            mine = SparseVector(x.numel(), *self._select(codec, x))
         except NotFiniteError:
             return none, _NOT_FINITE
-        mine = SparseVector(payload.n, *sparse_parts(payload, HOST))
         # The shares of a mean are 1 at most.
         if not call.mean and mine.peak() * weight > _LARGEST:
             return none, _TOO_LARGE
         return mine, len(mine)
+
+    def _select(self, codec: Sparse, x: Tensor) -> tuple[Array, Array]:
+        """Return the selected indices and values. On the host, a built-in codec skips coding the indices."""
+        array, whole = as_array(x), Piece(0, x.numel())
+        if type(codec) not in (TopK, Threshold) or not isinstance(array, np.ndarray):
+            return sparse_parts(self._encode(codec, x), HOST)
+        if self._residual is None:
+            return codec.select(Inputs(array))[:2]
+        e, kept, c = self._residual.on_host(whole)
+        hints = {name: tensor.numpy() for name, tensor in (kept or {}).items()}
+        indices, values, others = codec.select(Inputs(array, e, c, hints))
+        self._residual.keep(codec, whole, others)
+        return indices, values
 
     def choose(self, load: SparseCall) -> SparseScheme:
         """Return the cheapest scheme for ``load``. Every rank makes the same choice."""
