@@ -133,6 +133,7 @@ nav:
           - hpc_fl.backends: reference/api/hpc_fl.backends.md
   - Benchmarks:
       - benchmarks/README.md
+      - benchmarks/time-to-loss.md
       - benchmarks/collectives.md
       - benchmarks/gossip.md
       - benchmarks/step.md

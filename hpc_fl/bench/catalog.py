@@ -204,6 +204,22 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "delay": ("25", "link: one-way latency in milliseconds."),
         "n": ("25000000", "encode: buffer size in elements."),
     }),
+    "time_to_loss": Benchmark(
+        "Time to a held-out loss when fine-tuning, against Horovod and torch.",
+        35, "steps=2 batch=2 tuning=8 held_out=8 seeds=0 stage=curves", {
+        "stage": ("curves,times", "Loss curves in shared memory; step times on virtual hosts (needs root)."),
+        "results": ("runs/time_to_loss", "Folder of finished runs and timings, from which a run resumes."),
+        "model": ("sentence-transformers/all-MiniLM-L6-v2", "A Hugging Face encoder's name, or its folder."),
+        "data": ("/usr/share/wordnet", "Folder of the WordNet database (Debian's wordnet-base)."),
+        "steps": ("80", "Steps of dense training, which sets the target. Any method may take twice as many."),
+        "batch": ("16", "Rows of each host in a step."),
+        "tokens": ("12", "Tokens of each row."),
+        "tuning": ("384", "Rows on which settings are chosen."),
+        "held_out": ("768", "Rows on which the loss is reported."),
+        "seeds": _SEEDS,
+        "rates": ("1gbit,100mbit", "Link rates. One run is confirmed end to end on the last."),
+        "figure": _FIGURE,
+    }),
     "prox": Benchmark("FedProx on its paper's synthetic data, against FedAvg.", 12, "rounds=10 seeds=0", {
         "rounds": ("200", _ROUNDS),
         "seeds": _SEEDS,
