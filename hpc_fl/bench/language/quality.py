@@ -1,0 +1,50 @@
+"""``bench language case=quality``: each method's test loss and bytes, compared with the baseline's."""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from statistics import fmean
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.accuracy import Runs
+from hpc_fl.bench.language.settings import BASELINE, CONFIG, EVERY_STEP, METHODS, PARTIES, STEPS, decoder
+from hpc_fl.bench.record import Record
+from hpc_fl.collectives import dense_bytes
+from hpc_fl.telemetry.track import track
+
+
+def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Compare each method's test bits per byte and bytes sent, after equal numbers of steps and samples."""
+    rounds, reached = opts.number("rounds"), dict[str, tuple[float, float]]()
+    runs = Runs(CONFIG, rounds, PARTIES, opts.numbers("seeds", 0))
+    for name in track({name: name for name in (BASELINE, *METHODS)}):
+        target, own = METHODS.get(name, (None, EVERY_STEP))
+        results = runs.each(*decoder(rounds), *own)
+        sent, bits = results[0]["bytes"], fmean(one["bits"] for one in results)
+        if name == BASELINE:
+            reached[name] = STEPS * dense_bytes(results[0]["parameters"], PARTIES), bits
+            continue
+        reached[name] = sent, bits
+        if opts["figure"]:
+            draw(reached, Path(opts["figure"]))
+        title, fields = f"{name}, {rounds} rounds of {STEPS} steps", runs.facts(results)
+        dense, wanted = reached[BASELINE]
+        yield [
+            Record.of(f"{title}: bits per byte", bits, BASELINE, wanted, target, unit="", **fields),
+            Record.of(f"{title}: bytes", sent, BASELINE, dense, None, unit="B", **fields),
+        ]
+
+
+def draw(reached: Mapping[str, tuple[float, float]], path: Path) -> None:
+    """Plot test loss against traffic. ``reached`` maps each method to (bytes per round, bits per byte)."""
+    from hpc_fl.report.canvas import STACK, grid, plotting, save_figure
+
+    with plotting():
+        figure, places = grid(1, 1, height=4.0)
+        axis = places[0][0]
+        axis.scatter(*zip(*reached.values(), strict=True), color=STACK[0])
+        for number, (name, place) in enumerate(reached.items()):
+            offset = (0, 8 if number % 2 else -14)  # Alternate, because some points coincide.
+            axis.annotate(name, place, xytext=offset, textcoords="offset points", ha="center")
+        axis.set(xscale="log", xlabel="bytes sent by a rank in 30 steps", ylabel="bits per byte, held out")
+        axis.margins(x=0.25, y=0.15)
+        save_figure(figure, path)
