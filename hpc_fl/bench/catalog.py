@@ -196,8 +196,19 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "language": Benchmark(
         "DiLoCo and its variants, against an allreduce in every step.", 40, "case=quality rounds=3 seeds=0", {
-        "case": ("quality,link,encode", "Test loss; compute share on slow links (needs root); kernel time."),
-        "rounds": ("150", "quality: rounds of 30 steps."),
+        "case": (
+            "quality,link,encode",
+            "Test loss; compute share on slow links (needs root); kernel time. Also sweep, which takes hours "
+            "with all trials: test loss by optimiser settings and model size.",
+        ),
+        "rounds": ("150", "quality and sweep: rounds of 30 steps."),
+        "trial": (
+            "step,step-lr0.01,step-lr0.04,step-inner,diloco,diloco-outer,diloco-inner,diloco-tuned,chunks,"
+            "chunks-inner,chunks-keep256,chunks-decay",
+            "sweep: settings to train with. The best of those named step is the baseline.",
+        ),
+        "width": ("32", "sweep: widths of the decoder, in multiples of 4."),
+        "results": ("runs/language-sweep", "sweep: the results folder. Runs that it has are not repeated."),
         "seeds": _SEEDS,
         "figure": _FIGURE,
         "rate": ("20mbit", _RATE[1]),
