@@ -118,9 +118,9 @@ class CollectiveQueue:
         """Whether all submitted jobs have finished."""
         return self._last is None or self._last.done()
 
-    def run(self, job: Callable[[], T]) -> T:
+    def run(self, job: Callable[..., T], *arguments: object) -> T:
         """Run ``job`` after all queued jobs and return its result. An idle queue runs it in this thread."""
-        return job() if self.idle else self.submit(job).wait()
+        return job(*arguments) if self.idle else self.submit(lambda: job(*arguments)).wait()
 
     def close(self) -> None:
         """Wait for the queued jobs and stop the thread."""

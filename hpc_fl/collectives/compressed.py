@@ -89,7 +89,7 @@ class Compressed(Reduction):
         self, buffer: Tensor, weight: float = 1.0, round_: int | None = None, note: bytes = b""
     ) -> Reduced:
         number = self._number(round_)
-        return self._lane.run(lambda: self._call(buffer, weight, number, note))
+        return self._lane.run(self._call, buffer, weight, number, note)
 
     def start(self, buffer: Tensor, weight: float = 1.0, round_: int | None = None) -> Running[Reduced]:
         """Start a nonblocking allreduce, as described in :meth:`Reduction.start`.

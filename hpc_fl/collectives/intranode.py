@@ -6,6 +6,7 @@ machine's sum of its slice, and :meth:`Node.spread` copies every slice to every 
 
 import mmap
 import os
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from hashlib import sha256
@@ -31,6 +32,7 @@ They stay in the cache, and copying them takes about as long as a barrier on an 
 """
 _LINE: Final = 16
 """Elements per cache line. Rows are padded to this size to avoid false sharing."""
+_TRIAL_STEPS: Final = 4
 _SHARED: Final = 8 << 20
 """The maximum number of elements in a machine's shared memory (32 MB). More ranks get smaller pieces."""
 
@@ -117,14 +119,14 @@ class SharedNode(Node):
         rank, width = self._transport.rank, self._halves[0].shape[1] // len(slices)
         others = [other for other in range(self._transport.size) if other != rank]
         scale_add, finite = cpu().scale_add, 1
-        streams = len(others) == 1 and not np.may_share_memory(sums, array)
-        for step, pieces in enumerate(_pieces(slices, width)):
+        streams_sums = len(others) == 1 and not np.may_share_memory(sums, array)
+        for step, (pieces, streams) in enumerate(_with_faster_stores(_pieces(slices, width))):
             self._halves.reverse()
             half = self._halves[0]
             for i, piece in enumerate(pieces):
                 if i != rank:
                     row = half[rank, i * width : i * width + length(piece)]
-                    finite &= scale_add(array[piece], share, None, row, False)
+                    finite &= scale_add(array[piece], share, None, row, streams)
             self._transport.barrier()
             if rank < len(slices):
                 mine = array[pieces[rank]]
@@ -132,29 +134,22 @@ class SharedNode(Node):
                 first, *rest = [half[other, rank * width : rank * width + len(mine)] for other in others] or [
                     None
                 ]
-                finite &= scale_add(mine, share, first, total, streams)
+                finite &= scale_add(mine, share, first, total, streams_sums)
                 for row in rest:
                     scale_add(total, 1.0, row, total, False)
         return bool(finite)
 
     def spread(self, array: Floats, slices: Sequence[slice]) -> None:
-        self.spread_from(self._own(array, slices), array, slices)
-
-    def spread_from(self, sums: Floats, array: Floats, slices: Sequence[slice]) -> None:
-        """Copy each rank's ``sums`` to its slice of every rank's ``array``, of which it may be that slice."""
-        rank, width = self._transport.rank, self._halves[0].shape[1]
-        scale_add, streams = cpu().scale_add, len(array) >= STREAMED_FROM
-        in_place = np.may_share_memory(sums, array)
-        for step, pieces in enumerate(_pieces(slices, width)):
+        rank, scale_add = self._transport.rank, cpu().scale_add
+        for pieces, streams in _with_faster_stores(_pieces(slices, self._halves[0].shape[1])):
             self._halves.reverse()
             half = self._halves[0]
             if rank < len(slices):
-                own = sums[step * width : (step + 1) * width]
-                scale_add(own, 1.0, None, half[rank, : len(own)], False)
+                scale_add(array[pieces[rank]], 1.0, None, half[rank, : length(pieces[rank])], streams)
             self._transport.barrier()
             for i, piece in enumerate(pieces):
-                if i != rank or not in_place:
-                    scale_add(half[i, : length(piece)], 1.0, None, array[piece], streams)
+                if i != rank:
+                    scale_add(half[i, : length(piece)], 1.0, None, array[piece], len(array) >= STREAMED_FROM)
 
     def close(self) -> None:
         self._halves.clear()
@@ -165,6 +160,24 @@ def _pieces(slices: Sequence[slice], most: int) -> Iterator[list[slice]]:
     """Yield the next ``most`` elements of every slice at each step. Exhausted slices give empty pieces."""
     for start in range(0, max(length(s) for s in slices), most):
         yield [slice(min(s.start + start, s.stop), min(s.start + start + most, s.stop)) for s in slices]
+
+
+def _with_faster_stores(steps: Iterator[list[slice]]) -> Iterator[tuple[list[slice], bool]]:
+    """Yield each step with whether to write its pieces with streaming stores, which never changes a result.
+
+    Cores that share a cache pass data fastest through it. Between chiplets or sockets, main memory is several
+    times faster than moving lines from cache to cache. The first steps of a long buffer therefore try both.
+    """
+    all_steps, seconds = list(steps), list[float]()
+    trial = _TRIAL_STEPS if len(all_steps) >= 4 * _TRIAL_STEPS else 0
+    for number, step in enumerate(all_steps[: 2 * trial]):
+        start = time.perf_counter()
+        yield step, number >= trial
+        seconds.append(time.perf_counter() - start)
+    # The first two steps of each trial still find the two halves of the memory as the other method left them.
+    streams = trial > 0 and min(seconds[trial + 2 :]) < min(seconds[2:trial])
+    for step in all_steps[2 * trial :]:
+        yield step, streams
 
 
 def node_of(transport: Transport) -> Node:

@@ -11,6 +11,7 @@ STC, would save at most a few bits an index more and decode bit by bit).
 """
 
 import math
+from functools import lru_cache
 from itertools import accumulate
 from typing import Final
 
@@ -45,6 +46,7 @@ def write_indices(indices: Array, n: int) -> tuple[int, Array]:
     return PLAIN, indices
 
 
+@lru_cache(1024)
 def max_index_bytes(k: int, n: int) -> int:
     """Return an upper bound on the bytes that :func:`write_indices` needs for k of n indices."""
     rest, gaps = n - k, k

@@ -17,6 +17,27 @@ struct Found {
     int64_t room;
 };
 
+// Sign payloads that are added to weight * g. Row j has the bits at bits + j * bits_stride, from bit `skip` of that
+// byte on, and the magnitude steps[j * steps_stride]. Only a run that ends within that byte may have a `skip`.
+struct SignTerms {
+    float weight;
+    int64_t count;
+    const uint8_t* bits;
+    int64_t bits_stride, skip;
+    const float* steps;
+    int64_t steps_stride;
+};
+
+// Returns element i of the sum. It is static, so that each instruction set has its own copy.
+static inline float sum_at(const float* g, const SignTerms& terms, int64_t i) {
+    float sum = g[i] * terms.weight;
+    for (int64_t row = 0, bit = terms.skip + i; row < terms.count; ++row) {
+        const float step = terms.steps[row * terms.steps_stride];
+        sum += terms.bits[row * terms.bits_stride + bit / 8] >> bit % 8 & 1 ? -step : step;
+    }
+    return sum;
+}
+
 // With `streams`, a function writes its floats with streaming stores, which do not read each cache line first.
 struct Blocks {
     const char* name;
@@ -33,9 +54,9 @@ struct Blocks {
 
     // Computes c = g + (e - copysign(scale, e)), writes its sign bits as whole bytes, and adds its magnitudes to
     // *sum. The sum is non-finite if an element is, or if a partial sum of 16 overflows float32. A null e means a
-    // zero residual; c may be null or g.
-    void (*sign)(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum,
-                 bool streams);
+    // zero residual; c may be null or g. With `terms`, their sum takes the place of g.
+    void (*sign)(const float* g, const SignTerms* terms, const float* e, float scale, float* c, int64_t n,
+                 uint8_t* bits, double* sum, bool streams);
 
     // out = c - copysign(scale, c); out may be c.
     void (*unsign)(const float* c, float scale, float* out, int64_t n);

@@ -11,9 +11,8 @@
 namespace {
 
 constexpr int64_t LINE = 16;  // elements per cache line
-// Prefetch distances in elements. Top-k is 6% faster than with 512; signs are 3% faster than with 256 on AVX2, and
-// equally fast elsewhere.
-constexpr int64_t AHEAD = 1024, AHEAD_OF_SIGNS = 96;
+// The prefetch distance in elements. Lines are fetched to the L2 cache, which can await more of them than the L1.
+constexpr int64_t AHEAD = 2048;
 
 inline F load(const float* p) { return *reinterpret_cast<const Unaligned*>(p); }
 inline void store(float* p, F x) { *reinterpret_cast<Unaligned*>(p) = x; }
@@ -49,7 +48,7 @@ inline bool is_negative(float x) {
     return bits >> 31;
 }
 
-inline void prefetch(const float* p, int64_t ahead = AHEAD) { __builtin_prefetch(p + ahead); }
+inline void prefetch(const float* p) { __builtin_prefetch(p + AHEAD, 0, 2); }
 
 inline bool can_stream(const float* p) { return reinterpret_cast<uintptr_t>(p) % 32 == 0; }
 
@@ -64,14 +63,18 @@ inline void put(float* p, int64_t i, F x) {
     if (output == STREAMED) stream(p + i, x);
 }
 
+// The elements that are scanned before their candidates are appended. Prefetches that were issued during so short a
+// scan keep the memory busy meanwhile.
+constexpr int64_t STRETCH = 512;
+
 template <bool has_e, Output output>
 uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t first, uint32_t lower,
                    uint32_t upper, Found* found) {
     constexpr int64_t SPAN = 64;
     const I bar = I{} + static_cast<int32_t>(lower);
     const uint32_t cleared = lower > upper ? lower : upper;
-    alignas(64) float sums[BLOCK];
-    uint64_t hits[BLOCK / SPAN];
+    alignas(64) float sums[STRETCH];
+    uint64_t hits[STRETCH / SPAN];
     I top{};
     int64_t i = 0;
     // This loop has no unpredictable branch, which would stall the loads from memory.
@@ -90,7 +93,7 @@ uint32_t select_in(const float* g, const float* e, float* c, int64_t n, int64_t 
         hits[i / SPAN] = word;
     }
     // Most words have at most two hits. Those are written unconditionally, and overwritten if they do not exist.
-    uint16_t places[BLOCK + 2];
+    uint16_t places[STRETCH + 2];
     int64_t count = 0;
     for (int64_t start = 0; start < i; start += SPAN) {
         uint64_t word = hits[start / SPAN];
@@ -122,7 +125,14 @@ uint32_t select(const float* g, const float* e, float* c, int64_t n, int64_t fir
     constexpr decltype(&select_in<true, NONE>) runs[2][3] = {
         {select_in<false, NONE>, select_in<false, STORED>, select_in<false, STREAMED>},
         {select_in<true, NONE>, select_in<true, STORED>, select_in<true, STREAMED>}};
-    return runs[e != nullptr][output_to(c, streams)](g, e, c, n, first, lower, upper, found);
+    const auto run = runs[e != nullptr][output_to(c, streams)];
+    uint32_t highest = 0;
+    for (int64_t i = 0; i < n; i += STRETCH) {
+        const int64_t length = n - i < STRETCH ? n - i : STRETCH;
+        const uint32_t top = run(g + i, e ? e + i : e, c ? c + i : c, length, first + i, lower, upper, found);
+        highest = top > highest ? top : highest;
+    }
+    return highest;
 }
 
 void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* above, int64_t* equal) {
@@ -143,8 +153,19 @@ void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* abo
     }
 }
 
+// Turns four vectors of g, from element i on, into those of the weighted sum.
+inline void add_terms(const SignTerms& terms, int64_t i, F (&x)[4]) {
+    for (int k = 0; k < 4; ++k) x[k] *= terms.weight;
+    for (int64_t row = 0; row < terms.count; ++row) {
+        uint64_t word = 0;
+        __builtin_memcpy(&word, terms.bits + row * terms.bits_stride + i / 8, 4 * W / 8);
+        const F step = terms.steps[row * terms.steps_stride] - F{};  // subtracting keeps the sign of a zero
+        for (int k = 0; k < 4; ++k) x[k] += flipped(step, static_cast<uint32_t>(word >> k * W));
+    }
+}
+
 template <bool has_e, Output output>
-void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum) {
+void sign_in(const float* g, const SignTerms* terms, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum) {
     // Sum 16 elements in float32, then accumulate in float64. The relative error is below 1e-6 for any data.
     constexpr int64_t FOUR = 4 * W, SPAN = 16 * FOUR;
     const F size = F{} + scale;
@@ -155,13 +176,16 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
         F part[4] = {};
         for (; i < stop; i += FOUR) {
             for (int64_t j = 0; j < FOUR; j += LINE) {
-                prefetch(g + i + j, AHEAD_OF_SIGNS);
-                if (has_e) prefetch(e + i + j, AHEAD_OF_SIGNS);
+                prefetch(g + i + j);
+                if (has_e) prefetch(e + i + j);
             }
+            F update[4];
+            for (int k = 0; k < 4; ++k) update[k] = load(g + i + k * W);
+            if (terms) add_terms(*terms, i, update);
             uint64_t word = 0;
             for (int k = 0; k < 4; ++k) {
                 const int64_t at = i + k * W;
-                F x = load(g + at);
+                F x = update[k];
                 if (has_e) {
                     const F kept = load(e + at);
                     x = x + (kept - with_sign(size, kept));
@@ -176,7 +200,7 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
     }
     for (int k = 0; k < W; ++k) *sum += all[k];
     for (uint8_t byte = 0; i < n; ++i) {
-        float x = g[i];
+        float x = terms ? sum_at(g, *terms, i) : g[i];
         if (has_e) x = x + (e[i] - __builtin_copysignf(scale, e[i]));
         if (output != NONE) c[i] = x;
         *sum += __builtin_fabsf(x);
@@ -188,11 +212,12 @@ void sign_in(const float* g, const float* e, float scale, float* c, int64_t n, u
     }
 }
 
-void sign(const float* g, const float* e, float scale, float* c, int64_t n, uint8_t* bits, double* sum, bool streams) {
+void sign(const float* g, const SignTerms* terms, const float* e, float scale, float* c, int64_t n, uint8_t* bits,
+          double* sum, bool streams) {
     constexpr decltype(&sign_in<true, NONE>) runs[2][3] = {
         {sign_in<false, NONE>, sign_in<false, STORED>, sign_in<false, STREAMED>},
         {sign_in<true, NONE>, sign_in<true, STORED>, sign_in<true, STREAMED>}};
-    runs[e != nullptr][output_to(c, streams)](g, e, scale, c, n, bits, sum);
+    runs[e != nullptr][output_to(c, streams)](g, terms, e, scale, c, n, bits, sum);
 }
 
 void unsign(const float* c, float scale, float* out, int64_t n) {

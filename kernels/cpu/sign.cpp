@@ -42,10 +42,12 @@ void for_pieces(const Segments& segments, int64_t begin, int64_t end, const Work
 }
 
 // Sums the magnitudes in float64. This is the fallback when a float32 sum of 16 of them overflows.
-double large_sum(const float* g, const float* e, float scale, const float* c, int64_t n) {
+double large_sum(const float* g, const SignTerms* terms, const float* e, float scale, const float* c, int64_t n) {
     double sum = 0;
-    for (int64_t i = 0; i < n; ++i)
-        sum += std::fabs(c ? c[i] : e ? g[i] + (e[i] - std::copysign(scale, e[i])) : g[i]);
+    for (int64_t i = 0; i < n; ++i) {
+        const float x = terms ? sum_at(g, *terms, i) : g[i];
+        sum += std::fabs(c ? c[i] : e ? x + (e[i] - std::copysign(scale, e[i])) : x);
+    }
     return sum;
 }
 
@@ -76,17 +78,9 @@ class Sums {
     std::vector<double> sums_;
 };
 
-// Returns the sign bits of a piece that starts at element i. `shifted` holds them if i is inside a byte.
-const uint8_t* bits_from(const uint8_t* bits, int64_t i, uint8_t* shifted) {
-    *shifted = static_cast<uint8_t>(bits[i / 8] >> (i % 8));
-    return i % 8 ? shifted : bits + i / 8;
-}
-
-// Implements add_sign for the update whose pieces update(segment, i, length, room) returns. It may compute a piece
-// in `room`, which holds a block.
-template <typename Update>
-void encode(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
-            Bounds bounds, Array<uint8_t> bits, Array<float> scales, const Update& update) {
+// Implements add_sign, or add_sign_sum if `all` holds the payloads of the whole buffer.
+void encode(const Run& run, Array<const float> g, const SignTerms* all, Maybe<const float> e,
+            Maybe<const float> e_scales, Maybe<float> c, Bounds bounds, Array<uint8_t> bits, Array<float> scales) {
     const int64_t n = g.size;
     require_update(g, e, c);
     require(bits.size == (n + 7) / 8 && !e == !e_scales && e_scales.fits(scales.size));
@@ -95,16 +89,17 @@ void encode(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<co
     const bool streams = run.streams(n) && c.data != g.data;
     Sums sums(n, segments);
     for_parts(threads, [&](int32_t part) {
-        alignas(64) float room[BLOCK];
         for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
                    [&](int64_t segment, int64_t i, int64_t length) {
                        uint8_t byte = 0;
                        uint8_t* const to = i % 8 ? &byte : bits.from(i / 8);
                        double sum = 0;
                        const float scale = e ? e_scales.data[segment] : 0;
-                       const float* const from = update(segment, i, length, room);
-                       run.blocks.sign(from, e.from(i), scale, c.from(i), length, to, &sum, streams);
-                       if (!std::isfinite(sum)) sum = large_sum(from, e.from(i), scale, c.from(i), length);
+                       SignTerms here = all ? *all : SignTerms{};
+                       if (all) here.bits += i / 8, here.skip = i % 8, here.steps += segment;
+                       const SignTerms* const terms = all ? &here : nullptr;
+                       run.blocks.sign(g.from(i), terms, e.from(i), scale, c.from(i), length, to, &sum, streams);
+                       if (!std::isfinite(sum)) sum = large_sum(g.from(i), terms, e.from(i), scale, c.from(i), length);
                        if (i % 8) bits.data[i / 8] |= static_cast<uint8_t>(byte << (i % 8));
                        sums.of(segment, i) += sum;
                    });
@@ -123,8 +118,8 @@ void decode(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<cons
     for_parts(threads, [&](int32_t part) {
         for_pieces(segments, part_begin(n, threads, part), part_begin(n, threads, part + 1),
                    [&](int64_t segment, int64_t i, int64_t length) {
-                       uint8_t shifted;
-                       work(bits_from(bits.data, i, &shifted), scales.data[segment], out.from(i), length);
+                       const uint8_t shifted = static_cast<uint8_t>(bits.data[i / 8] >> (i % 8));
+                       work(i % 8 ? &shifted : bits.from(i / 8), scales.data[segment], out.from(i), length);
                    });
     });
 }
@@ -133,7 +128,7 @@ void decode(const Run& run, Array<const uint8_t> bits, Bounds bounds, Array<cons
 
 void add_sign(const Run& run, Array<const float> g, Maybe<const float> e, Maybe<const float> e_scales, Maybe<float> c,
               Bounds bounds, Array<uint8_t> bits, Array<float> scales) {
-    encode(run, g, e, e_scales, c, bounds, bits, scales, [&](int64_t, int64_t i, int64_t, float*) { return g.from(i); });
+    encode(run, g, nullptr, e, e_scales, c, bounds, bits, scales);
 }
 
 void add_sign_sum(const Run& run, Array<const float> g, double weight, Array<const uint8_t, 2> rows,
@@ -141,15 +136,8 @@ void add_sign_sum(const Run& run, Array<const float> g, double weight, Array<con
                   Bounds bounds, Array<uint8_t> bits, Array<float> scales) {
     const int64_t m = rows.rows;
     require(m > 0 && rows.size == m * bits.size && steps.rows == m && steps.size == m * scales.size);
-    encode(run, g, e, e_scales, c, bounds, bits, scales, [&](int64_t segment, int64_t i, int64_t length, float* sum) {
-        run.blocks.scale_add(g.from(i), static_cast<float>(weight), nullptr, sum, length, false);
-        for (int64_t row = 0; row < m; ++row) {
-            uint8_t shifted;
-            run.blocks.add_signs(bits_from(rows.from(row * bits.size), i, &shifted),
-                                 steps.data[row * scales.size + segment], sum, length);
-        }
-        return sum;
-    });
+    const SignTerms terms{static_cast<float>(weight), m, rows.data, bits.size, 0, steps.data, scales.size};
+    encode(run, g, &terms, e, e_scales, c, bounds, bits, scales);
 }
 
 void sign_residual(const Run& run, Array<const float> c, Bounds bounds, Array<const float> scales, Array<float> out) {

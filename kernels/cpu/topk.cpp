@@ -35,6 +35,12 @@ struct Guess {
     uint32_t lower, middle, upper;
 };
 
+// The range to..end of the selection that one thread has yet to write, and how many ties with `bar` it still takes.
+struct Output {
+    uint32_t bar;
+    int64_t to, end, ties;
+};
+
 constexpr int MAX_PRUNES = 16;  // the number of times that a thread's candidate list may fill
 
 class TopK {
@@ -157,64 +163,52 @@ class TopK {
         for_parts(threads_, [&](int32_t part) {
             const Found& found = found_[part];
             int64_t more = 0, same = 0;
-            for (int64_t j = 0; j < found.count; ++j) {
-                more += key_of(found.values[j]) > bar;
-                same += key_of(found.values[j]) == bar;
-            }
+            for_blocks(0, found.count, [&](int64_t j, int64_t length) {
+                blocks_.count(found.values + j, nullptr, length, bar, &more, &same);
+            });
             above[part] = more;
             equal[part] = same;
         });
-        emit(bar, above, equal, [&](int32_t part, const int64_t*, const auto& take) {
+        emit(bar, above, equal, [&](int32_t part, Output& output) {
             const Found& found = found_[part];
-            for (int64_t j = 0; j < found.count; ++j)
-                take(found.indices[j], found.values[j], key_of(found.values[j]) >= guess.middle);
+            for_blocks(0, found.count, [&](int64_t j, int64_t length) {
+                take(found.indices + j, found.values + j, length, guess.middle, output);
+            });
         });
         return k_ ? bar : INFINITE;
     }
 
-    // Returns the k-th largest magnitude in `count` lists. It usually lies in the narrow band below guess.upper.
+    // Returns the k-th largest magnitude in `count` lists. A histogram first narrows the search to one bin. Its bins
+    // cover several times the guess's range, and the last one holds all larger magnitudes.
     uint32_t kth_of(const Found* lists, int32_t count, const Guess& guess) const {
         if (k_ == 0) return MAGNITUDE;
-        int64_t sure = 0;
-        for (int32_t part = 0; part < count; ++part)
-            for (int64_t j = 0; j < lists[part].count; ++j) sure += key_of(lists[part].values[j]) >= guess.upper;
-        const bool below = sure < k_;
-        const uint32_t low = below ? guess.lower : guess.upper, high = below ? guess.upper : MAGNITUDE + 1;
-        std::vector<std::vector<uint32_t>> bands(count);
-        for_parts(count, [&](int32_t part) {
-            const Found& found = lists[part];
-            std::vector<uint32_t>& band = bands[part];
-            band.resize(found.count + 1);
-            int64_t kept = 0;
-            for (int64_t j = 0; j < found.count; ++j) {
-                band[kept] = key_of(found.values[j]);
-                kept += band[kept] - low < high - low;  // branch-free, because the condition is unpredictable
-            }
-            band.resize(kept);
-        });
-        for (int32_t part = 1; part < count; ++part)
-            bands[0].insert(bands[0].end(), bands[part].begin(), bands[part].end());
-        return kth_in(std::move(bands[0]), below ? k_ - sure : k_, low, high);
-    }
-
-    // Returns the k-th largest key of `band`, whose keys lie in [low, high). A histogram first narrows the search.
-    static uint32_t kth_in(std::vector<uint32_t> band, int64_t k, uint32_t low, uint32_t high) {
         constexpr int BITS = 11;
-        const int width = 32 - __builtin_clz(high - low), shift = std::max(0, width - BITS);
-        if (band.size() > (size_t{1} << BITS)) {
-            std::vector<int64_t> counts(size_t{1} << BITS, 0);
-            for (const uint32_t key : band) ++counts[(key - low) >> shift];
-            uint32_t bin = (1u << BITS) - 1;
-            for (; k > counts[bin]; --bin) k -= counts[bin];
-            size_t kept = 0;
-            for (const uint32_t key : band) {
-                band[kept] = key;
-                kept += (key - low) >> shift == bin;
-            }
-            band.resize(kept);
+        constexpr uint32_t LAST = (1u << BITS) - 1;
+        const uint32_t low = guess.lower;
+        const int shift = std::max(0, 34 - __builtin_clz((guess.upper - low) | 1) - BITS);
+        const auto bin_of = [=](float value) { return std::min((key_of(value) - low) >> shift, LAST); };
+        std::vector<uint32_t> counts(count << BITS, 0);
+        for_parts(count, [&](int32_t part) {
+            const Found found = lists[part];
+            uint32_t* const own = counts.data() + (part << BITS);
+            for (int64_t j = 0; j < found.count; ++j) ++own[bin_of(found.values[j])];
+        });
+        int64_t k = k_, inside = 0;
+        uint32_t bin = LAST + 1;
+        while (k > inside) {
+            k -= inside, inside = 0, --bin;
+            for (int32_t part = 0; part < count; ++part) inside += counts[(part << BITS) + bin];
         }
-        std::nth_element(band.begin(), band.begin() + (k - 1), band.end(), std::greater<uint32_t>());
-        return band[k - 1];
+        std::vector<uint32_t> keys(inside);
+        for_parts(count, [&](int32_t part) {
+            const Found found = lists[part];
+            uint32_t* next = keys.data();
+            for (int32_t before = 0; before < part; ++before) next += counts[(before << BITS) + bin];
+            for (int64_t j = 0; j < found.count; ++j)
+                if (bin_of(found.values[j]) == bin) *next++ = key_of(found.values[j]);
+        });
+        std::nth_element(keys.begin(), keys.begin() + (k - 1), keys.end(), std::greater<uint32_t>());
+        return keys[k - 1];
     }
 
     // Selects the elements above `bar`, the k-th magnitude, and its first ties, in two more passes.
@@ -229,15 +223,15 @@ class TopK {
             above[part] = more;
             equal[part] = same;
         });
-        emit(bar, above, equal, [&](int32_t part, const int64_t* ties, const auto& take) {
+        emit(bar, above, equal, [&](int32_t part, Output& output) {
             int32_t at[BLOCK];
             float value[BLOCK];
             for_blocks(part_begin(n_, threads_, part), part_begin(n_, threads_, part + 1),
                        [&](int64_t i, int64_t length) {
                            Found found{at, value, 0, BLOCK};
-                           blocks_.select(source_.g + i, source_.e_from(i), nullptr, length, i, bar + (*ties <= 0),
-                                          INFINITE, &found, false);
-                           for (int64_t j = 0; j < found.count; ++j) take(at[j], value[j], false);
+                           blocks_.select(source_.g + i, source_.e_from(i), nullptr, length, i,
+                                          bar + (output.ties == 0), INFINITE, &found, false);
+                           take(at, value, found.count, INFINITE, output);
                        });
         });
         return bar;
@@ -295,20 +289,35 @@ class TopK {
             next += above[part] + ties[part];
         }
         for_parts(threads_, [&](int32_t part) {
-            int64_t to = place[part], ties_left = ties[part];
-            const int64_t end = to + above[part] + ties_left;
-            each(part, &ties_left, [&](int32_t index, float value, bool cleared) {
-                const uint32_t key = key_of(value);
-                const bool taken = key > bar || (key == bar && ties_left-- > 0);
-                if (to < end) {
-                    // Branch-free: an element that is not selected is overwritten by the next one.
-                    indices_[to] = index;
-                    values_[to] = value;
-                    to += taken;
-                }
-                if (c_ && taken != cleared) c_[index] = taken ? 0 : value;
-            });
+            Output output{bar, place[part], place[part] + above[part] + ties[part], ties[part]};
+            each(part, output);
         });
+    }
+
+    // Outputs the selected ones among at most BLOCK candidates. Those that reach `cleared` have been zeroed in c.
+    void take(const int32_t* indices, const float* values, int64_t count, uint32_t cleared, Output& output) const {
+        int32_t* const to_indices = indices_;
+        float* const to_values = values_;
+        auto [bar, to, end, ties] = output;
+        int32_t wrong[BLOCK];  // the candidates whose element of c must be corrected, complemented if selected
+        int64_t wrongs = 0;
+        // Branch-free: an entry that is not needed is overwritten by the next one.
+        for (int32_t j = 0; j < count; ++j) {
+            const uint32_t key = key_of(values[j]);
+            const bool tied = (key == bar) & (ties > 0), taken = (key > bar) | tied;
+            ties -= tied;
+            if (to < end) to_indices[to] = indices[j], to_values[to] = values[j];
+            to += taken;
+            wrong[wrongs] = j ^ -static_cast<int32_t>(taken);
+            wrongs += taken != (key >= cleared);
+        }
+        output.to = to, output.ties = ties;
+        if (!c_) return;
+        for (int64_t w = 0; w < wrongs; ++w) __builtin_prefetch(c_ + indices[std::max(wrong[w], ~wrong[w])], 1, 2);
+        for (int64_t w = 0; w < wrongs; ++w) {
+            const int32_t j = std::max(wrong[w], ~wrong[w]);
+            c_[indices[j]] = wrong[w] < 0 ? 0 : values[j];
+        }
     }
 
     const Blocks& blocks_;
@@ -334,7 +343,7 @@ float add_topk(const Run& run, Array<const float> g, Maybe<const float> e, Maybe
     const int32_t threads = run.threads(n);
     // The candidate capacity of one part, which suffices for a good guess.
     const int64_t part = ((n + BLOCK - 1) / BLOCK / threads + 1) * BLOCK;
-    const int64_t room = std::min(part, 2 * k + 65536) + 1;
+    const int64_t room = std::min(part, 3 * k + 65536) + 1;
     thread_local Workspace workspace;
     char* const work = workspace.of(threads * room * (sizeof(int32_t) + sizeof(float)));
     TopK topk(run, {g.data, e.data}, c.data, n, k, indices.data, values.data);

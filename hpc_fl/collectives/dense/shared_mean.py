@@ -1,15 +1,19 @@
 """A weighted sum through one machine's shared memory, which scales and checks the buffers as it copies them.
 
-A rank learns only after its pass whether all buffers were finite. The sums of its slice are therefore kept
-apart from the buffer, in n/P floats, until the ranks have agreed to use them.
+A rank learns only after its pass whether all buffers were finite. The sums are therefore kept apart from the
+buffers, in n floats of shared memory, until the ranks have agreed to use them.
 """
 
-import numpy as np
+from typing import Final, Self
 
-from hpc_fl.collectives.dense.algorithm import Floats, cut, length
-from hpc_fl.collectives.intranode import SharedNode
+from hpc_fl.backends import cpu
+from hpc_fl.collectives.dense.algorithm import STREAMED_FROM, Floats, cut
+from hpc_fl.collectives.intranode import SharedNode, open_shared
 from hpc_fl.comm.transport import Transport
 from hpc_fl.telemetry.ledger import Ledger
+
+_LONGEST: Final = 1 << 25
+"""The most elements (128 MB) for which saving two passes is worth a second buffer."""
 
 
 class SharedMean:
@@ -18,22 +22,26 @@ class SharedMean:
     Args:
         transport: The ranks, which are all on one machine.
         ledger: Counts the bytes that pass through shared memory.
-        node: The shared memory of these ranks.
+        node: The memory through which the ranks pass their terms.
+        sums: The shared memory (n,) for the sums.
     """
 
-    def __init__(self, transport: Transport, ledger: Ledger, node: SharedNode) -> None:
-        self._transport, self._ledger, self._node = transport, ledger, node
-        self._sums = np.empty(0, np.float32)
+    def __init__(self, transport: Transport, ledger: Ledger, node: SharedNode, sums: Floats) -> None:
+        self._ledger, self._node, self._sums = ledger, node, sums
+        self._slices = cut(len(sums), transport.size)
+        self._own = sums[self._slices[transport.rank]]
+
+    @classmethod
+    def open(cls, transport: Transport, ledger: Ledger, node: SharedNode, n: int) -> Self | None:
+        """Allocate the sums of n elements, or return None on all ranks if they take too much (collective)."""
+        sums = open_shared(transport, 4 * n) if n <= _LONGEST else None
+        return None if sums is None else cls(transport, ledger, node, sums)
 
     def add(self, array: Floats, share: float) -> bool:
         """Sum this rank's slice, and return whether the unchanged ``array`` is finite (collective)."""
-        slices = cut(len(array), self._transport.size)
-        if len(self._sums) != (own := length(slices[self._transport.rank])):
-            self._sums = np.empty(own, np.float32)
-        return self._node.gather_scaled(array, slices, share, self._sums)
+        return self._node.gather_scaled(array, self._slices, share, self._own)
 
     def write(self, array: Floats) -> None:
-        """Overwrite ``array`` with the sums of all slices (collective)."""
-        slices = cut(len(array), self._transport.size)
-        self._node.spread_from(self._sums, array, slices)
-        self._ledger.add(self._node.kind, self._node.nbytes_from(slices))
+        """Overwrite ``array`` with the sums. The ranks must have synchronised since :meth:`add`."""
+        cpu().scale_add(self._sums, 1.0, None, array, len(array) >= STREAMED_FROM)
+        self._ledger.add(self._node.kind, self._node.nbytes_from(self._slices))

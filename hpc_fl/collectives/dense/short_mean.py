@@ -18,6 +18,7 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.backends import cpu
+from hpc_fl.backends.short_row import short_row
 from hpc_fl.collectives.agreement import CallSignature, name_absent_ranks
 from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.compressed import shares_of
@@ -59,7 +60,9 @@ class ShortMean:
     ) -> None:
         self._transport, self._ledger, self._signature = transport, ledger, signature
         self._shape, self._mean, self._add, self._scale_add = (n,), mean, add, cpu().scale_add
-        self._notes = (b"",) * transport.size
+        self._terms: list[float | None] = []
+        self._outcome = Reduced(0.0, ())
+        self._finish: Callable[[Any], None] = lambda _: None
         self._close: Callable[[], None] = lambda: None
         if transport.size == 2:
             self._offset, other = 4 * n, 1 - transport.rank
@@ -104,29 +107,36 @@ class ShortMean:
         self._ledger.add("headers", _RECORD.size * (len(self._messages) - 1))
         if self._rows:
             self._ledger.add("allreduce", self._offset)
-        weights, left_out = [], ()
-        for rank, message in enumerate(self._messages):
+        terms = []
+        for message in self._messages:
             their_digest, their_weight, status = _RECORD.unpack_from(message, self._offset)
             if their_digest != digest or status == _DIFFERENT or array is None:
                 return None
-            weights.append(their_weight if status == _FINITE else 0.0)
-            if status == _NOT_FINITE:
-                left_out += (rank,)
-        assert array is not None
-        shares = shares_of(weights, mean=self._mean)
-        if self._rows:
-            self._add_rows(shares, array)
-        else:
-            self._add(as_tensor(array), shares[self._transport.rank])
-        return Reduced(sum(weights), left_out, self._notes)
+            terms.append(their_weight if status == _FINITE else None)
+        if terms != self._terms:
+            self._plan(terms)
+        self._finish(array)
+        return self._outcome
 
-    def _add_rows(self, shares: list[float], out: Floats) -> None:
-        """Write the weighted sum of the two ranks' buffers to ``out``."""
-        for row, share in zip(self._rows, shares, strict=True):
-            if share == 0:
+    def _plan(self, terms: list[float | None]) -> None:
+        """Prepare the sum and the outcome for the ranks' weights, where None marks an excluded rank."""
+        weights, rank = [weight or 0.0 for weight in terms], self._transport.rank
+        shares = shares_of(weights, mean=self._mean)
+        left_out = tuple(one for one, weight in enumerate(terms) if weight is None)
+        self._terms, self._outcome = terms, Reduced(sum(weights), left_out, (b"",) * len(terms))
+        if not self._rows:
+            self._finish = lambda array: self._add(as_tensor(array), shares[rank])
+            return
+        pair = short_row(self._own_row, self._rows[1 - rank][None], shares[rank], [shares[1 - rank]])
+        unused = [row for row, share in zip(self._rows, shares, strict=True) if share == 0]
+
+        def finish(array: Floats) -> None:
+            for row in unused:
                 row.fill(0)  # The row may hold NaNs, which a product would keep.
-        self._scale_add(self._rows[0], shares[0], None, out, False)
-        self._scale_add(self._rows[1], shares[1], out, out, False)
+            pair.mix()
+            array[:] = self._own_row
+
+        self._finish = finish
 
     def close(self) -> None:
         """Free the persistent requests."""

@@ -61,20 +61,23 @@ class TwoLevel(Algorithm):
         self._place, self._owners = local.rank, min(Counter(nodes).values())
         self._across = transport.split(local.rank)
         self._between = between(self._across, ledger)
-        self._node = node = inside(local)
-        self._mean = None
-        if local.size == transport.size and isinstance(node, SharedNode):
-            self._mean = SharedMean(local, ledger, node)
+        self._node = inside(local)
+        self._mean: tuple[int, SharedMean | None] | None = None
 
     def shared_mean(self, buffer: Tensor) -> SharedMean | None:
         """Return a weighted sum in this algorithm's shared memory, for buffers like ``buffer`` (collective).
 
         Every rank gets None unless all are on one machine, and the buffer is long but not staged in chunks.
+        Only the first such length gets one, so that varying lengths do not allocate again and again.
         """
-        n, staging = buffer.numel(), self._staging
-        if self._mean is None or n <= staging.chunk or staging.cuts(n, staged=is_device_buffer(buffer)):
+        n, staging, node = buffer.numel(), self._staging, self._node
+        if self._owners < self._transport.size or n <= staging.chunk:
             return None
-        return self._mean
+        if not isinstance(node, SharedNode) or staging.cuts(n, staged=is_device_buffer(buffer)):
+            return None
+        if self._mean is None:
+            self._mean = n, SharedMean.open(self._transport, self._ledger, node, n)
+        return self._mean[1] if self._mean[0] == n else None
 
     def _sum(self, array: Floats) -> None:
         slices = cut(len(array), self._owners)
@@ -86,5 +89,6 @@ class TwoLevel(Algorithm):
 
     def close(self) -> None:
         """Free the shared memory and the sub-communicators. Every rank must call this."""
+        self._mean = None
         self._node.close()
         self._across.close()

@@ -136,7 +136,7 @@ def test_mean_in_shared_memory_equals_scaling_and_then_summing(monkeypatch, size
 
     monkeypatch.setattr(chunked, "CHUNK_PER_RANK", 16)
     monkeypatch.setattr("hpc_fl.collectives.intranode._PIECE", 100)
-    monkeypatch.setattr("hpc_fl.collectives.intranode.STREAMED_FROM", 0)
+    monkeypatch.setattr("hpc_fl.collectives.dense.shared_mean.STREAMED_FROM", 0)
     fused = count_calls(monkeypatch, SharedMean, "write")
     expected = run_ranks(size, lambda t: history(t, 1003, dense=Unfused))
     assert not fused
