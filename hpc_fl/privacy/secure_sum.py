@@ -44,10 +44,7 @@ from hpc_fl.telemetry.ledger import Ledger
 _KEY: Final = 32
 _NO_NOISE: Final = 0.0, 0.0
 _AHEAD: Final = 16
-"""The number of segments in flight. A rank masks this many before it waits for the first one. (Four hosts at
-1 Gbit/s, 25 million elements, medians of three: 1.47 s with 64, 1.36 s with 32, 1.33 s with 16, 1.35 s with
-8.)
-"""
+"""The number of segments in flight. A rank masks this many before it waits for the first one."""
 
 
 class SecureSum(Algorithm):
