@@ -10,7 +10,7 @@ from typing import Any, Final
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel, Work
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank import lowrank_bytes
-from hpc_fl.compression import Codec
+from hpc_fl.compression import Codec, OneBit
 from hpc_fl.compression.indices import expected_index_bytes
 
 
@@ -29,6 +29,11 @@ def dense_work(world: ClusterModel, n: int) -> Work:
     return min(algorithms, key=world.seconds)
 
 
+def _pass_seconds(world: ClusterModel, n: float) -> float:
+    """Return the seconds of one pass over n elements that no codec's kernel includes."""
+    return world.kernels["identity"].decode * n
+
+
 def _halves(world: ClusterModel, _: Codec, kernel: Kernel, n: int) -> Work:
     rounding = 2 * (kernel.encode + kernel.decode) * n * (1 - 1 / world.ranks)
     return Work(2 * (world.ranks - 1), dense_bytes(n, world.ranks, 2), rounding, "ring")
@@ -40,6 +45,8 @@ def _sharded(world: ClusterModel, codec: Codec, kernel: Kernel, n: int) -> Work:
     messages = owners - 1 + world.ranks - 1
     # A rank encodes all but its own shard, and the sum of that; adds up the others', and decodes all.
     computing = (kernel.encode + kernel.decode * (2 - 1 / world.ranks)) * n
+    if type(codec) is not OneBit:  # Its kernel scales the own shard while it encodes the sum.
+        computing += _pass_seconds(world, n / world.ranks)
     return Work(messages, messages * codec.nbytes(min(n, width)), computing)
 
 
@@ -62,7 +69,8 @@ def _sparse(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
         (steps, sum(_chosen_bytes(one, n) for one in unions), sum(map(add_seconds, unions)), "pairs"),
         (2 * (ranks - 1), split, add_seconds(k) + add_seconds(whole), "all"),
     )
-    works = (Work(*scheme[:2], kernel.encode * n + scheme[2], scheme[3]) for scheme in schemes)
+    encode_and_write = kernel.encode * n + _pass_seconds(world, n)
+    works = (Work(*scheme[:2], encode_and_write + scheme[2], scheme[3]) for scheme in schemes)
     return min(works, key=world.network)
 
 
@@ -77,7 +85,8 @@ def _chosen_bytes(k: float, n: int) -> float:
 
 def _linear(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:
     sums = dense_work(world, codec.nbytes(n) // 4)
-    return Work(sums.messages, sums.nbytes, sums.computing + (kernel.encode + kernel.decode) * n, sums.route)
+    computing = sums.computing + (kernel.encode + kernel.decode) * n + _pass_seconds(world, n)
+    return Work(sums.messages, sums.nbytes, computing, sums.route)
 
 
 def _lowrank(world: ClusterModel, codec: Any, kernel: Kernel, n: int) -> Work:

@@ -12,10 +12,12 @@ from hypothesis import strategies as st
 
 from hpc_fl.collectives.cluster_model import ClusterModel, Kernel
 from hpc_fl.collectives.cost import CANDIDATES, RANK, WORTH, choose_codec, forecasts
+from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.compression import QSGD, OneBit, TopK
 
 N = 1 << 20
 SHAPES = ((1024, 1000), (1000, 24), (576,))
@@ -114,3 +116,11 @@ def test_all_ranks_measure_the_same_world_and_choose_the_same() -> None:
 
 def test_measure_world_works_on_a_single_rank() -> None:
     assert measure_world(solo()).ranks == 1
+
+
+def test_passes_outside_the_codecs_kernels_are_counted() -> None:
+    """Top-k must write its dense result, and only the 1-bit codec fuses the scaling of the own shard."""
+    free = dict.fromkeys(("topk", "qsgd", "onebit"), Kernel(0.0, 0.0))
+    here = replace(world(4), kernels=KERNELS | free)
+    passes = [work_of(here, codec, N).computing / (3e-10 * N) for codec in (TopK(0.01), QSGD(), OneBit())]
+    assert passes == pytest.approx([1, 1 / 4, 0])
