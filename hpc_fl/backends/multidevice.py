@@ -257,10 +257,9 @@ class _SpanKernels:
 
     def from_halves(self, x: Array, bf16: int, out: Array, streams: int) -> None:
         for run in runs_of(out):
+            (halves,) = upload([x[run.blocks(1)]], run.device)
             with run.write(out) as target:
-                self._on(run.device).from_halves(
-                    *upload([x[run.blocks(1)]], run.device), bf16, target, streams
-                )
+                self._on(run.device).from_halves(halves, bf16, target, streams)
 
     def add_chunks(
         self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array

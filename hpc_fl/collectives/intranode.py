@@ -131,11 +131,9 @@ class SharedNode(Node):
             if rank < len(slices):
                 mine = array[pieces[rank]]
                 total = sums[step * width : step * width + len(mine)]
-                first, *rest = [half[other, rank * width : rank * width + len(mine)] for other in others] or [
-                    None
-                ]
-                finite &= scale_add(mine, share, first, total, streams_sums)
-                for row in rest:
+                rows = [half[other, rank * width : rank * width + len(mine)] for other in others]
+                finite &= scale_add(mine, share, rows[0] if rows else None, total, streams_sums)
+                for row in rows[1:]:
                     scale_add(total, 1.0, row, total, False)
         return bool(finite)
 

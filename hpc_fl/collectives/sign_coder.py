@@ -16,7 +16,6 @@ from hpc_fl.collectives.messages import PendingPayload, sent_by
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.compression import OneBit, Payload
-from hpc_fl.compression.arrays import move_like
 from hpc_fl.compression.payload import Frame
 from hpc_fl.compression.reading import require_scales
 from hpc_fl.errors import NotFiniteError
@@ -92,19 +91,16 @@ class SignCoder(PieceCoder):
         """Encode a piece into its message. ``terms`` makes it a sum, whose residual lies at ``stored``."""
         frame, bounds = self.messages.of(piece)
         (scales, bits), g = frame.parts, self._array[piece.start : piece.stop]
-        feedback = (None, None, None) if residual is None else self._feedback(residual, stored, scales)
+        e, kept, c = (None, None, None) if residual is None else residual.on_host(stored)
+        e_scales = None if kept is None else kept[_SCALES].numpy()
         try:
             if terms:
-                self._kernels.add_sign_sum(g, *terms, *feedback, bounds, bits, scales)
+                share, rows, steps = terms
+                self._kernels.add_sign_sum(g, share, rows, steps, e, e_scales, c, bounds, bits, scales)
             else:
-                self._kernels.add_sign(g, *feedback, bounds, bits, scales)
+                self._kernels.add_sign(g, e, e_scales, c, bounds, bits, scales)
         except NotFiniteError:
             return None
         if residual is not None:
             residual.keep(self.codec, stored, {_SCALES: torch.from_numpy(scales.copy())})
         return frame
-
-    def _feedback(self, residual: Residual, piece: Piece, scales: Array) -> tuple[Array, Array, Array]:
-        """Return the kernels' arguments ``e``, ``e_scales`` and ``c``."""
-        e, kept, c = residual.on_host(piece)
-        return e, None if kept is None else move_like(kept[_SCALES].numpy(), scales), c

@@ -66,16 +66,17 @@ class ShortMean:
         self._close: Callable[[], None] = lambda: None
         if transport.size == 2:
             self._offset, other = 4 * n, 1 - transport.rank
-            self._messages = [np.zeros(4 * n + _RECORD.size, np.uint8) for _ in range(2)]
-            self._rows = [message[: 4 * n].view(np.float32) for message in self._messages]
-            self._mine, self._own_row = self._messages[transport.rank], self._rows[transport.rank]
-            swap = transport.persistent([(self._mine, other)], [(self._messages[other], other)], _TAG, "no")
+            messages = [np.zeros(4 * n + _RECORD.size, np.uint8) for _ in range(2)]
+            self._rows = [message[: 4 * n].view(np.float32) for message in messages]
+            mine, self._own_row = messages[transport.rank], self._rows[transport.rank]
+            swap = transport.persistent([(mine, other)], [(messages[other], other)], _TAG, "no")
             self._exchange, self._close = swap.run, swap.close
         else:
             table = np.zeros((transport.size, _RECORD.size), np.uint8)
-            self._offset, self._messages, self._rows = 0, list(table), []
-            self._mine, self._own_row = np.zeros(_RECORD.size, np.uint8), np.empty(n, np.float32)
-            self._exchange = lambda: transport.allgather(self._mine, table)
+            self._offset, messages, self._rows = 0, list(table), []
+            mine, self._own_row = np.zeros(_RECORD.size, np.uint8), np.empty(n, np.float32)
+            self._exchange = lambda: transport.allgather(mine, table)
+        self._mine, self._messages = mine.data, [message.data for message in messages]
 
     def allreduce(self, buffer: Any, weight: float, number: int, note: bytes) -> Reduced | None:
         """Reduce ``buffer`` in place. Every rank must call this.
