@@ -153,6 +153,13 @@ void count(const float* g, const float* e, int64_t n, uint32_t bar, int64_t* abo
     }
 }
 
+// A pass that stores through the cache is fastest with a short prefetch to the L1 cache.
+template <Output output>
+inline void prefetch_for_signs(const float* p) {
+    if (output == STREAMED) prefetch(p);
+    else __builtin_prefetch(p + 96);
+}
+
 // Turns four vectors of g, from element i on, into those of the weighted sum.
 inline void add_terms(const SignTerms& terms, int64_t i, F (&x)[4]) {
     for (int k = 0; k < 4; ++k) x[k] *= terms.weight;
@@ -176,8 +183,8 @@ void sign_in(const float* g, const SignTerms* terms, const float* e, float scale
         F part[4] = {};
         for (; i < stop; i += FOUR) {
             for (int64_t j = 0; j < FOUR; j += LINE) {
-                prefetch(g + i + j);
-                if (has_e) prefetch(e + i + j);
+                prefetch_for_signs<output>(g + i + j);
+                if (has_e) prefetch_for_signs<output>(e + i + j);
             }
             F update[4];
             for (int k = 0; k < 4; ++k) update[k] = load(g + i + k * W);
