@@ -45,7 +45,7 @@ def _panel(axis: Axes, link: Link) -> None:
         seconds, ours = link.seconds(name), METHODS[name].ours
         line = ":" if name == FREE else "-" if ours else "--"
         style: dict[str, Any] = {"color": colours[name], "linewidth": 2.2 if ours else 1.4}
-        style["zorder"] = 2 if ours else 3  # The dense curves nearly coincide, so dashes go on top.
+        style["zorder"] = 2 if ours else 3  # The dense curves nearly coincide, so dashes are in front.
         label = f"{name}: {'not reached' if seconds is None else f'{seconds:.0f} s'}"
         axis.plot([link.timings[name].until(step) for step in steps], losses, line, label=label, **style)
         if seconds is not None:
