@@ -59,6 +59,20 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol():
+    """After a test with a full garbage collection, exempt the surviving objects from later collections.
+
+    Memory plans and measurements collect several times each, and would scan all late imports every time.
+    """
+    before = gc.get_stats()[-1]["collections"]
+    result = yield
+    if gc.get_stats()[-1]["collections"] > before:
+        gc.collect()
+        gc.freeze()
+    return result
+
+
 @pytest.fixture(scope="session")
 def need() -> Callable[[object, str], None]:
     """`need(condition, what)` skips for want of `what`; with HPC_FL_REQUIRE=all it fails the test instead."""

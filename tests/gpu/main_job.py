@@ -83,7 +83,10 @@ def resume(folder, exchange, kernel, capacity_file):
 
 if __name__ == "__main__":
     warnings.simplefilter("error", HostFallbackWarning)
+    gc.freeze()
     root, phase = Path(sys.argv[1]), {"start": start, "resume": resume}[sys.argv[2]]
     for name, case in EXCHANGES.items():
         phase(root / name, *case, root / f"{name}-capacity-{MPI.COMM_WORLD.rank}")
         print(f"{name} passed", flush=True)
+        gc.collect()
+        gc.freeze()  # Later collections then skip the modules that the first runs imported.

@@ -3,6 +3,7 @@
 The arguments are a folder that holds the data, and the task as JSON. Rank 0 writes ``found.json`` there.
 """
 
+import gc
 import json
 import sys
 from itertools import count
@@ -51,6 +52,7 @@ def main(folder, task):
         transport.barrier()
         experiment = Experiment.open(task, [0], str(folder / "model"), folder, folder / "results")
         host = ranks.Host(transport, experiment)
+        gc.freeze()  # Each run starts with a collection, which would otherwise scan all imported modules.
         names = [name for name in METHODS if not name.startswith("Horovod") or installed(HOROVOD)]
         found = {"methods": {name: try_method(host, name) for name in names}}
         outcomes = {name: outcome_of(name, task, [0], host.stored_or_trained) for name in CURVES}
