@@ -3,7 +3,6 @@
 import itertools
 
 import numpy as np
-import torch
 
 from laws.kernel_checks import GREATEST, REFERENCE, same_bits, same_error
 
@@ -32,6 +31,8 @@ def check_scale_add(subject, x, weight, y, *, output, shift):
 
 def check_halves(subject, x, weight, y, *, bf16, shift):
     """The conversions equal torch's, with saturation. ``y`` is float32, and is rounded first."""
+    import torch  # The import takes seconds under a sanitizer, and most checks do not need it.
+
     dtype = torch.bfloat16 if bf16 else torch.float16
 
     def narrowed(values):
@@ -58,6 +59,8 @@ def check_halves(subject, x, weight, y, *, bf16, shift):
 
 def every_half(subject):
     """Every 16-bit number converts exactly, and so does every float32 at or next to a rounding boundary."""
+    import torch
+
     for bf16, dtype in ((False, torch.float16), (True, torch.bfloat16)):
         bits = np.arange(2**16, dtype=np.uint16)
         values = torch.from_numpy(bits.view(np.int16)).view(dtype).float().numpy()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import nanobind
 import pytest
+from laws.kernels import CHEAP_MALLOC
 
 TESTS = Path(__file__).parents[2]
 NANOBIND = Path(nanobind.include_dir()).parent
@@ -21,7 +22,7 @@ INCLUDES = (
 )
 SOURCES = TESTS.parent / "kernels" / "cpu"
 FLAGS = ("-std=c++17", "-ffp-contract=off", "-fopenmp", "-fPIC")
-SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=undefined")
+SANITIZERS = ("-Og", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=undefined")
 NOT_OURS = "nanobind.cpp"
 """It takes the compiler most of the time, and has tests of its own."""
 TIME_LIMIT = 300.0
@@ -63,8 +64,8 @@ def run(library: Path, flips: int) -> "subprocess.CompletedProcess[str]":
     env = os.environ | {
         # The sanitizer looks for the function that throws when it starts.
         "LD_PRELOAD": f"{runtime('libasan.so')} {runtime('libstdc++.so')}",
-        "ASAN_OPTIONS": "detect_leaks=0",  # Python's own
-        "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent)]),
+        "ASAN_OPTIONS": f"detect_leaks=0:{CHEAP_MALLOC}",  # Python's own
+        "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent), os.environ["PYTHONPATH"]]),
     }
     command = [sys.executable, str(Path(__file__).with_name("sanitized.py")), str(library), str(flips)]
     return subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=TIME_LIMIT)
