@@ -19,6 +19,7 @@ from transformers import (
 )
 
 EXAMPLES = ROOT / "docs" / "examples"
+RELEASED = ROOT / "tests" / "released"
 RANKS = 4
 TIME_LIMIT = 240.0
 
@@ -64,15 +65,17 @@ def test_per_step_example_trains(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("way", "messages"), [("gossip", 1.0), ("allreduce", 2 * (RANKS - 1) / RANKS)])
-def test_from_allreduce_to_gossip_in_one_line(way: str, messages: float, tmp_path: Path) -> None:
+def test_from_allreduce_to_gossip_in_one_line(tmp_path: Path) -> None:
     script = EXAMPLES / "per_step_gossip.py"
-    output = start([str(script), *([way] if way == "allreduce" else [])], tmp_path)
-    said = [line.split() for line in output.splitlines() if line.startswith("accuracy 0.")]
-    assert len(said) == RANKS, output
-    assert len({accuracy for _, accuracy, *_ in said}) == 1, "ranks disagree"
-    assert float(said[0][1].rstrip(",")) > 0.9
-    assert all(abs(float(sent) - 4 * messages) < 0.4 for _, _, sent, *_ in said)
+    messages_by_call = {f"{script}": 1.0, f"{script},allreduce": 2 * (RANKS - 1) / RANKS}
+    output = start([str(RELEASED / "run_examples.py"), *messages_by_call], tmp_path)
+    for call, messages in messages_by_call.items():
+        lines = [line.removeprefix(f"{call}: ") for line in output.splitlines()]
+        said = [line.split() for line in lines if line.startswith("accuracy 0.")]
+        assert len(said) == RANKS, output
+        assert len({accuracy for _, accuracy, *_ in said}) == 1, f"ranks disagree: {output}"
+        assert float(said[0][1].rstrip(",")) > 0.9, output
+        assert all(abs(float(sent) - 4 * messages) < 0.4 for _, _, sent, *_ in said), output
 
 
 @pytest.mark.slow
@@ -143,9 +146,6 @@ def test_a_pretrained_language_model_whole_and_by_lora(tmp_path: Path) -> None:
     said = re.findall(r"whole tuning sends ([0-9.]+) MB", output)
     assert len(said) == 2, output
     assert float(said[0]) == pytest.approx(sent[False] / 1e6, rel=0.1)
-
-
-RELEASED = ROOT / "tests" / "released"
 
 
 def without_prose(file):

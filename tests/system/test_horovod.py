@@ -64,8 +64,7 @@ def test_a_run_equals_the_one_over_mpi(codec: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.horovod
-@pytest.mark.parametrize("algorithm", ["auto", "ring"])
-def test_dense_updates_use_horovods_allreduce_by_default(algorithm: str, tmp_path: Path) -> None:
+def test_dense_updates_use_horovods_allreduce_by_default(tmp_path: Path) -> None:
     """In a run over it, once a round, unless another algorithm is named."""
     code, output = run_ranks(
         2,
@@ -75,17 +74,20 @@ def test_dense_updates_use_horovods_allreduce_by_default(algorithm: str, tmp_pat
         from hpc_fl.comm.horovod.transport import HorovodTransport
         from hpc_fl.session import train
 
-        config = load_config(None, {[*QUICK, "comm.transport=horovod"]} + [
-            "exchange.dense.algorithm={algorithm}", "telemetry.progress=false", "runs={tmp_path}/runs"
-        ])
         begun, begin = [], HorovodTransport._submit
         def noted(self, what, *args, **more):
             begun.append(what)
             return begin(self, what, *args, **more)
         HorovodTransport._submit = noted
-        n = sum(p.numel() for p in train(config).model.parameters())
-        sums = [w for w in begun if w.startswith("allreduce sum of") and int(w.split()[3]) >= n]
-        assert len(sums) == (config.rounds if "{algorithm}" == "auto" else 0), begun
+        for algorithm in ("auto", "ring"):
+            config = load_config(None, {[*QUICK, "comm.transport=horovod"]} + [
+                "exchange.dense.algorithm=" + algorithm, "telemetry.progress=false",
+                "runs={tmp_path}/" + algorithm,
+            ])
+            begun.clear()
+            n = sum(p.numel() for p in train(config).model.parameters())
+            sums = [w for w in begun if w.startswith("allreduce sum of") and int(w.split()[3]) >= n]
+            assert len(sums) == (config.rounds if algorithm == "auto" else 0), (algorithm, begun)
         print("DONE", flush=True)
         """,
     )

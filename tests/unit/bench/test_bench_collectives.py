@@ -219,6 +219,16 @@ def test_a_small_benchmark_from_end_to_end(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("hpc_fl.bench.collectives.ranks.SETTINGS", {"default": {}})
+    measured: dict[str, list[Timing]] = {}
+
+    def measure_once(series: Series, ranks: int) -> list[Timing]:
+        """At this size, the series for ``p=2`` repeats the first series."""
+        key = repr((series, ranks))
+        if key not in measured:
+            measured[key] = timings_of(series, ranks)
+        return measured[key]
+
+    monkeypatch.setattr(collectives, "timings_of", measure_once)
     file, plot = tmp_path / "collectives.json", tmp_path / "plot.png"
     few = ["where=local", "n=20000", "p=2", "times=1", "warmup=1", "schemes=dense,onebit"]
     run_benchmark("collectives", [*few, f"plot={plot}"], file)
