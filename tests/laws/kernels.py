@@ -43,8 +43,6 @@ from laws.kernel_checks import (
 )
 
 SIZES: Final = (0, 1, 7, 8, 9, 31, 32, 33, 255, 256, 257, 1000, 5003)
-CHEAP_MALLOC: Final = "malloc_context_size=0:quarantine_size_mb=32"
-"""AddressSanitizer options for the laws: allocations record no stack, and need fewer new pages."""
 
 
 def data_of(kind: str, n: int, seed: int = 0) -> Floats:

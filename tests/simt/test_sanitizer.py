@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
-from laws.kernels import CHEAP_MALLOC, HOSTILE, LAWS
+from laws.kernels import HOSTILE, LAWS
 from simt.interpreter import SOURCES, Interpreter, Order, build
 from simt.subject import subject_on
 
@@ -33,7 +33,7 @@ def run_sanitized(folder: Path, laws: Iterable[str]) -> "subprocess.CompletedPro
         **os.environ,
         "LD_PRELOAD": library,
         # Python's own leaks; and stacks of fibers are not what that check takes them for.
-        "ASAN_OPTIONS": f"detect_leaks=0:detect_stack_use_after_return=0:{CHEAP_MALLOC}",
+        "ASAN_OPTIONS": "detect_leaks=0:detect_stack_use_after_return=0",
         "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent), os.environ["PYTHONPATH"]]),
     }
     command = [sys.executable, __file__, str(folder), *laws]

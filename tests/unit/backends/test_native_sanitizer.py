@@ -10,7 +10,6 @@ from pathlib import Path
 
 import nanobind
 import pytest
-from laws.kernels import CHEAP_MALLOC
 
 TESTS = Path(__file__).parents[2]
 NANOBIND = Path(nanobind.include_dir()).parent
@@ -64,7 +63,7 @@ def run(library: Path, flips: int) -> "subprocess.CompletedProcess[str]":
     env = os.environ | {
         # The sanitizer looks for the function that throws when it starts.
         "LD_PRELOAD": f"{runtime('libasan.so')} {runtime('libstdc++.so')}",
-        "ASAN_OPTIONS": f"detect_leaks=0:{CHEAP_MALLOC}",  # Python's own
+        "ASAN_OPTIONS": "detect_leaks=0",  # Python's own
         "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent), os.environ["PYTHONPATH"]]),
     }
     command = [sys.executable, str(Path(__file__).with_name("sanitized.py")), str(library), str(flips)]
