@@ -253,14 +253,18 @@ class NetLab:
         capture: bool = False,
     ) -> subprocess.CompletedProcess[str]:
         """Run a command, prefixed by `launcher`, on one host (numbered from 1). See also :meth:`run`."""
-        if not 1 <= host <= self.layout.hosts:
-            raise ConfigError(f"host: got {host}, expected 1 to {self.layout.hosts}")
-        self._check_up()
-        enter = ["sh", str(self.folder / "enter"), self.layout.host_names[host - 1]]
+        enter = ["sh", str(self.folder / "enter"), self.host_name(host)]
         full = environment() | self._variables() | dict(env or {})
         what = f"{' '.join(command)} in lab {self.layout.name}"
         whole = [*enter, *launcher, *command]
         return netns.run_in_pid_namespace(whole, what=what, env=full, timeout=timeout, capture=capture)
+
+    def host_name(self, host: int) -> str:
+        """Return the name of a host (numbered from 1). Raises ConfigError if it does not exist or is down."""
+        if not 1 <= host <= self.layout.hosts:
+            raise ConfigError(f"host: got {host}, expected 1 to {self.layout.hosts}")
+        self._check_up()
+        return self.layout.host_names[host - 1]
 
     def _check_up(self) -> None:
         if not self.folder.exists():
