@@ -8,6 +8,7 @@ from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
+from zlib import crc32
 
 _PACKAGES: Final = (
     "hpc_fl", "torch", "numpy", "mpi4py", "pydantic", "safetensors", "scikit-learn", "cupy-cuda13x"
@@ -34,6 +35,15 @@ def version_of(package: str) -> str | None:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return None
+
+
+@cache
+def release() -> str:
+    """Return hpc_fl's version with a checksum of its source, which is equal only for the same code."""
+    package, checksum = Path(__file__).parent, 0
+    for name in sorted(path for path in package.rglob("*.py") if "_kernels" not in path.parts):
+        checksum = crc32(name.read_bytes(), checksum)
+    return f"{version_of('hpc_fl')}+{checksum:08x}"
 
 
 def _commit() -> str | None:

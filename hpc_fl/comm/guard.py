@@ -153,12 +153,22 @@ def _printable(transport: "Transport", error: BaseException, text: str) -> str:
     return f"{type(error).__name__}: {keep_at_site(transport, text, 'error')}"
 
 
+def exit_code_of(error: BaseException) -> int:
+    """Return the exit code of a job that an error has ended."""
+    return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_FAILURE
+
+
 def _describe_error(error: BaseException) -> tuple[str, int]:
     """Return the text to print for an error, and the exit code."""
     if isinstance(error, HpcFlError):
-        code = EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_FAILURE
-        return f"{type(error).__name__}: {error}", code
-    return "".join(traceback.format_exception(error)).rstrip(), EXIT_FAILURE
+        return f"{type(error).__name__}: {error}", exit_code_of(error)
+    return "".join(traceback.format_exception(error)).rstrip(), exit_code_of(error)
+
+
+def report_error(transport: "Transport", error: BaseException) -> None:
+    """Print this rank's error as :func:`guard` does, for ranks that have agreed to exit together."""
+    text, code = _describe_error(error)
+    _report_failure(transport, _printable(transport, error, text), code)
 
 
 def end_job(transport: "Transport", text: str, code: int) -> NoReturn:
@@ -193,8 +203,8 @@ def thread_failed(transport: "Transport", args: threading.ExceptHookArgs) -> Non
     if issubclass(args.exc_type, SystemExit):
         return  # as usual in Python, this ends only the thread
     error = args.exc_value if args.exc_value is not None else args.exc_type()
-    text, code = _describe_error(error)
-    _report_failure(transport, _printable(transport, error, text), code)
+    report_error(transport, error)
+    code = exit_code_of(error)
     if transport.size == 1:
         os._exit(code)  # the main thread may be waiting for this thread, and no launcher would end it
     transport.abort(code)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
 from hpc_fl.errors import ConfigError
 from hpc_fl.launch.mpirun import in_step_of_srun
 
@@ -60,12 +61,13 @@ def launched() -> Launch | None:
 
 
 def device_rank(local_rank: int) -> int:
-    """Return the number that selects this rank's GPU: torchrun's LOCAL_RANK, or else `local_rank`.
+    """Return the number that selects this rank's GPU: the launcher's LOCAL_RANK, or else `local_rank`.
 
-    They differ if a run uses only some ranks of the job.
+    They differ if a run uses only some ranks of the job, or an elastic run has lost some.
     """
     launch, given = launched(), os.environ.get("LOCAL_RANK", "")
-    return int(given) if launch is not None and launch.needs_torch and given.isdecimal() else local_rank
+    is_set = TICKET_VARIABLE in os.environ or (launch is not None and launch.needs_torch)
+    return int(given) if is_set and given.isdecimal() else local_rank
 
 
 def _mpi_launch() -> tuple[Launch | None, str]:

@@ -59,6 +59,12 @@ def chosen_address(interface: str | None) -> str | None:
     return known[name]
 
 
+def suggest_to_nccl(address: str) -> None:
+    """Make NCCL use the interface that has `address`, unless the user has chosen one."""
+    names = (name for name, found in interfaces().items() if found == address)
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={next(names, 'lo')}")
+
+
 def resolve(host: str) -> str:
     """Return the address of a host. Raises ConfigError if it has none."""
     try:

@@ -187,8 +187,7 @@ class Job:
     def _connect(self, timeout: float | None, nccl: bool) -> TorchTransport:
         if nccl and torch.cuda.is_available() and self._launch and self._launch.size == self._size:
             # NCCL reads this once for all its communicators, so only the whole job may decide it.
-            names = (name for name, address in addresses.interfaces().items() if address == self._address)
-            os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={next(names, 'lo')}")
+            addresses.suggest_to_nccl(self._address)
         # With one name for each agent of torchrun, the transport's local_rank equals LOCAL_RANK.
         agent = os.environ.get("GROUP_RANK", "") if self._launch and self._launch.by == TORCHRUN else ""
         host = f"{socket.gethostname()} {agent}".strip()

@@ -21,6 +21,7 @@ from torch._C._distributed_c10d import PrefixStore, Store
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.link import Kind, Link
 from hpc_fl.comm.torch.mailbox import Channel, Key, Mailbox, Scope
+from hpc_fl.comm.transport import CALLS_BY_GROUP
 from hpc_fl.errors import TransportError
 
 _CONNECT_SECONDS: Final = 1800.0
@@ -33,7 +34,8 @@ _UNUSED_TAG: Final = 1
 class Mesh:
     """A full mesh of links between the ranks, and the means to connect further backend groups.
 
-    See `transport.connect` for the arguments. Every rank must construct it.
+    See `transport.connect` for the arguments. `connect_within` replaces `timeout` while connecting.
+    Every rank must construct it.
 
     Attributes:
         hosts: The host name of every rank.
@@ -41,6 +43,7 @@ class Mesh:
         nccl: Whether every rank can use NCCL.
         on_failure: Functions that are called, in any thread, when a peer has gone or a group was revoked.
         on_close: Functions that are called when the last group is closed.
+        abandoned: Set once :meth:`abandon` has been called.
     """
 
     def __init__(
@@ -54,13 +57,15 @@ class Mesh:
         interface: str | None,
         nccl: bool,
         host: str | None,
+        connect_within: float | None = None,
     ) -> None:
         self.rank, self.size, self.timeout = rank, size, timeout
         self.mailbox = Mailbox()
         self.on_failure: list[Callable[[], None]] = []
         self.on_close: list[Callable[[], None]] = []
         self._serials, self._pid = itertools.count(1), os.getpid()
-        self._connect_limit = timedelta(seconds=timeout or _CONNECT_SECONDS)
+        self._connect_limit = timedelta(seconds=connect_within or timeout or _CONNECT_SECONDS)
+        self.abandoned = threading.Event()
         self._devices: dict[bool, Any] = {}
         self._opening, self._closing = threading.Lock(), threading.Lock()
         self._backend: Any = None
@@ -127,6 +132,19 @@ class Mesh:
         self.mailbox.revoke(scope.context)
         self.report_failure()
 
+    def abandon(self) -> None:
+        """Fail every operation at once, without waiting for any peer. Any thread may call this."""
+        if self.abandoned.is_set():
+            return
+        self.abandoned.set()
+        for peer in range(self.size):
+            if peer != self.rank:
+                self.mailbox.lose(peer, crashed=True)
+        self.mailbox.revoke(0)  # The first group is an ancestor of all others.
+        self.report_failure()
+        if (backend := self._backend) is not None:
+            sever(backend)
+
     def report_failure(self) -> None:
         """Call the functions in `on_failure`."""
         for listener in list(self.on_failure):
@@ -143,7 +161,7 @@ class Mesh:
             self.mailbox.close(context)
         while self.on_close:
             self.on_close.pop()()
-        for link in links:
+        for link in () if self.abandoned.is_set() else links:
             link.say_goodbye()
         threads = [link.thread for link in links if link.thread is not threading.current_thread()]
         end = time.monotonic() + min(_GOODBYE_SECONDS, self.timeout or _GOODBYE_SECONDS)
@@ -156,6 +174,10 @@ class Mesh:
         for link in links:
             link.release()
         self._backend, self._devices = None, {}
+        if self.abandoned.is_set():  # A run may abandon any number of meshes.
+            del self.store
+            for group in [group for group in list(CALLS_BY_GROUP) if group.startswith(self.id)]:
+                del CALLS_BY_GROUP[group]
 
 
 def sever(backend: Any) -> None:

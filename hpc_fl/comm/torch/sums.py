@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hpc_fl.comm import buffers
 from hpc_fl.comm.staging import on_host
+from hpc_fl.comm.torch.abandon import unless_abandoned
 from hpc_fl.comm.torch.backend_requests import BackendRequest
 from hpc_fl.comm.torch.device_messages import MIXED_DEVICES, SHARED_GPU
 from hpc_fl.comm.torch.group import Group
@@ -184,8 +185,9 @@ class Sums:
 
     def _connect(self) -> None:
         group = self._group
+        connect = partial(group.mesh.connect_gloo, f"sums/{group.scope.context}", group.rank, group.size)
         try:
-            self._gloo = group.mesh.connect_gloo(f"sums/{group.scope.context}", group.rank, group.size)
+            self._gloo = unless_abandoned(connect, group.mesh.abandoned, sever)
         except RuntimeError as error:
             raise group.failure(_WHAT) or TransportError(f"allreduce: {first_line(error)}") from None
         group.mesh.on_failure.append(self._sever_if_broken)

@@ -59,8 +59,15 @@ CHECKPOINTS: Final = MessageKind(
 )
 SHARED_STATE: Final = MessageKind(
     "shared state",
-    "from rank 0, when a run with absent sites resumes: the global model and the server state",
+    "from one rank, when a run with absent sites resumes or an elastic run recovers: the global model, the "
+    "server state and the checkpoint's metadata",
     "what the sites that were present have already",
+)
+COMMITS: Final = MessageKind(
+    "commits",
+    "in an elastic run: the rounds that the site holds in memory, the names of the workers, and after each "
+    "round whether the site has heard of newcomers, of a stop or of the loss of the store",
+    "when the site took part; none of its parties' state",
 )
 EXCLUSIONS: Final = MessageKind(
     "exclusions",
