@@ -27,9 +27,12 @@ from hpc_fl.errors import CheckpointError
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.metrics import RoundRecords
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot
+from hpc_fl.resilience.elastic import NewcomersWaitError, Verdict
+from hpc_fl.resilience.replicas import RECOVERY, REPLICATION
 from hpc_fl.rounds import Rounds
 from hpc_fl.rounds.callbacks.audit import AuditLogging
 from hpc_fl.rounds.callbacks.base import Callback, PartyPlacement
+from hpc_fl.rounds.callbacks.commits import SENT, UNSAVED, RoundCommits
 from hpc_fl.rounds.callbacks.group import CallbackGroup
 from hpc_fl.rounds.callbacks.privacy import PrivacyCallback
 from hpc_fl.rounds.monitor import Monitor, make_monitor
@@ -102,7 +105,12 @@ class Federation:
         self.rounds, self.model = rounds, site.model
         measured = site.world, site.ledger, site.spans, site.counts, site.transport.size
         per_byte = site.parties.tokens_per_byte if site.work.loss is LOSSES["cross_entropy"] else None
-        self.records = RoundRecords(*measured, servers=site.config.comm.servers, tokens_per_byte=per_byte)
+        self.records = RoundRecords(
+            *measured,
+            servers=site.config.comm.servers,
+            tokens_per_byte=per_byte,
+            further_kinds=(REPLICATION, RECOVERY) if site.config.elastic.enabled else (),
+        )
         self.checkpointer = Checkpointer(site, rounds, checkpoints)
         classifies = site.work.loss.classifies
         monitor = make_monitor(site.config.evaluate, rounds.metrics, classifies=classifies)
@@ -125,6 +133,9 @@ class Federation:
         self.module: nn.Module = site.model.module
         self._config, self._transport, self._party = site.config, site.world, site.party
         self._spans, self._recorder = site.spans, recorder
+        self._commits = self.callbacks.find(RoundCommits)
+        self._unsaved: bool | None = None
+        """Whether the checkpoint that is due is the best one, or None if none is due."""
         self._best: float | None = None
         self._elapsed = 0.0
 
@@ -147,13 +158,18 @@ class Federation:
     def run(self, signals: StopSignals) -> Outcome:
         """Run the remaining rounds, or stop earlier if a callback or a signal asks for it.
 
-        The last round is always evaluated and saved in a checkpoint.
+        The last round is always saved in a checkpoint. It is also evaluated, unless the launcher of an
+        elastic run has asked for the stop or was lost.
+
+        Raises:
+            NewcomersWaitError: In an elastic run, after a commit, if workers wait to join.
         """
-        began, stopped, failure, placement = time.perf_counter(), None, None, None
+        began, failure, placement = time.perf_counter(), None, None
         evaluate_every, save_every = self._config.evaluate.every, self._config.checkpoint.every
         self.begin()
-        done = self._complete
-        scores = self.callbacks.final_scores(self._evaluate()) if done else None
+        stopped = self._commit(None, may_regroup=False, may_stop=not self._complete)
+        done = self._complete or stopped is not None
+        scores = self.callbacks.final_scores(self._evaluate()) if self._complete else None
         while not done and placement is None:
             cohort, mixed = self.step(stop=signals.requested is not None)
             stopped = (signals.requested or "a signal to another rank") if mixed.stop else None
@@ -167,9 +183,11 @@ class Federation:
                     scores = measured = self.callbacks.final_scores(measured)
                     done = True
             self.report(cohort, mixed, measured)  # before the checkpoint, so that a resume rewrites it
-            if done or (save_every is not None and self.round % save_every == 0):
-                self._checkpoint(measured)
-                placement = None if done else self.callbacks.after_checkpoint()
+            due = done or (save_every is not None and self.round % save_every == 0)
+            self._unsaved = self._is_best(measured) if due else None
+            stopped = self._commit(measured, may_regroup=not done, may_stop=not done) or stopped
+            done = done or stopped is not None
+            placement = self.callbacks.after_checkpoint() if due and not done else None
         self.rounds.halt()
         self.callbacks.after_run()
         self.checkpointer.finish(self.round, self._meta())
@@ -239,15 +257,41 @@ class Federation:
         texts = allgather_bytes(declare(self._transport, EXCLUSIONS), mine)
         return {party: why for text in texts for party, why in json.loads(text)}
 
-    def _checkpoint(self, scores: Scores | None) -> None:
+    def _commit(self, scores: Scores | None, *, may_regroup: bool, may_stop: bool) -> str | None:
+        """Commit the round of an elastic run, and write any checkpoint that is due. Return a reason to stop.
+
+        The commit comes first, so that a fault during the checkpoint loses nothing.
+        """
+        verdict = Verdict()
+        if self._commits is not None:
+            with self._spans("checkpoint"):
+                meta = self._meta() | {UNSAVED: self._unsaved, SENT: self.records.cost()[1]}
+                verdict = self._commits.commit(self.checkpointer.state(self.round, meta))
+        stop = verdict.stop if may_stop else None
+        if stop is not None and self._unsaved is None:
+            self._unsaved = self._is_best(scores)
+        if self._unsaved is not None:
+            self._checkpoint(best=self._unsaved)
+        if verdict.newcomers and may_regroup:
+            raise NewcomersWaitError
+        return stop
+
+    def _is_best(self, scores: Scores | None) -> bool:
+        """Return whether the round's checkpoint is the best so far, and if so remember its score."""
+        score = None if scores is None else self._monitor.value(scores)
+        value = None if score is None else self._monitor.sign * score
+        before = -math.inf if self._best is None else self._best  # NaN never becomes the best
+        best = self._config.checkpoint.best and value is not None and value > before
+        self._best = value if best else self._best
+        return best
+
+    def _checkpoint(self, *, best: bool) -> None:
         began = time.perf_counter()
         with self._spans("checkpoint"):
-            score = None if scores is None else self._monitor.value(scores)
-            value = None if score is None else self._monitor.sign * score
-            before = -math.inf if self._best is None else self._best  # NaN never becomes the best
-            best = self._config.checkpoint.best and value is not None and value > before
-            self._best = value if best else self._best
             path = self.checkpointer.write(self.round, self._meta(), best=best)
+        self._unsaved = None
+        if self._commits is not None:
+            self._commits.saved()
         self._recorder.emit(CheckpointWritten(self.round, path, best, time.perf_counter() - began))
 
     def snapshot(self) -> Snapshot:
@@ -280,6 +324,6 @@ class Federation:
             )
         monitor = snapshot.meta.get("monitor", [self._usual.key, self._usual.sign])
         self._best = best if monitor == [self._monitor.key, self._monitor.sign] else None
-        self.round, self._elapsed = snapshot.round, elapsed
+        self.round, self._elapsed, self._unsaved = snapshot.round, elapsed, snapshot.meta.get(UNSAVED)
         self.callbacks.on_resume(self.round)
         self.checkpointer.restore(snapshot, warn)

@@ -47,6 +47,7 @@ class RoundRecords:
         peers: The number of ranks in each exchange, which has one rank of each party. None means all ranks.
         servers: The number of last ranks that only sum updates.
         tokens_per_byte: The tokens per byte of the test text, to report the loss in bits per byte.
+        further_kinds: The categories of bytes that this run has besides ``KINDS``.
 
     Attributes:
         sent: On rank 0, the bytes that all ranks have sent. A resumed run sets it to the earlier total.
@@ -61,13 +62,15 @@ class RoundRecords:
         peers: int | None = None,
         servers: int = 0,
         tokens_per_byte: float | None = None,
+        further_kinds: tuple[str, ...] = (),
     ) -> None:
+        self._kinds = KINDS + further_kinds
         self._transport = declare(transport, ROUND_COSTS)
         self._ledger, self._spans, self._counts = ledger, spans, counts
         self._peers = peers or transport.size
         self._servers, self._worked = servers, time.process_time()
         self._bits = None if tokens_per_byte is None else tokens_per_byte / log(2)
-        self._mine = np.zeros(len(PHASES) + len(KINDS) + len(COUNTS) + _SIZES + 1)
+        self._mine = np.zeros(len(PHASES) + len(self._kinds) + len(COUNTS) + _SIZES + 1)
         self._all = np.zeros((transport.size, len(self._mine)))
         self._began = self._round_began = time.perf_counter()
         self._before = 0.0
@@ -103,7 +106,7 @@ class RoundRecords:
     ) -> dict[str, Any] | None:
         """Gather a round's measurements. Return its record on rank 0, and None elsewhere."""
         seconds, sent = self._spans.take(), self._ledger.take()
-        if unknown := sent.keys() - set(KINDS):
+        if unknown := sent.keys() - set(self._kinds):
             raise ValueError(
                 f"bytes of kinds {sorted(unknown)} would be missing from the record: add them to KINDS"
             )
@@ -114,7 +117,7 @@ class RoundRecords:
         worked, self._worked = self._worked, time.process_time()
         self._mine[:] = [
             *[seconds[phase] for phase in PHASES],
-            *[sent.get(kind, 0) for kind in KINDS],
+            *[sent.get(kind, 0) for kind in self._kinds],
             *[counted.get(name, 0) for name in COUNTS],
             *(mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes),
             self._worked - worked,
@@ -136,9 +139,9 @@ class RoundRecords:
         seconds: list[list[float]] = self._all.T[: len(PHASES)].tolist()
         whole: list[list[int]] = self._all.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
         communicate, sums = seconds[PHASES.index("communicate")], list(map(sum, whole))
-        sent, totals, exchanging = whole[: len(KINDS)], sums[: len(KINDS)], min(communicate)
-        counted = dict(zip(COUNTS, sums[len(KINDS) : -_SIZES], strict=True))
-        self._used.update(compress(KINDS + COUNTS, sums))
+        sent, totals, exchanging = whole[: len(self._kinds)], sums[: len(self._kinds)], min(communicate)
+        counted = dict(zip(COUNTS, sums[len(self._kinds) : -_SIZES], strict=True))
+        self._used.update(compress(self._kinds + COUNTS, sums))
         payload, plain, dense = sums[-_SIZES:]
         payload, plain = payload // self._peers, plain // self._peers
         self._updates += payload
@@ -159,7 +162,7 @@ class RoundRecords:
             **({} if scores is None else scores.record() | scores.party_labels()),
             **({} if scores is None or self._bits is None else {"bits_per_byte": scores.loss * self._bits}),
             "bytes_sent": {
-                kind: by_rank for kind, by_rank in zip(KINDS, sent, strict=True) if kind in self._used
+                kind: by_rank for kind, by_rank in zip(self._kinds, sent, strict=True) if kind in self._used
             },
             **({"server_load": float(self._all[-self._servers :, -1].max()) / wall} if self._servers else {}),
             "bytes_total": sum(totals),

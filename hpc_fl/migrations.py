@@ -190,6 +190,8 @@ class From3(Migration):
         _add_missing(tree.get("evaluate"), holdout=None, metrics={}, monitor=None, mode=None)
         _add_missing(tree.get("stop"), score=None)
         _add_missing(tree.get("comm"), interface=None)
+        limits = {"silence": 10.0, "wait": 300.0, "round_timeout": 1800.0, "min_ranks": 1}
+        _add_missing(tree, elastic={"enabled": False, **limits, "replicas": 1, "residuals": "drop"})
         if isinstance(training := tree.get("training"), dict):
             _add_missing(training.get("dp"), sampling="shuffle")
 

@@ -31,7 +31,7 @@ from hpc_fl.versions import versions
 
 _CHANGEABLE_ON_RESUME: Final = (
     "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
-    "runs", "name", "parallel",
+    "runs", "name", "parallel", "elastic",
 )  # fmt: skip
 """Keys that a resumed run may change; the others decide what is computed."""
 
@@ -316,8 +316,17 @@ def _describe_given(given: Sequence[str]) -> str:
     return " and ".join(f"its own {name}" for name in given) or "neither model nor data"
 
 
-def choose_folder(config: Config, run_dir: Path | str | None, resume: bool, held: ExitStack | None) -> RunDir:
-    """Return the requested folder, the run to resume, or a new folder, locked until ``held`` is closed."""
+def choose_folder(
+    config: Config,
+    run_dir: Path | str | None,
+    resume: bool,
+    held: ExitStack | None,
+    job: tuple[str, int] | None = None,
+) -> RunDir:
+    """Return the requested folder, the run to resume, or a new folder, locked until ``held`` is closed.
+
+    See :func:`hpc_fl.resilience.lock.locked` for ``job``.
+    """
     if run_dir is not None:
         folder = RunDir(Path(run_dir))
     else:
@@ -326,7 +335,7 @@ def choose_folder(config: Config, run_dir: Path | str | None, resume: bool, held
         from hpc_fl.resilience.lock import locked
 
         try:
-            held.enter_context(locked(folder.path))
+            held.enter_context(locked(folder.path, job))
         except OSError as error:
             raise _unwritable(folder.path, error) from error
     if folder.holds_run() and not resume:

@@ -13,6 +13,7 @@ from hpc_fl import data
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.parts import empty_batch
+from hpc_fl.assemble.resume import allows_absent_sites
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import PUBLIC_SAMPLES
@@ -66,7 +67,7 @@ def make_loop_callbacks(
     Raises:
         ConfigError: If a callback cannot serve this task or these ranks.
     """
-    may_join = config.cohort.within is not None
+    may_join = config.cohort.within is not None or allows_absent_sites(config)
     yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
     yield EarlyStopping(config.stop or Stop(), classifies, monitor)
     if config.data.online is not None:

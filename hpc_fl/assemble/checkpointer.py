@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -72,11 +72,24 @@ class Checkpointer:
         with remote.turn():
             return snapshot.materialized()
 
+    def state(self, round_: int, meta: dict[str, Any]) -> Snapshot:
+        """Return only what the next round depends on. The tensors are valid until then, and are no copies."""
+        remote, state = RemoteTensors(self._context.party), self._rounds.registry.state(derived=False)
+        shared = self._split.join(state.shared, remote)
+        parties = self._split.join_parties(state.parties, remote)
+        is_first = self._context.party is None or self._context.party.rank == 0
+        with remote.turn():
+            return Snapshot(round_, shared, parties if is_first else {}, meta | self._layout).materialized()
+
+    @cached_property
+    def _layout(self) -> dict[str, Any]:
+        return self._split.meta()
+
     def _lazy_snapshot(self, round_: int, meta: dict[str, Any], remote: RemoteTensors) -> Snapshot:
         state = self._rounds.state()
         module = self._global_module(state.shared["params"])
         aliases = {key: name for key, name in first_names(module).items() if key != name}
-        meta = meta | self._split.meta() | {"aliases": aliases}
+        meta = meta | self._layout | {"aliases": aliases}
         shared = self._split.join(state.shared, remote)
         parties = self._split.join_parties(state.parties, remote)
         model = whole_state(module, self._context.model.share, remote) if self._rounds.whole else {}

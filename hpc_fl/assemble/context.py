@@ -175,7 +175,7 @@ def make_context(
     """
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
-    reader = _reader(asked, dataset, before)
+    reader = data_reader(asked, dataset, before)
 
     def read(round_: int) -> _Opened:
         return open_data(partial(reader, round_))
@@ -191,7 +191,9 @@ def make_context(
     return replace(context, min_sites=min_sites)
 
 
-def _reader(config: Config, dataset: data.DataLike | None, before: ResumeInfo) -> Callable[[int], _Opened]:
+def data_reader(
+    config: Config, dataset: data.DataLike | None, before: ResumeInfo
+) -> Callable[[int], _Opened]:
     """Return the function that opens the run's data as they are before a round."""
     if dataset is None:
         return lambda round_: read_data(config, round_, before=before)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -13,7 +13,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Preprocessor
 from hpc_fl.resilience.agreement import on_root
-from hpc_fl.resilience.rejoin import parties_in
+from hpc_fl.resilience.rejoin import parties_in, parties_of
 from hpc_fl.rundir import RunDir
 
 
@@ -45,7 +45,9 @@ _PRIVATE_SPLITS_SINCE: Final = 4
 """The first run format in which differential privacy changes the train/test split."""
 
 
-def read_resume_info(first: RunDir, own: RunDir, transport: Transport, config: Config) -> ResumeInfo:
+def read_resume_info(
+    first: RunDir, own: RunDir, transport: Transport, config: Config, meta: Mapping[str, Any] | None = None
+) -> ResumeInfo:
     """Read what the run began with, since tables may have grown. Every rank must call this.
 
     Args:
@@ -53,11 +55,14 @@ def read_resume_info(first: RunDir, own: RunDir, transport: Transport, config: C
         own: This rank's run folder, if it cannot see rank 0's.
         transport: All ranks of the run.
         config: The run's configuration.
+        meta: The metadata of a commit that is newer than the checkpoints, if there is one.
     """
     require_same_reading(first, own, config)
 
     def kept() -> list[Any]:
-        parties = parties_in(first.checkpoints) if allows_absent_sites(config) else ([], 0)
+        parties: tuple[list[str], int] = [], 0
+        if allows_absent_sites(config):
+            parties = parties_of(meta) if meta else parties_in(first.checkpoints)
         began = first.config.exists()
         legacy = began and first.facts().get("format", 3) < _PRIVATE_SPLITS_SINCE
         return [first.recipe.read_text() if first.recipe.exists() else "", *parties, legacy, began]
@@ -74,4 +79,4 @@ def read_resume_info(first: RunDir, own: RunDir, transport: Transport, config: C
 
 def allows_absent_sites(config: Config) -> bool:
     """Return whether the run continues without a site that is absent."""
-    return config.data.local and config.cohort.within is not None
+    return config.data.local and (config.cohort.within is not None or config.elastic.enabled)

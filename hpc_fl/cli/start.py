@@ -66,7 +66,7 @@ def train(
     config = load(settings, run_dir if resume else None)
     conditions = None if policy is None else load_policy(policy)
     if runtime.choose_transport(config.comm.transport) == "torch":
-        require_torch_support(config, elastic=elastic)
+        require_torch_support(config)
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
     supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
     ulfm = elastic or (None if supports_ulfm and not no_ulfm else False)

@@ -45,6 +45,8 @@ UNRESTRICTED: Final = frozenset(
     | keys("checkpoint", "every keep best")
     | keys("telemetry", "progress tensorboard report mlflow wandb audit")
     | keys("comm", "transport threads timeout key interface")
+    # compatibility/elastic.py names the few runs that could not recover.
+    | keys("elastic", "enabled silence wait round_timeout min_ranks replicas residuals")
     # These describe how a model is split. Splitting itself is the option parallel.stages.
     | keys("parallel", "devices cuts shards microbatches schedule checkpointing balance deferred_batchnorm")
     # These values switch nothing on.

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from hpc_fl.config.cohort import All, Cohort
 from hpc_fl.config.data import Data, Digits, Dirichlet, Partition
+from hpc_fl.config.elastic import Elastic
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.numbers import Text
@@ -182,6 +183,7 @@ class RunSchema(Section):
     checkpoint: CheckpointSection = CheckpointSection()
     telemetry: Telemetry = Telemetry()
     comm: Comm = Comm()
+    elastic: Elastic = Elastic()
     device: Device = "auto"
     trace: bool = False
     runs: Path = Path("runs")

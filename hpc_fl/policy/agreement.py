@@ -119,10 +119,12 @@ def agree_on_run(
     resume: bool,
     given: Sequence[str],
     held: ExitStack | None,
+    job: tuple[str, int] | None = None,
 ) -> Agreement:
     """Broadcast rank 0's folder and final configuration, and have every rank review it.
 
-    Every rank must call this. See :class:`hpc_fl.session.Session` for the arguments.
+    Every rank must call this. See :class:`hpc_fl.session.Session` for the arguments, and
+    :func:`hpc_fl.resilience.lock.locked` for ``job``.
 
     Raises:
         ConfigError: On every rank, if any refuses. No data have been opened.
@@ -133,7 +135,7 @@ def agree_on_run(
     proposal = None
     if transport.rank == 0:
         config = _with_policy(config, rules.policy)
-        folder = choose_folder(config, run_dir, resume, held)
+        folder = choose_folder(config, run_dir, resume, held, job)
         chosen = config_for_resume(folder, config, given) if resume else config
         trees = [one.model_dump(mode="json") for one in (chosen, config)]
         proposal = json.dumps([str(folder.path.absolute()), *trees]).encode()

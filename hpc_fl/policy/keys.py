@@ -62,6 +62,7 @@ _SHARED: Final = (
     | keys("evaluate", "every parties holdout metrics monitor mode")
     | keys("checkpoint", "every best")
     | keys("comm", "transport servers balance")
+    | keys("elastic", "enabled silence wait round_timeout min_ranks replicas residuals")
 )
 _PRIVACY: Final = (
     frozenset({"data.local"})

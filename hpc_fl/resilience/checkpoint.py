@@ -133,10 +133,16 @@ class CheckpointStore:
         Raises:
             CheckpointError: On every rank, if any fails. Earlier checkpoints stay intact.
         """
-        transport = declare(transport, CHECKPOINTS)
+        transport, present = declare(transport, CHECKPOINTS), {snapshot.round}
+
+        def begin() -> str:
+            temporary = layout.begin(self.root, snapshot.round)
+            present.update(self.rounds())
+            return str(temporary)
+
         try:
             try:
-                temporary = Path(on_root(transport, lambda: str(layout.begin(self.root, snapshot.round))))
+                temporary = Path(on_root(transport, begin))
             except CheckpointError:
                 with turn():  # ranks on other file systems still wait for this rank's tensors
                     raise
@@ -152,7 +158,7 @@ class CheckpointStore:
                 f"the checkpoint of round {snapshot.round} was not written: {error}. "
                 f"Earlier ones are intact; check space, permissions, and that every rank sees the folder"
             ) from error
-        on_root(transport, lambda: self._prune(snapshot.round, best))
+        on_root(transport, lambda: self._prune(snapshot.round, best, present))
         return Path(folder)
 
     def read(
@@ -208,12 +214,12 @@ class CheckpointStore:
         layout.install(temporary, final)
         return final
 
-    def _prune(self, newest: int, best: bool) -> None:
+    def _prune(self, newest: int, best: bool, among: set[int]) -> None:
         name = layout.folder_name(newest)
         try:
             if best:
                 replace_durably(self.root / layout.BEST, json.dumps({"round": newest}).encode() + b"\n")
-            superseded = layout.prune(self.root, newest, self.keep)
+            superseded = layout.prune(self.root, newest, self.keep, among)
         except OSError as error:
             raise CheckpointError(
                 f"{name} was written, but {layout.BEST} or the removal of older ones failed: {error}; "

@@ -1,85 +1,204 @@
-"""Elastic training: restart on the surviving ranks when ranks die."""
+"""The recovery loop of every elastic program: run on the current group, and again whenever it changes.
 
+::
+
+    worker 0   attempt ------> fault --> form --> restore the last commit --> attempt --> finish
+    worker 1   attempt --x
+    worker 2   attempt ------> fault --> form --> restore the last commit --> attempt --> finish
+    spare      wait -------------------> form --> receive the last commit --> attempt --> finish
+"""
+
+from __future__ import annotations
+
+import gc
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import DeadRanksError
-from hpc_fl.launch.liveness import format_ranks
+from hpc_fl.errors import DeadRanksError, TransportError, listed
+from hpc_fl.resilience.checkpoint import Snapshot
+from hpc_fl.resilience.failures import Failures
+from hpc_fl.resilience.replicas import Replicas
 from hpc_fl.telemetry.log import print_and_log
 
 T = TypeVar("T")
 
-_FAILED: Final = 0
-_ENDED: Final = 1
-_SPARE: Final = 2
+logger = logging.getLogger(__name__)
+
+STORE_LOST: Final = "the loss of the store"
+"""The reason for the stop of a run whose workers have all lost the store."""
 
 
-def run_elastic(transport: Transport, attempt: Callable[[Transport, str], T], party_ranks: int = 1) -> T:
-    """Run ``attempt``, and run it again on the survivors whenever a rank dies. Every rank must call this.
+class NewcomersWaitError(DeadRanksError):
+    """Ends an attempt just after a commit, so that the next generation can include the newcomers."""
 
-    ::
+    def __init__(self) -> None:
+        super().__init__("newcomers wait to join", ())
 
-        rank 0   attempt ------> error: revoke --> agree: no --> shrink --> attempt, again
-        rank 1   attempt --x
-        rank 2   attempt --------> has ended ----> agree: no --> shrink --> attempt, again
+
+@dataclass(frozen=True)
+class Verdict:
+    """What all ranks have learned in a commit.
+
+    Attributes:
+        newcomers: Whether workers wait to join. The caller should raise :class:`NewcomersWaitError`.
+        stop: The reason to save the committed state and stop, or None.
+    """
+
+    newcomers: bool = False
+    stop: str | None = None
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One generation's turn at the work.
+
+    Attributes:
+        transport: The ranks that train, which are the first ones of the generation.
+        generation: The group.
+        membership: This worker's membership.
+        replicas: The committed state.
+        failures: This worker's record of errors.
+        cleanup: Takes the functions that free the attempt's resources after a fault. They run once the
+            generation has ended, so that nothing in them can wait for another rank.
+        always: Takes the functions that run when the attempt has returned or raised.
+    """
+
+    transport: Transport
+    generation: Generation
+    membership: Membership
+    replicas: Replicas
+    failures: Failures
+    cleanup: ExitStack = field(default_factory=ExitStack)
+    always: ExitStack = field(default_factory=ExitStack)
+
+    def commit(self, snapshot: Snapshot, droppable: Callable[[str], bool] = lambda _: False) -> Verdict:
+        """Make ``snapshot`` the state to recover from (collective); see :meth:`Replicas.commit`."""
+        membership, last = self.membership, max((one.round for one in self.replicas.held), default=None)
+        flags = membership.joining, membership.stop is not None, membership.store_lost
+        joining, stop, store_lost = self.replicas.commit(self.transport, snapshot, droppable, flags).T
+        membership.committed()
+        self.failures.tried = True
+        if last != snapshot.round:
+            self.failures.progressed()
+        logger.debug("committed round %d", snapshot.round, extra={"commit": self.replicas.held[0]})
+        if store_lost.all():
+            return Verdict(stop=STORE_LOST)
+        if stop.any():
+            return Verdict(stop=membership.stop or "a signal to the launcher")
+        return Verdict(newcomers=bool(joining.any()))
+
+
+@contextmanager
+def _cheap_collections() -> Iterator[None]:
+    """Hide the existing objects from the garbage collector. Scanning torch's would delay each recovery."""
+    was_frozen = gc.get_freeze_count() > 0
+    gc.freeze()
+    try:
+        yield
+    finally:
+        if not was_frozen:
+            gc.unfreeze()
+
+
+@_cheap_collections()
+def run_elastic(
+    membership: Membership,
+    attempt: Callable[[Attempt], T],
+    replicas: Replicas,
+    *,
+    multiple: int = 1,
+    wrap: Callable[[Transport], Transport] = lambda transport: transport,
+    exit_code: Callable[[T], int] | None = None,
+) -> T:
+    """Run ``attempt`` on one generation after another, until all its workers have returned from it.
 
     Args:
-        transport: All ranks of the run.
-        attempt: A function of the current transport and a description of all ranks that have died so far. It
-            must start from state that is stored outside it, such as a checkpoint.
-        party_ranks: Each attempt uses a multiple of this many ranks. The remaining ranks wait as spares.
+        membership: This worker's membership, which the caller closes.
+        attempt: Restores the last commit from ``Attempt.replicas``, if there is one, and trains.
+        replicas: The committed state.
+        multiple: An attempt uses a multiple of this many ranks. The remaining workers wait.
+        wrap: Returns the transport to use in place of a generation's own.
+        exit_code: Gives the launcher's exit code for a result. The default is 0.
 
     Returns:
-        The result of the attempt that all surviving ranks completed.
+        The result of the attempt that all workers completed.
 
     Raises:
-        SystemExit: With status 0, on a spare rank that was not needed.
+        RunEndedError: If the run cannot continue, or has ended without this worker's taking part.
+        SystemExit: If ``attempt`` raised an error of its own on some worker; see :meth:`Failures.settle`.
     """
-    dead, members = "", list(range(transport.size))
-    everyone = set(members)
+    failures, results, before = Failures(membership), list[T](), None
     while True:
-        # Fewer than a party needs stay together: the attempt refuses them with one error.
-        used = transport.size - transport.size % party_ranks or transport.size
-        results: list[T] = []
-        state = _SPARE if transport.rank >= used else _FAILED
         try:
-            group = transport if used == transport.size else transport.split(state)
-            if state != _SPARE:
-                results.append(attempt(group, dead))
-                state = _ENDED
+            generation = membership.form()
+        except RunEndedError as ended:
+            if ended.finished and results:  # Another worker was lost after all had reached the end.
+                return results[0]
+            raise
+        _report_losses(membership, before, generation)
+        before, results, cleanup = generation, [], ExitStack()
+        try:
+            transport = wrap(generation.transport)
+            failures.settle(transport, generation)
         except DeadRanksError:
-            transport.revoke()  # others may still wait for this rank
-        # This rank may have finished just before another died.
-        if transport.agree(state) == _ENDED:
-            return results[0]
-        transport, living, states = _shrink_to_survivors(transport, members, state)
-        if set(states) == {_ENDED, _SPARE}:
-            if not results:
-                raise SystemExit(0)
-            return results[0]
-        if transport.rank == 0:
-            now = format_ranks(sorted(set(members) - set(living)))
-            print_and_log(
-                __name__,
-                logging.WARNING,
-                f"{now} died; continuing with {len(living)} of {len(members)} ranks",
-            )
-        dead, members = format_ranks(sorted(everyone - set(living))), living
+            continue
+        try:
+            if (active := _active_ranks(transport, replicas, multiple)) is not None:
+                with _ending_on_thread_errors(membership, failures, generation), ExitStack() as always:
+                    turn = Attempt(active, generation, membership, replicas, failures, cleanup, always)
+                    results.append(attempt(turn))
+            membership.finish(exit_code(results[0]) if results and exit_code else 0)
+        except Exception as error:
+            failures.record(generation.number, error)
+            membership.leave()
+        else:
+            if results:
+                return results[0]
+            raise RunEndedError("this worker was not needed", 0, finished=True)
+        with suppress(TransportError):
+            cleanup.close()
+        gc.collect()  # The next attempt needs the memory of this one's model.
 
 
-def _shrink_to_survivors(
-    transport: Transport, members: list[int], state: int
-) -> tuple[Transport, list[int], list[int]]:
-    """Shrink the transport until no further rank dies; return it, the surviving ranks and their states."""
-    made: list[tuple[Transport, list[int], list[int]]] = []
-    while not transport.agree(len(made)):
-        made.clear()
-        with suppress(DeadRanksError):  # one more has died
-            alive = transport.shrink()
-            living, states = allgather_integers(alive, members[transport.rank], state).T.tolist()
-            made.append((alive, living, states))
-    return made[0]
+def _active_ranks(transport: Transport, replicas: Replicas, multiple: int) -> Transport | None:
+    """Return the ranks that train, or None on the others. Too few stay together to refuse the work."""
+    active = transport.size - transport.size % multiple
+    if active in (0, transport.size):
+        return transport
+    if not replicas.private:
+        replicas.hand_over(transport, active)
+    group = transport.split(transport.rank >= active)
+    return group if transport.rank < active else None
+
+
+def _report_losses(membership: Membership, before: Generation | None, now: Generation) -> None:
+    """Name the workers that are gone, unless a coordinator has done so."""
+    gone = [] if before is None else [name for name in before.workers if name not in now.workers]
+    if before is not None and gone and now.transport.rank == 0 and not membership.run_id:
+        text = f"{listed(gone)} died; continuing with {len(now.workers)} of {len(before.workers)} ranks"
+        print_and_log(__name__, logging.WARNING, text)
+
+
+@contextmanager
+def _ending_on_thread_errors(membership: Membership, failures: Failures, now: Generation) -> Iterator[None]:
+    """End the generation if a thread fails, because the training thread may be waiting for that thread."""
+
+    def failed(args: threading.ExceptHookArgs) -> None:
+        if isinstance(args.exc_value, Exception):
+            failures.record(now.number, args.exc_value)
+            membership.leave()
+
+    previous = threading.excepthook
+    if threading.current_thread() is threading.main_thread():  # Ranks that are threads share the hook.
+        threading.excepthook = failed
+    try:
+        yield
+    finally:
+        if threading.excepthook is failed:
+            threading.excepthook = previous

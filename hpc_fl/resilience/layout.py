@@ -10,6 +10,7 @@ import json
 import re
 import secrets
 import shutil
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -86,13 +87,14 @@ def discard(folder: Path) -> None:
     shutil.rmtree(doomed, ignore_errors=True)
 
 
-def prune(root: Path, newest: int, keep: int) -> list[int]:
+def prune(root: Path, newest: int, keep: int, among: Collection[int] | None = None) -> list[int]:
     """Remove all but the last `keep` checkpoints and the best one; return the removed rounds above `newest`.
 
     Those come from a run that was since resumed from an earlier round. Without them the newest checkpoint is
-    always the one written last. Raises OSError.
+    always the one written last. Only rounds `among` the given ones are considered, so that a writer that was
+    suspended leaves its successor's checkpoints alone. Raises OSError.
     """
-    present = rounds(root)
+    present = [round for round in rounds(root) if among is None or round in among]
     kept = [round for round in present if round <= newest]
     superseded = present[len(kept) :]
     best_round = best(root)

@@ -28,18 +28,22 @@ _GLANCE: Final = 0.2
 
 
 @contextmanager
-def locked(folder: Path) -> Iterator[None]:
+def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
     """Hold the lock on a run folder, creating the folder if needed. Only one rank of a job calls this.
 
     If a holder exists, this waits until it renews the lock or is found dead. A holder on another machine is
     considered dead after 20 seconds without a renewal. If another job takes over the lock, which can happen
     while this process is suspended, this process exits.
 
+    Args:
+        folder: The run folder.
+        job: The id and generation of an elastic run. It takes the lock of an earlier generation at once.
+
     Raises:
         ConfigError: If a live job holds the folder. The message identifies that job.
         OSError: If the folder cannot be written.
     """
-    path, me = folder / LOCK, _identity()
+    path, me = folder / LOCK, _identity() | ({} if job is None else {"run": list(job)})
     folder.mkdir(parents=True, exist_ok=True)
     while not _try_create(path, me):
         _remove(path, _wait_for_dead_holder(path, me))
@@ -68,11 +72,24 @@ def _identity() -> dict[str, Any]:
 def _try_create(path: Path, me: dict[str, Any]) -> bool:
     """Create the lock file exclusively; return False if it already exists."""
     try:
-        with path.open("x") as file:
-            json.dump(me, file)
+        file = path.open("x")
     except FileExistsError:
         return False
+    try:
+        with file:
+            json.dump(me, file)
+    except OSError:  # The disk is full, and an empty lock would hold up the next attempt.
+        path.unlink()
+        raise
     return True
+
+
+def _generations_apart(holder: dict[str, Any], me: dict[str, Any]) -> int:
+    """Return by how many generations the holder is ahead in the same elastic run, or 0 for another job."""
+    match holder.get("run"), me.get("run"):
+        case [run, int(theirs)], [own_run, int(own)] if run == own_run:
+            return theirs - own
+    return 0
 
 
 def _read(path: Path) -> tuple[dict[str, Any], int]:
@@ -116,6 +133,8 @@ def _wait_for_dead_holder(path: Path, me: dict[str, Any]) -> dict[str, Any]:
             holder, renewed = _read(path)
         except FileNotFoundError:
             break
+        if _generations_apart(holder, me) < 0:
+            break
         if holder.get("place") == me["place"] and not is_running(str(holder.get("pid"))):
             break
         if before not in (None, renewed):
@@ -136,6 +155,8 @@ def _renew(path: Path, me: dict[str, Any], stop: threading.Event) -> None:
     while not stop.wait(BEAT):
         with suppress(OSError):  # tolerate a brief outage; a lasting one makes other writes raise
             holder, _ = _read(path)
+            if _generations_apart(holder, me) > 0:  # This worker was suspended, and will rejoin its run.
+                return
             if holder.get("token") != me["token"]:
                 print_and_log(
                     __name__,

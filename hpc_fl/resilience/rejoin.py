@@ -10,9 +10,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from safetensors.torch import load, save
 
@@ -31,9 +32,13 @@ def parties_in(checkpoints: Path) -> tuple[list[str], int]:
     """Return the party names and the number of classes from the newest intact manifest, or ([], 0)."""
     for round_ in reversed(layout.rounds(checkpoints)):
         with suppress(DamagedError):
-            meta = read_manifest(checkpoints / layout.folder_name(round_)).meta
-            return meta.get("names", []), meta.get("classes") or 0
+            return parties_of(read_manifest(checkpoints / layout.folder_name(round_)).meta)
     return [], 0
+
+
+def parties_of(meta: Mapping[str, Any]) -> tuple[list[str], int]:
+    """Return the party names and the number of classes from the metadata of a checkpoint or a commit."""
+    return meta.get("names", []), meta.get("classes") or 0
 
 
 def read_for_rejoin(

@@ -316,6 +316,10 @@ class GlobalModelRounds(Rounds):
         state = super().state()
         return RoundState(state.shared, {party: {} for party in self._seen} | state.parties)
 
+    def is_residual(self, name: str) -> bool:
+        # The residual of a tracked buffer is a part of the server's state that has not arrived yet.
+        return name.startswith("exchange.") and not self.exchange.tracked
+
     def restore(self, state: RoundState) -> None:
         super().restore(state)
         self._seen.update(state.parties)

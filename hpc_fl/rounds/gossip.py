@@ -72,7 +72,10 @@ class GossipRounds(Rounds):
     def _register_state(self) -> None:
         registry, model, exchange = self.registry, self.model, self.exchange
         registry.add_tensor(
-            "params", lambda: self.evaluator.mean(self._models()), partial(copy_into, self.params)
+            "params",
+            lambda: self.evaluator.mean(self._models()),
+            partial(copy_into, self.params),
+            derived=True,
         )
         registry.add_tensor(
             "gone", lambda: torch.tensor(sorted(self._gone), dtype=torch.int64), self._restore_gone

@@ -106,10 +106,16 @@ class StateRegistry:
         self._tensors: dict[str, _Entry[Tensor]] = {}
         self._shared: dict[str, _Entry[State]] = {}
         self._parties: dict[str, _Entry[PartyStates]] = {}
+        self._derived: set[str] = set()
         self.rollback = PartyStateRollback()
 
     def add_tensor(
-        self, name: str, save: Callable[[], Tensor], load: Callable[[Tensor], object] | None = None
+        self,
+        name: str,
+        save: Callable[[], Tensor],
+        load: Callable[[Tensor], object] | None = None,
+        *,
+        derived: bool = False,
     ) -> None:
         """Register a single shared tensor.
 
@@ -117,7 +123,9 @@ class StateRegistry:
             name: The tensor's name in a checkpoint.
             save: Returns the current tensor.
             load: Receives the restored tensor, which may be lazy. By default it is copied into ``save()``.
+            derived: Whether the tensor is computed from other state, and the next round does not need it.
         """
+        self._derived |= {name} if derived else set()
         _add(self._tensors, name, _Entry(save, load or (lambda tensor: copy_into(save(), tensor))))
 
     def add_shared(
@@ -211,9 +219,14 @@ class StateRegistry:
         if rollback:
             self.rollback.track(states)
 
-    def state(self) -> RoundState:
-        """Return all registered state. The tensors are not copies, and are valid until the next round."""
-        shared = {name: entry.save() for name, entry in self._tensors.items()}
+    def state(self, *, derived: bool = True) -> RoundState:
+        """Return all registered state. The tensors are not copies, and are valid until the next round.
+
+        Args:
+            derived: Whether to compute the derived tensors too.
+        """
+        skipped = () if derived else self._derived
+        shared = {name: entry.save() for name, entry in self._tensors.items() if name not in skipped}
         shared |= flatten_state({prefix: entry.save() for prefix, entry in self._shared.items()})
         return RoundState(shared, self.party_state())
 
@@ -231,9 +244,10 @@ class StateRegistry:
             CheckpointError: If ``state`` lacks a tensor that the run needs.
         """
         for name, tensor in self._tensors.items():
-            if name not in state.shared:
+            if name in state.shared:
+                tensor.load(state.shared[name])
+            elif name not in self._derived:
                 raise _missing(name)
-            tensor.load(state.shared[name])
         for prefix, entry in self._shared.items():
             entry.load(substate(state.shared, prefix))
         self.restore_parties(state.parties)

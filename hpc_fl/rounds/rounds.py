@@ -97,6 +97,10 @@ class Rounds(ABC):
         """Return the state for a checkpoint, valid until the next round. Every rank must call it."""
         return self.registry.state()
 
+    def is_residual(self, name: str) -> bool:
+        """Return whether a party's tensor is error feedback that can be lost without a lasting bias."""
+        return False
+
     def restore(self, state: RoundState) -> None:
         """Continue from a saved state, moving each tensor to its device. Every rank must call it.
 

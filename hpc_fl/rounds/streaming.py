@@ -145,6 +145,9 @@ class StreamingRounds(Rounds):
         self.model.load(self.params)
         return self.evaluator()
 
+    def is_residual(self, name: str) -> bool:
+        return name.startswith("exchange.")
+
     def restore(self, state: RoundState) -> None:
         """Restore, then apply the updates in flight whose fragments are gone under a new model split."""
         super().restore(state)

@@ -1,7 +1,8 @@
 """A run from start to finish: it opens the run folder, builds the objects, trains and writes the report."""
 
-from hpc_fl.session.entry import run_sessions, train
+from hpc_fl.session.entry import train
 from hpc_fl.session.files import make_sinks, write_beginning, write_trace
+from hpc_fl.session.request import run_sessions
 from hpc_fl.session.result import Result
 from hpc_fl.session.session import Session
 

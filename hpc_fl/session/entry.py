@@ -4,28 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 from torch import nn
 
-from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.comm import runtime
-from hpc_fl.comm.consortium import verify_shared_key
-from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import MACHINE, MEMBERSHIP
+from hpc_fl.comm.membership.protocol import Ticket
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
-from hpc_fl.config import Config, load_config
-from hpc_fl.config.compatibility.transport import require_torch_support
+from hpc_fl.config import Config, load_config, make_config
+from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.data import DataLike
 from hpc_fl.errors import ConfigError
 from hpc_fl.policy import Policy, load_policy
 from hpc_fl.policy.review import SiteRules
-from hpc_fl.resilience.agreement import on_root
-from hpc_fl.resilience.elastic import run_elastic
-from hpc_fl.resilience.original_parameters import repeatable
 from hpc_fl.rounds.callbacks.base import PartyPlacement
 from hpc_fl.session.audit import behind_gate, logged
+from hpc_fl.session.elastic import train_under_ulfm, train_with_ticket
+from hpc_fl.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.session.result import Result
 from hpc_fl.session.session import Session
 from hpc_fl.training.user_metrics import Metric
@@ -44,6 +41,8 @@ def train(
     transport: Transport | None = None,
     signals: StopSignals | None = None,
     policy: Policy | SiteRules | Path | str | None = None,
+    join: Path | str | None = None,
+    spare: bool = False,
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
@@ -58,13 +57,16 @@ def train(
             launcher: mpirun, srun or torchrun.
         run_dir: The folder for the run's files. The default is a new folder under ``config.runs``.
         resume: Whether to continue from the newest checkpoint in ``run_dir``, if it has one.
-        elastic: Whether the surviving ranks continue from the newest checkpoint when a rank dies. This needs
-            MPI with ULFM (``hpc-fl train -n 4 --elastic``). Ranks beyond a multiple of
-            ``parallel.party_ranks`` wait as spares, and exit with ``SystemExit(0)`` if they were not needed.
+        elastic: Whether training continues from the last round when workers are lost. Start the script with
+            ``hpc-fl run --elastic``. A worker that was never needed exits with ``SystemExit(0)``, and workers
+            that cannot continue save the last round and exit with ``SystemExit(75)``.
         transport: A started transport to use instead of ``comm``. It is closed at the end.
         signals: An object through which another thread can ask the run to stop.
         policy: Under ``data.local``, the conditions under which this rank takes part, or their YAML file. It
             may differ between ranks. ``hpc-fl site`` passes it together with the site's settings.
+        join: The folder of a running elastic run, or a copy of its ``elastic.json``. This process then joins
+            that run at its next round. ``config`` defaults to that of the run.
+        spare: With ``join``, whether to wait until a worker of the run is lost.
 
     Returns:
         The trained model, its scores and the run folder, on every rank.
@@ -79,50 +81,53 @@ def train(
         result = hpc_fl.train(config, model=lambda: nn.Linear(20, 2), dataset=data)
         ```
     """
-    requested, rules = config or load_config(), _as_rules(policy)
-    section = requested.comm
-    started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
-    started, folder = behind_gate(started, requested, run_dir, resume=resume), run_dir
-    if elastic and requested.parallel.party_ranks > 1:
-        model = repeatable(model)
-
-    def attempt(transport: Transport, dead: str) -> Result:
-        nonlocal folder
-        if dead:  # the new rank 0 knows the folder, if the run had begun
-            folder = on_root(transport, lambda: None if folder is None else str(folder))
-        resumes = resume or (bool(dead) and folder is not None)
-        # With several ranks, an error must end the job, or the others would wait for this rank.
-        with runtime.guard(transport, survives=elastic) if transport.size > 1 else nullcontext():
-            _prepare_ranks(requested, transport, elastic=elastic)
-
-            def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
-                nonlocal folder
-                session = Session(
-                    requested,
-                    transport,
-                    model=model,
-                    dataset=dataset,
-                    metrics=metrics,
-                    run_dir=folder,
-                    resume=resumes or placement is not None,
-                    held=held,
-                    placement=placement,
-                    rules=rules,
-                )
-                folder = session.folder
-                if dead and placement is None:
-                    session.note(f"{dead} died; from round {session.federation.round + 1} on without")
-                return session
-
-            return run_sessions(make, signals)
-
-    signals = signals or StopSignals()
-    with logged(started):
+    ticket = _ticket(join, spare=spare)
+    config = config or (make_config(ticket.config) if ticket and ticket.config else load_config())
+    elastic = elastic or config.elastic.enabled or join is not None
+    if elastic:
+        config = config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
+    else:
+        require_no_elastic_settings(config)
+    request = Request(config, model, dataset, metrics, run_dir, resume, _as_rules(policy))
+    signals, section = signals or StopSignals(), config.comm
+    if ticket is not None and transport is None and comm is None:
+        if not elastic:
+            raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
         with signals:
-            if elastic:
-                return run_elastic(started, attempt, requested.parallel.party_ranks)
-            result = attempt(started, "")
-        started.close()
+            return train_with_ticket(request, ticket, signals)
+    if join is not None:
+        raise ConfigError("join: a worker that joins gets its ranks from the run. Remove comm and transport.")
+    started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
+    if elastic:
+        with signals:
+            return train_under_ulfm(request, started, signals)
+    return _train(request, behind_gate(started, config, run_dir, resume=resume), signals)
+
+
+def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
+    """Return the ticket of the elastic run that this process joins, or that its launcher has started."""
+    if join is not None:
+        return replace(Ticket.read(Path(join)), spare=spare)
+    if spare:
+        raise ConfigError("spare: a spare waits for a running run. Name its folder with join.")
+    return Ticket.from_environment()
+
+
+def _train(request: Request, transport: Transport, signals: StopSignals) -> Result:
+    folder = request.run_dir
+
+    def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
+        nonlocal folder
+        session = request.session(transport, folder, request.resume, placement, held)
+        folder = session.folder
+        return session
+
+    with logged(transport):
+        # With several ranks, an error must end the job, or the others would wait for this rank.
+        with signals, runtime.guard(transport) if transport.size > 1 else nullcontext():
+            prepare_ranks(request.config, transport)
+            result = run_sessions(make, signals)
+        transport.close()
     return result
 
 
@@ -134,51 +139,3 @@ def _as_rules(policy: Policy | SiteRules | Path | str | None) -> SiteRules:
             f"policy: got a {type(policy).__name__}; expected a Policy, or the path of its file"
         )
     return policy if isinstance(policy, SiteRules) else SiteRules(policy)
-
-
-def run_sessions(
-    make: Callable[[PartyPlacement | None, ExitStack], Session], signals: StopSignals | None = None
-) -> Result:
-    """Run a session, and another one whenever load balancing moves parties, and return the last result.
-
-    Args:
-        make: Builds a session, given the parties' placement and a stack that holds the run folder's lock.
-        signals: The stop signals to watch.
-    """
-    placement: PartyPlacement | None = None
-    while True:
-        with ExitStack() as held:
-            session = make(placement, held)
-            result = session.run(signals)
-            session.close()
-        placement = result.outcome.placement
-        if placement is None:
-            return result
-
-
-def _prepare_ranks(config: Config, transport: Transport, *, elastic: bool) -> None:
-    """Check that the ranks can run the configuration, and set their threads. Every rank must call this."""
-    if runtime.is_torch(transport):
-        require_torch_support(config, elastic=elastic)
-    if elastic:
-        _require_replaceable(config, transport)
-    verify_shared_key(declare(transport, MEMBERSHIP), config.comm.key)
-    runtime.set_threads(declare(transport, MACHINE), config.comm.threads)
-
-
-def _require_replaceable(config: Config, transport: Transport) -> None:
-    """Raise :class:`ConfigError` if the surviving ranks could not take over from a dead one."""
-    if transport.size > 1 and not runtime.ulfm():
-        raise ConfigError("elastic: mpirun is to end all ranks when one dies; start it with --with-ft ulfm")
-    if config.comm.transport not in runtime.FAULT_TOLERANT_TRANSPORTS:
-        raise ConfigError(
-            f"elastic: comm.transport={config.comm.transport} does not say that a rank has died"
-        )
-    if config.data.local:
-        raise ConfigError("elastic: under data.local a rank that dies takes its parties' data with it")
-    if config.checkpoint.every is None:
-        raise ConfigError("elastic: the survivors resume from the newest checkpoint: set checkpoint.every")
-    if config.exchange.topology is not None and make_decentralised(config).pairwise:
-        raise ConfigError(
-            f"elastic: {config.strategy.name} needs a rank for each party, also when one has died"
-        )

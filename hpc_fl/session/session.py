@@ -17,7 +17,7 @@ from hpc_fl.assemble.resume import NEW_RUN, read_resume_info
 from hpc_fl.assemble.site_scores import make_score_sharing
 from hpc_fl.assemble.student import Student
 from hpc_fl.comm.gate.failures import show_own_notes
-from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.runtime import StopSignals, is_torch
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -33,8 +33,10 @@ from hpc_fl.policy.review import SiteRules
 from hpc_fl.resilience import Snapshot
 from hpc_fl.resilience.model_file import write_model
 from hpc_fl.resilience.original_parameters import OriginalParameters
+from hpc_fl.resilience.rescue import remove_rescues
 from hpc_fl.rounds import Rounds
 from hpc_fl.rounds.callbacks.base import PartyPlacement
+from hpc_fl.rounds.callbacks.commits import SENT
 from hpc_fl.rundir import RunDir
 from hpc_fl.session.audit import behind_gate, end_set_up, log_set_up, logged, logged_on_error, make_audit_log
 from hpc_fl.session.files import (
@@ -44,6 +46,7 @@ from hpc_fl.session.files import (
     write_own_recipe,
     write_trace,
 )
+from hpc_fl.session.recovery import ElasticSession, Recovery
 from hpc_fl.session.result import Result
 from hpc_fl.session.site_report import make_site_report
 from hpc_fl.session.storage import Storage, open_storage, size_change_warnings
@@ -60,7 +63,8 @@ class Session:
 
     Every rank must build one with equal arguments and call :meth:`run`. The arguments are those of
     :func:`train`. In addition, ``held`` keeps the run folder locked until it is closed, ``placement``
-    assigns the parties to ranks, and ``rules`` holds this rank's policy and settings.
+    assigns the parties to ranks, ``rules`` holds this rank's policy and settings, and ``elastic`` makes the
+    session one generation's part of an elastic run.
     """
 
     def __init__(
@@ -76,6 +80,7 @@ class Session:
         held: ExitStack | None = None,
         placement: PartyPlacement | None = None,
         rules: SiteRules | None = None,
+        elastic: ElasticSession | None = None,
     ) -> None:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
@@ -89,36 +94,69 @@ class Session:
                 resume=resume,
                 given=given,
                 held=held,
+                job=None if elastic is None else elastic.job,
             )
         first, local_path, agreed = agreement.first, agreement.own_folder, agreement.config
         transport = behind_gate(transport, agreed, run_dir, resume=resume)  # Rank 0 decides on data.local.
         log_set_up(transport, agreed, local_path, first.path)
         self._trace = Trace(transport.rank) if agreed.trace else None
-        self._originals = OriginalParameters()
-        self._running = False
+        self._originals, self._recorder = OriginalParameters(), Recorder()
+        self._running, self._closed, self._notes = False, False, list[str]()
         split = agreed.parallel.total > 1 or agreed.parallel.shards > 1
+        model = self._originals.watch(model) if split else model
         with logged_on_error(transport), ExitStack() as on_failure:
+            folders = (first.path, local_path) if resume else None
+            self._recovery = Recovery(transport, elastic, folders, private=agreed.data.local, note=self.note)
+            meta, opened = self._recovery.found.meta, None if elastic is None else elastic.opened
+            before = (
+                read_resume_info(first, RunDir(local_path), transport, agreed, meta) if resume else NEW_RUN
+            )
             self.site = make_context(
                 agreed,
                 transport,
                 Spans(self._trace),
-                model=self._originals.watch(model) if split else model,
-                dataset=dataset,
+                model=model,
+                dataset=dataset if opened is None or before.legacy_split else opened,
                 placement=placement,
-                before=read_resume_info(first, RunDir(local_path), transport, agreed) if resume else NEW_RUN,
+                before=before,
                 open_data=agreement.open_data,
                 min_sites=agreement.min_sites,
             )
             on_failure.callback(self.parties.close)
-            student = self.site.config.student
-            self._student = None if student is None else Student.of(self.site, student)
-            self._notes = [*run_notices(self.site), *evaluation_notices(self.site)]
-            storage = open_storage(self.site, first.path, local_path, self._notes.append, resume=resume)
-            self._folder, rounds = storage.folder, make_rounds(self.site, metrics)
-            self.federation = self._make_federation(storage, rounds, given, resume=resume)
-            if storage.snapshot is not None:
-                self._resume(storage.snapshot)
+            self._build(metrics, given, elastic, resume=resume)
             on_failure.pop_all()
+
+    def _build(
+        self,
+        metrics: Mapping[str, Metric] | None,
+        given: tuple[str, ...],
+        elastic: ElasticSession | None,
+        *,
+        resume: bool,
+    ) -> None:
+        """Open the run's files, build its rounds, and restore the state that it continues from."""
+        site, agreement, recovery = self.site, self._agreement, self._recovery
+        self._student = None if site.config.student is None else Student.of(site, site.config.student)
+        if not recovery.repeated:
+            self._notes += [*run_notices(site), *evaluation_notices(site)]
+        storage = open_storage(
+            site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
+        )
+        self._folder, self._keeps_files = storage.folder, storage.keeps_files
+        rounds = make_rounds(site, metrics)
+        if elastic is not None:
+            elastic.attempt.cleanup.callback(self._discard, rounds)
+        self.federation = self._make_federation(storage, rounds, given, resume=resume)
+        if storage.snapshot is not None:
+            self._resume(storage.snapshot)
+
+    def _discard(self, rounds: Rounds) -> None:
+        """Free the threads and files of a session whose generation has ended."""
+        self.parties.close()
+        self._recorder.close()
+        # MPI could wait for a dead rank while it frees a shared-memory window.
+        if not self._closed and is_torch(self.site.world):
+            rounds.close()
 
     def _make_federation(
         self, storage: Storage, rounds: Rounds, given: tuple[str, ...], *, resume: bool
@@ -137,7 +175,7 @@ class Session:
             warn=self._warn,
         )
         limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0)
-        if storage.keeps_files:
+        if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
             write_beginning(folder, site, given)
         write_own_recipe(folder, site.parties)
         after = snapshot.round if snapshot else None
@@ -145,7 +183,8 @@ class Session:
         self._own_report = make_site_report(folder, site, keeps_files=storage.keeps_files, after_round=after)
         self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
         optional = privacy, limits, make_audit_log(folder, site, privacy), make_score_sharing(site, folder)
-        callbacks = [one for one in (*optional, self._own_report) if one is not None]
+        commits = self._recovery.make_commits(site, rounds, after or 0)
+        callbacks = [one for one in (*optional, self._own_report, commits) if one is not None]
         return Federation(site, rounds, storage.checkpoints, self._recorder, callbacks)
 
     def _resume(self, snapshot: Snapshot) -> None:
@@ -156,7 +195,9 @@ class Session:
         self.federation.restore(snapshot, self._warn)
         if not self.site.config.data.online:
             self._notes += size_change_warnings(self.parties, snapshot.meta.get("samples", []))
-        if self.site.world.rank == 0:
+        if SENT in snapshot.meta:
+            self.federation.records.sent = snapshot.meta[SENT]
+        elif self.site.world.rank == 0:
             before = read_jsonl(self._folder.metrics)
             self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
 
@@ -215,6 +256,8 @@ class Session:
                 hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
                 return Result(self.federation.module, outcome, self._folder.path)
+            if self._keeps_files:
+                remove_rescues(self._folder.path)
             if transport.rank == 0 and self.federation.rounds.whole:
                 self.federation.checkpointer.write_model(self._folder.model)
             if self._trace is not None:
@@ -254,6 +297,7 @@ class Session:
     def close(self) -> None:
         """Free the run's resources and hand the module over to the caller. Every rank must call this."""
         self.federation.rounds.close()
+        self._closed = True
         self.federation.checkpointer.release()
         self._originals.restore(self.site.model.module)
         if self._student is not None:

@@ -18,6 +18,7 @@ from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot, common_
 from hpc_fl.resilience.rejoin import read_for_rejoin
 from hpc_fl.resilience.space import require_space
 from hpc_fl.rundir import RunDir
+from hpc_fl.session.recovery import Recovery
 
 
 @dataclass(frozen=True)
@@ -38,7 +39,13 @@ class Storage:
 
 
 def open_storage(
-    site: RunContext, first: Path, local: Path, note: Callable[[str], None], *, resume: bool
+    site: RunContext,
+    first: Path,
+    local: Path,
+    note: Callable[[str], None],
+    recovery: Recovery,
+    *,
+    resume: bool,
 ) -> Storage:
     """Open the run's folder and its checkpoints. Every rank must call this.
 
@@ -47,19 +54,23 @@ def open_storage(
         first: The folder of rank 0.
         local: The folder that this rank uses if it cannot see ``first``, and always under ``data.local``.
         note: Receives notices for the user.
+        recovery: Has any state that is newer than the checkpoints.
         resume: Whether to read the newest checkpoint.
     """
     transport, keep = declare(site.world, FOLDERS), site.config.checkpoint.keep
     path, same_folder = common_folder(first, local, transport, note, keep_own=site.config.data.local)
     # A checkpoint holds at least the flat parameters and the model file.
     checkpoint_bytes = 2 * int(site.model.share.together(torch.tensor([4 * site.model.n])))
-    require_space(path, checkpoint_bytes, keep, transport, note)
+    if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
+        require_space(path, checkpoint_bytes, keep, transport, note)
     folder = RunDir(path)
     store = CheckpointStore(folder.checkpoints, keep, warn=note)
     checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
     rejoins = allows_absent_sites(site.config)
     read = partial(read_for_rejoin, store) if rejoins else partial(checkpoints.read, lazy=True)
-    snapshot = read(transport, site.parties.store.party_ids) if resume else None
+    snapshot = recovery.fetch(site, store)
+    if resume and snapshot is None:
+        snapshot = read(transport, site.parties.store.party_ids)
     if resume and snapshot is None:
         note(f"no checkpoint in {path}: starting from the first round")
     return Storage(folder, checkpoints, same_folder.rank == 0, snapshot)

@@ -15,16 +15,10 @@ def check_transport(config: RunSchema) -> Iterator[str]:
         yield from _needs_mpi(config)
 
 
-def require_torch_support(config: RunSchema, *, elastic: bool) -> None:
+def require_torch_support(config: RunSchema) -> None:
     """Raise :class:`ConfigError` if a run cannot use the torch transport, however that was chosen."""
     for problem in _needs_mpi(config):
         raise ConfigError(problem)
-    if elastic:
-        raise ConfigError(
-            "--elastic: needs MPI with ULFM, but this run uses the torch transport. Remove --elastic and let "
-            "torchrun restart the job (--max-restarts, with --resume and --run-dir), or use hpc-fl train -n "
-            "with comm.transport=mpi."
-        )
 
 
 def _needs_mpi(config: RunSchema) -> Iterator[str]:

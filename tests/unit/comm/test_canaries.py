@@ -19,7 +19,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.federation import Federation
 from hpc_fl.resilience import checkpoint
 from hpc_fl.rundir import OWN_FOLDERS
-from hpc_fl.session import entry
+from hpc_fl.session import request as session_request
 from hpc_fl.telemetry import read_jsonl
 from hpc_fl.telemetry.audit import outside_rounds
 
@@ -230,7 +230,7 @@ def test_no_canary_leaves_with_an_error_in_a_table(tmp_path):
     [
         (Federation, "report", KeyError(TEXTS["odd cell"])),
         (checkpoint, "_write_part", OSError(28, "No space left on device", TEXTS["directory"])),
-        (entry, "verify_shared_key", ConfigError(TEXTS["directory"])),
+        (session_request, "verify_shared_key", ConfigError(TEXTS["directory"])),
     ],
     ids=["traceback in a round", "checkpoint", "before the folder is known"],
 )

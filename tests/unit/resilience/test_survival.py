@@ -4,7 +4,7 @@ import pytest
 
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.resilience.elastic import run_elastic
+from hpc_fl.resilience.survival import survive
 
 DEAD = "exit code 9"
 SPARE = "exit code 0"
@@ -49,7 +49,7 @@ def test_surviving_ranks_finish_the_same_attempt(
             return transport.size
 
         try:
-            return run_elastic(first, attempt, party_ranks)
+            return survive(first, attempt, party_ranks)
         except SystemExit as end:
             return f"exit code {end.code}"
 

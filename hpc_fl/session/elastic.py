@@ -1,0 +1,163 @@
+"""Elastic training: one session for each generation of workers, each continuing from the last commit."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from hpc_fl.assemble.parts import make_decentralised
+from hpc_fl.comm import runtime
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import COMMITS
+from hpc_fl.comm.membership.base import Membership, RunEndedError
+from hpc_fl.comm.membership.protocol import TICKET_FILE, Ticket
+from hpc_fl.comm.membership.ulfm import UlfmMembership
+from hpc_fl.comm.membership.worker import StoreMembership
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config.compatibility.elastic import rank_per_party_problem, require_recoverable
+from hpc_fl.data import Dataset
+from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
+from hpc_fl.resilience import layout
+from hpc_fl.resilience.elastic import Attempt, run_elastic
+from hpc_fl.resilience.original_parameters import repeatable
+from hpc_fl.resilience.replicas import Replicas
+from hpc_fl.resilience.rescue import write_rescue
+from hpc_fl.rounds.callbacks.base import PartyPlacement
+from hpc_fl.rundir import RunDir
+from hpc_fl.session.audit import behind_gate, logged
+from hpc_fl.session.recovery import ElasticSession
+from hpc_fl.session.request import Request, prepare_ranks, run_sessions
+from hpc_fl.session.result import Result
+from hpc_fl.session.session import Session
+from hpc_fl.session.worker import configuration_facts, import_for_rank_zero, model_facts, open_lasting_data
+from hpc_fl.telemetry.log import print_and_log
+
+
+def train_under_ulfm(request: Request, transport: Transport, signals: StopSignals) -> Result:
+    """Train on the ranks of an MPI job, and continue on the survivors. Every rank must call this."""
+    with runtime.guard(transport, survives=True) if transport.size > 1 else ExitStack():
+        if transport.size > 1 and not runtime.ulfm():
+            raise ConfigError(
+                "--elastic: this launcher ends all ranks when one dies. Let hpc-fl start them, with hpc-fl "
+                "train --elastic -n N, or hpc-fl run --elastic for a script. On one machine, mpirun "
+                "--with-ft ulfm works too."
+            )
+        _require_recoverable(request, ulfm=transport.size > 1 or request.config.comm.transport != "torch")
+    worker = _Worker(request, signals)
+    with suppress(Exception):  # The first session meets the same error, and reports it once for all ranks.
+        worker.opened = open_lasting_data(request.config, request.dataset)
+    return worker.train(UlfmMembership(transport, request.config.elastic.rules()))
+
+
+def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals) -> Result:
+    """Train as a worker of the run whose coordinator the ticket names."""
+    config, worker = request.config, _Worker(request, signals)
+    _require_recoverable(request, ulfm=False)
+    runtime.keep_freed_memory()
+    facts = configuration_facts(config, {"model": request.model, "data": request.dataset is not None})
+    # The first session meets a founder's error too, and reports it once for all ranks.
+    with ExitStack() if ticket.slot is None else suppress(Exception):
+        worker.opened = open_lasting_data(config, request.dataset)
+        facts |= model_facts(config, worker.opened, request.model)
+    import_for_rank_zero(config)
+    worker.ticket = replace(ticket, config=config.model_dump(mode="json"))
+    membership = StoreMembership(ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout)
+    worker.name = membership.name
+    return worker.train(membership)
+
+
+def _require_recoverable(request: Request, *, ulfm: bool) -> None:
+    config = request.config
+    require_recoverable(config, ulfm=ulfm)
+    if config.exchange.topology is not None and make_decentralised(config).pairwise:  # a strategy of the user
+        raise ConfigError(f"--elastic: {rank_per_party_problem(config)}")
+
+
+class _Worker:
+    """The state of one worker that outlives its generations.
+
+    Attributes:
+        opened: The data set, if it can be used again.
+        ticket: The ticket for joiners, which rank 0 keeps in the run's folder.
+        name: The worker's name in its rescue file.
+    """
+
+    def __init__(self, request: Request, signals: StopSignals) -> None:
+        config = request.config
+        model = repeatable(request.model) if config.parallel.party_ranks > 1 else request.model
+        self._request, self._signals = replace(request, model=model), signals
+        self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
+        self._folder = None if request.run_dir is None else Path(request.run_dir)
+        self.opened: Dataset | None = None
+        self.ticket: Ticket | None = None
+        self.name = "worker"
+
+    def train(self, membership: Membership) -> Result:
+        """Take part until the run ends. If it ends early, save the last commit and exit."""
+        try:
+            with closing(membership):
+                result = run_elastic(
+                    membership,
+                    self._attempt,
+                    self._replicas,
+                    multiple=self._request.config.parallel.party_ranks,
+                    wrap=self._behind_gate,
+                    exit_code=lambda result: EXIT_RESUME if result.outcome.stopped else EXIT_OK,
+                )
+        except RunEndedError as ended:
+            if not ended.finished or ended.code:
+                self._rescue(str(ended))
+            raise SystemExit(ended.code) from ended
+        except (SystemExit, HpcFlError):
+            self._rescue("")
+            raise
+        if self.ticket is not None and self._folder is not None:
+            (self._folder / TICKET_FILE).unlink(missing_ok=True)
+        return result
+
+    def _behind_gate(self, transport: Transport) -> Transport:
+        resumes = self._request.resume or bool(self._replicas.held)
+        return behind_gate(transport, self._request.config, self._folder, resume=resumes)
+
+    def _attempt(self, attempt: Attempt) -> Result:
+        request, transport, repeated = self._request, attempt.transport, attempt.generation.number > 1
+        with logged(transport):
+            prepare_ranks(request.config, transport)
+            if repeated:  # Rank 0 may be new, and has then learned the folder from the one before.
+                repeated = any(allgather_json(declare(transport, COMMITS), self._folder is not None))
+            resume = request.resume or repeated
+            make = self._session_maker(attempt, resume=resume, repeated=repeated)
+            return run_sessions(make, self._signals)
+
+    def _session_maker(
+        self, attempt: Attempt, *, resume: bool, repeated: bool
+    ) -> Callable[[PartyPlacement | None, ExitStack], Session]:
+        def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
+            elastic = ElasticSession(attempt, self.opened, repeated)
+            session = self._request.session(attempt.transport, self._folder, resume, placement, held, elastic)
+            self._folder = session.folder
+            if self.ticket is not None and attempt.transport.rank == 0:
+                self.ticket.write(session.folder / TICKET_FILE)
+            return session
+
+        return make
+
+    def _rescue(self, reason: str) -> None:
+        """Write the last commit to the run's folder, unless a checkpoint has it."""
+        text, folder = reason, self._folder
+        if folder is not None and self._replicas.held:
+            saved = max(layout.rounds(RunDir(folder).checkpoints), default=0)
+            newer = [commit for commit in self._replicas.held if commit.round > saved]
+            try:
+                saved = write_rescue(folder, self.name, newer) or saved
+            except OSError as error:
+                text += f"; the rounds after {saved} cannot be saved ({error.strerror})"
+            text += f"; round {saved} is saved in {folder}, and --resume continues from it"
+        if reason:
+            with suppress(OSError):  # The terminal may be gone together with the launcher.
+                print_and_log(__name__, logging.WARNING, f"{self.name} stops: {text}")
