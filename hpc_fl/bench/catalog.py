@@ -333,6 +333,31 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "ranks": _RANKS,
         "seed": ("0", "Seed of the preemption times."),
     }),
+    "faults": Benchmark(
+        "Elastic training under faults, against torchft and torchrun (needs root).",
+        25, "case=schedule,fallback workload=scaffold,topk faults=26", {
+        "case": (
+            "schedule,fallback,recovery,overhead",
+            "Correctness under many faults; the fallback to disk; time to recover; cost without faults.",
+        ),
+        "workload": (
+            "fedavg,scaffold,topk,topk-replicate,onebit,onebit-replicate,gossip,diloco",
+            "schedule: workloads.",
+        ),
+        "kind": (
+            "kill,kill_rank0,second_kill,freeze,hang,cut_link,cut_off,partition_3_1,partition_2_2,"
+            "minority_with_store,full_disk,store_killed,store_and_worker_killed",
+            "schedule: kinds of fault.",
+        ),
+        "faults": ("500", "schedule: faults, divided among the workloads."),
+        "seed": ("0", "Seed of the faults' order, victims and moments."),
+        "silence": ("500", "The value of elastic.silence, in milliseconds."),
+        "times": ("7", "recovery: timed faults of each kind."),
+        "calm": ("15", "recovery: seconds without faults for which a timeout of torchft must be stable."),
+        "torchft": (None, "recovery: torchft's environment (default: that of scripts/install_torchft.sh)."),
+        "turns": ("7", "overhead: runs of each side, with three timed rounds each."),
+        "rate": _RATE,
+    }),
     "scaling": Benchmark("Time and memory as ranks, parties and models grow.", 12, "case=parties rounds=5", {
         "case": ("weak,growth,parties,memory,size", "Cases to measure; also sweep. growth needs root."),
     }, _SCALING_CASES),

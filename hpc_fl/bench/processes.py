@@ -57,7 +57,7 @@ def run_worker(
         HpcFlError: If the worker fails.
         TransportTimeout: If a worker on a virtual cluster exceeds ``timeout``.
     """
-    program = [sys.executable, "-m", __name__, work.__module__, work.__name__, json.dumps(arguments)]
+    program = _command(sys.executable, work, arguments)
     with tempfile.TemporaryDirectory() as cache:
         env = {**(variables or {}), "XDG_CACHE_HOME": cache}
         if isinstance(where, int):
@@ -65,6 +65,35 @@ def run_worker(
         else:
             done = where.run(program, timeout=timeout, capture=True, env=env)
             printed = _checked_stdout(done, f"{work.__module__} in the lab")
+    return _answer(printed)
+
+
+def run_on_host(
+    work: Callable[..., object],
+    *arguments: object,
+    lab: NetLab,
+    host: int,
+    timeout: float = TIME_LIMIT,
+    python: str = sys.executable,
+) -> Any:
+    """Call ``work(*arguments)`` in one process on a host of ``lab``, without MPI or GPUs.
+
+    The process has a PID namespace of its own, so none of its descendants survives the call. ``python`` is
+    its interpreter. See :func:`run_worker` for the other arguments, the result and the errors.
+    """
+    with tempfile.TemporaryDirectory() as scratch:
+        env = {"XDG_CACHE_HOME": scratch, "TMPDIR": scratch, "CUDA_VISIBLE_DEVICES": ""}
+        env["TORCH_CPP_LOG_LEVEL"] = "ERROR"  # c10d prints a stack trace for each lost connection.
+        program = _command(python, work, arguments)
+        done = lab.execute(host, program, timeout=timeout, capture=True, env=env)
+    return _answer(_checked_stdout(done, f"{work.__module__} in the lab"))
+
+
+def _command(python: str, work: Callable[..., object], arguments: Sequence[object]) -> list[str]:
+    return [python, "-m", __name__, work.__module__, work.__name__, json.dumps(arguments)]
+
+
+def _answer(printed: str) -> Any:
     [answer] = (line for line in printed.splitlines() if line.startswith(_ANSWER))
     return json.loads(answer.removeprefix(_ANSWER))
 

@@ -1,0 +1,135 @@
+"""``hpc-fl bench faults``: elastic training on the virtual cluster, under a seeded schedule of faults.
+
+Each case runs in a process of its own on the lab, which forks the coordinator and the workers. The method is
+described in docs/benchmarks/faults.md.
+"""
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.faults import campaign, overhead, recovery, torchft_baseline, torchrun_baseline
+from hpc_fl.bench.faults.schedule import KINDS
+from hpc_fl.bench.faults.workloads import HOSTS, STORE_HOST, WORKLOADS
+from hpc_fl.bench.processes import TIME_LIMIT, run_on_host
+from hpc_fl.bench.record import Record
+from hpc_fl.errors import ConfigError
+from hpc_fl.netlab.lab import NetLab
+from hpc_fl.telemetry.track import say, track
+
+_MOST_PER_FAULT: Final = 30
+"""A fault takes at most this many times the silence limit, unless the run hangs."""
+
+
+@dataclass(frozen=True)
+class _Plan:
+    """The parsed options; see the catalog. Times are in seconds."""
+
+    workloads: tuple[str, ...]
+    kinds: tuple[str, ...]
+    faults: int
+    seed: int
+    silence: float
+    times: int
+    calm: int
+    turns: int
+    rate: str
+    torchft: Path
+
+    def call(self, work: Callable[..., object], *arguments: object, python: str = sys.executable) -> Any:
+        """Return the result of ``work(lab's name, *arguments)`` on a new lab."""
+        limit = TIME_LIMIT + _MOST_PER_FAULT * self.silence * self.faults
+        with NetLab(STORE_HOST, self.rate, ttl=2 * limit) as lab:
+            return run_on_host(
+                work, lab.layout.name, *arguments, lab=lab, host=STORE_HOST, timeout=limit, python=python
+            )
+
+
+def run(options: dict[str, str]) -> Iterator[list[Record]]:
+    """Yield the records of each selected case."""
+    opts = BenchmarkOptions("faults", options, torchft=str(Path(sys.prefix, "torchft")))
+    plan = _Plan(
+        opts.names("workload", WORKLOADS),
+        opts.names("kind", KINDS),
+        opts.number("faults"),
+        opts.number("seed", 0),
+        opts.number("silence", 200) / 1000,
+        opts.number("times"),
+        opts.number("calm"),
+        opts.number("turns"),
+        opts["rate"],
+        Path(opts["torchft"]),
+    )
+    if not plan.workloads or not plan.kinds:
+        raise ConfigError("bench faults: workload and kind each need at least one value")
+    for case in opts.names("case", _CASES):
+        yield from _CASES[case](plan)
+
+
+def _schedule(plan: _Plan) -> Iterator[list[Record]]:
+    injected, seconds, each = Counter[str](), 0.0, -(-plan.faults // len(plan.workloads))
+    for workload in track({name: name for name in plan.workloads}):
+        found = plan.call(campaign.run_schedule, workload, plan.kinds, each, plan.seed, plan.silence)
+        if found["failure"]:
+            say(f"{workload}: {found['failure']}")
+        injected.update(found["injected"])
+        seconds += found["seconds"]
+        yield [Record(**record) for record in found["records"]]
+    say(f"injected in {seconds:.0f} s: {', '.join(f'{injected[kind]} {kind}' for kind in plan.kinds)}")
+    yield [Record.at_least("faults injected", injected.total(), plan.faults, "", ranks=HOSTS)]
+
+
+def _fallback(plan: _Plan) -> Iterator[list[Record]]:
+    yield [Record(**record) for record in plan.call(campaign.run_fallback, plan.silence)]
+
+
+def _recovery(plan: _Plan) -> Iterator[list[Record]]:
+    found = plan.call(recovery.time_recoveries, plan.times, plan.seed, plan.silence)
+    targets = {
+        "kill": ("kill to next commit", 1.0),
+        "freeze": ("freeze to next commit", plan.silence + 1.0),
+        "spare": ("kill to a warm spare's commit", 2.0),
+    }
+    yield [
+        Record.at_most(f"{case}, worst of {plan.times}", max(found[key]), allowed, "s", ranks=HOSTS)
+        for key, (case, allowed) in targets.items()
+    ]
+    lost, case = median(found["lost"]), "lost per kill"
+    yield [_against_torchft(plan, case, lost)]
+    for forked, name in ((False, "torchrun restart"), (True, "torchrun restart by fork")):
+        theirs = median(plan.call(torchrun_baseline.lost_per_kill, forked, plan.times, plan.seed))
+        yield [Record.of(case, lost, name, theirs, 0.1, ranks=HOSTS)]
+
+
+def _against_torchft(plan: _Plan, case: str, lost: float) -> Record:
+    """Compare with the stable timeout at which torchft loses least, which is usually the shortest."""
+    python = plan.torchft / "bin" / "python"
+    if not python.exists():
+        missing = "torchft is not installed: bash scripts/install_torchft.sh"
+        return Record(case, 0, HOSTS, 1, lost, missing, None, None, 0, 1.0, None)
+    found = plan.call(torchft_baseline.search, plan.times, plan.calm, plan.seed, python=str(python))
+    medians = {timeout: median(seconds) for timeout, seconds in found.items()}
+    say("torchft lost, by stable timeout: " + ", ".join(f"{key} s: {s:.3f} s" for key, s in medians.items()))
+    best = min(medians, key=medians.__getitem__)
+    return Record.of(case, lost, f"torchft, timeout {best} s", medians[best], 1.0, ranks=HOSTS)
+
+
+def _overhead(plan: _Plan) -> Iterator[list[Record]]:
+    for strategy, target in (("fedavg", 1.03), ("scaffold", None)):
+        found = plan.call(overhead.time_rounds, strategy, plan.turns)
+        case = f"{strategy} round, {found['replication'] / 1e6:.1f} MB replicated"
+        fields = {"ranks": HOSTS, "bytes": found["replication"]}
+        yield [Record.of(case, found["elastic"], "without --elastic", found["plain"], target, **fields)]
+
+
+_CASES: Final[Mapping[str, Callable[[_Plan], Iterator[list[Record]]]]] = {
+    "schedule": _schedule,
+    "fallback": _fallback,
+    "recovery": _recovery,
+    "overhead": _overhead,
+}

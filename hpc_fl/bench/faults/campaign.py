@@ -1,0 +1,138 @@
+"""Runs a workload through a schedule of faults, and checks the outcome.
+
+The functions of this module run on a host of the lab, in a PID namespace of their own.
+"""
+
+import signal
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final
+
+from hpc_fl.bench.faults import checks
+from hpc_fl.bench.faults.elastic_run import ElasticRun, warm_up
+from hpc_fl.bench.faults.forks import StalledError, Usage
+from hpc_fl.bench.faults.injection import Injector
+from hpc_fl.bench.faults.recompute import recompute, segments_of
+from hpc_fl.bench.faults.schedule import ENDS_THE_RUN, draw_schedule
+from hpc_fl.bench.faults.workloads import CHECKPOINT_EVERY, HOSTS, checked_run, merged
+from hpc_fl.bench.record import Record
+from hpc_fl.config import make_config
+from hpc_fl.netlab.faults import Links, SmallDisk, small_disk
+from hpc_fl.netlab.lab import NetLab
+from hpc_fl.rundir import RunDir
+from hpc_fl.telemetry.jsonl import read_jsonl
+
+_DISK_BYTES: Final = 64 << 20
+_WAIT: Final = 100.0
+"""The value of ``elastic.wait``. Every fault is undone long before."""
+
+
+def run_schedule(
+    lab_name: str, workload: str, kinds: Sequence[str], count: int, seed: int, silence: float
+) -> dict[str, Any]:
+    """Inject ``count`` faults into a workload.
+
+    Returns:
+        The ``records`` of the checks as dictionaries, the number of faults ``injected`` by kind, the
+        ``seconds`` that they took, and the ``failure`` that ended the schedule early, or "".
+    """
+    lab, failure = NetLab.attach(lab_name), ""
+    links, usage = Links(lab), defaultdict[str, list[Usage]](list)
+    # Two neighbours can be lost at once, so one replica would not always be enough to recover from memory.
+    with _launched(lab, workload, silence, replicas=2) as (run, disk):
+        injector, began = Injector(run, links, disk), time.monotonic()
+        try:
+            for fault in draw_schedule(f"{seed} {workload}", count, kinds):
+                injector.inject(fault)
+                if fault.kind not in ENDS_THE_RUN:
+                    usage["a worker"].append(injector.veteran.usage())
+                    usage["the coordinator"].append(run.coordinator.usage())
+            run.stop()
+        except StalledError as error:
+            failure = str(error)
+            links.heal()
+        seconds, total = time.monotonic() - began, injector.injected.total()
+        records = [_none(f"{workload}: hangs or exits in {total} faults", bool(failure), "")]
+        if not failure:
+            records.append(_none(f"{workload}: lost or repeated", len(checks.repeated_rounds(run.commits))))
+            records += _outcome(workload, run)
+            records += [one for who, samples in usage.items() for one in _growth(workload, who, samples)]
+    found = {"injected": dict(injector.injected), "seconds": seconds, "failure": failure}
+    return found | {"records": list(map(asdict, records))}
+
+
+def run_fallback(lab_name: str, silence: float) -> list[dict[str, Any]]:
+    """Kill a rank together with the only holder of its replica, and return the checks' records."""
+    case = "rank and replica lost"
+    with _launched(NetLab.attach(lab_name), "scaffold", silence, replicas=1) as (run, _):
+        middle = CHECKPOINT_EVERY // 2
+        run.next_commit(
+            lambda one: one.round > middle and one.round % CHECKPOINT_EVERY == middle, "a checkpoint"
+        )
+        victims = run.by_rank()[1:3]
+        for victim in victims:
+            victim.send(signal.SIGSTOP)  # Neither may hand its state on while the other is being killed.
+        for victim in victims:
+            run.kill(victim)
+        run.commit_without(victims)
+        run.settle()
+        run.stop()
+        recoveries = [one["recovery"] for one in read_jsonl(RunDir(run.folder).metrics) if "recovery" in one]
+        from_disk = [one["lost_rounds"] for one in recoveries if one["source"] == "disk"]
+        repeated = len(checks.repeated_rounds(run.commits))
+        records = [
+            Record.at_least(f"{case}: recoveries from disk", len(from_disk), 1, "", ranks=HOSTS),
+            Record.at_most(f"{case}: repeated", repeated, CHECKPOINT_EVERY, "rounds", ranks=HOSTS),
+            _none(f"{case}: repeated but not reported", max(0, repeated - sum(from_disk))),
+            *_outcome(case, run),
+        ]
+    return list(map(asdict, records))
+
+
+@contextmanager
+def _launched(
+    lab: NetLab, workload: str, silence: float, *, replicas: int
+) -> Iterator[tuple[ElasticRun, SmallDisk]]:
+    """Yield a run of a workload that has begun to train, and the disk of its folder."""
+    settings = checked_run(workload)
+    elastic = {"silence": silence, "round_timeout": 2 * silence, "wait": _WAIT, "replicas": replicas}
+    config = make_config(merged(settings, {"elastic": elastic}))
+    with tempfile.TemporaryDirectory() as name, small_disk(Path(name, "disk"), _DISK_BYTES) as disk:
+        warm_up(settings, Path(name, "warm-up"))
+        with ElasticRun(lab, config, disk.path / "run", Path(name), models=True) as run:
+            run.launch()
+            yield run, disk
+
+
+def _outcome(case: str, run: ElasticRun) -> list[Record]:
+    """Check a run that has stopped."""
+    commits, recorded = run.commits, read_jsonl(RunDir(run.folder).metrics)
+    segments = segments_of(commits, recorded)
+    error = checks.model_error(commits, recompute(run.config, segments))
+    records = [
+        Record.at_most(
+            f"{case}: error in {len(recorded)} rounds", error, checks.TOLERANCE, "steps", ranks=HOSTS
+        ),
+        _none(f"{case}: ranks disagree", len(checks.disagreements(commits))),
+        _none(f"{case}: wrong in metrics.jsonl", len(checks.misrecorded_rounds(commits, recorded))),
+        _none(f"{case}: minorities that committed", len(checks.minority_generations(commits)), ""),
+        _none(f"{case}: orphan processes", len(run.forks.orphans()), ""),
+    ]
+    if run.config.elastic.residuals == "replicate":
+        records.append(_none(f"{case}: dropped residuals", sum(len(one.dropped) for one in segments), ""))
+    return records
+
+
+def _growth(workload: str, who: str, samples: Sequence[Usage]) -> list[Record]:
+    limits = zip(checks.growth(samples), checks.ALLOWED_GROWTH, ("fds", "threads", "MB"), strict=True)
+    return [Record.at_most(f"{workload}: growth of {who}", *limit, ranks=HOSTS) for limit in limits]
+
+
+def _none(case: str, count: int, unit: str = "rounds") -> Record:
+    """Return the record of a count that must be 0."""
+    return Record(case, 0, HOSTS, 1, int(count), "allowed", 0, None, 0, None, not count, unit)

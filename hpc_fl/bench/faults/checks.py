@@ -1,0 +1,82 @@
+"""The properties that a run must have after any faults, as functions of what was observed."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from statistics import median
+from typing import Any, Final
+
+import numpy as np
+
+from hpc_fl.bench.faults.commits import Commit
+from hpc_fl.bench.faults.forks import Usage
+from hpc_fl.bench.faults.recompute import Models
+
+TOLERANCE: Final = 1e-3
+"""The largest accepted :func:`model_error`. Rounding gives about 1e-5, and one wrong residual over 0.1."""
+ALLOWED_GROWTH: Final = Usage(descriptors=3, threads=1, megabytes=8.0)
+"""The largest accepted :func:`growth`. A worker that becomes rank 0 opens files and renews the lock."""
+
+
+def model_error(commits: Sequence[Commit], expected: Models) -> float:
+    """Return the largest error of any committed parameter, relative to the median change of a round.
+
+    The result is infinite if a model is not finite, or belongs to a round that ``expected`` lacks.
+    """
+    step = median(float(np.abs(expected[b] - expected[a]).max()) for a, b in pairwise(sorted(expected)))
+    errors = [np.abs(one.model - expected.get(one.round, np.inf)).max() for one in commits]
+    return float(np.nan_to_num(errors, nan=np.inf, posinf=np.inf).max()) / step
+
+
+def disagreements(commits: Sequence[Commit]) -> set[int]:
+    """Return the rounds for which the ranks of one generation committed models that differ in any bit."""
+    models = defaultdict[tuple[int, int, int], set[bytes]](set)
+    for one in commits:
+        models[one.launch, one.generation, one.round].add(one.model.tobytes())
+    return {round_ for (*_, round_), different in models.items() if len(different) > 1}
+
+
+def repeated_rounds(commits: Sequence[Commit]) -> set[int]:
+    """Return the rounds that were trained and committed more than once, which a lost round always is."""
+    by_round = defaultdict[int, list[Commit]](list)
+    for one in commits:
+        if not one.restored:
+            by_round[one.round].append(one)
+    return {
+        round_
+        for round_, seen in by_round.items()
+        if len({one.group for one in seen}) > 1 or len({one.rank for one in seen}) < len(seen)
+    }
+
+
+def misrecorded_rounds(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]]) -> set[int]:
+    """Return the rounds that lack exactly one record, in order, with the members that last committed them."""
+    members = {
+        one.round: one.members for one in sorted(commits, key=lambda one: one.group) if not one.restored
+    }
+    wrong = set(range(len(records) + 1, max(members) + 1))
+    for round_, record in enumerate(records, 1):
+        recorded = tuple(record["members"])
+        if record["round"] != round_ or members.get(round_, recorded) != recorded:
+            wrong.add(round_)
+    return wrong
+
+
+def minority_generations(commits: Sequence[Commit]) -> set[tuple[int, int]]:
+    """Return the (launch, generation) of each group that committed with under half of the group before it."""
+    groups = sorted({(one.group, one.members) for one in commits})
+    return {
+        group
+        for (earlier, before), (group, members) in pairwise(groups)
+        if earlier[0] == group[0] and 2 * len(set(before) & set(members)) < len(before)
+    }
+
+
+def growth(samples: Sequence[Usage]) -> Usage:
+    """Return the least use of each resource in the last third of ``samples``, less its median in the first.
+
+    A sample may include resources that are about to be freed, which the minimum ignores.
+    """
+    third = max(1, len(samples) // 3)
+    grown = np.min(samples[-third:], axis=0) - np.median(samples[:third], axis=0)
+    return Usage(*np.maximum(grown, 0).tolist())

@@ -1,0 +1,68 @@
+"""Times the recovery from a kill and from a freeze, and the entry of a warm spare."""
+
+import random
+import signal
+import tempfile
+import time
+from collections import defaultdict
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from hpc_fl.bench.faults.elastic_run import ElasticRun, warm_up
+from hpc_fl.bench.faults.forks import Process
+from hpc_fl.bench.faults.timeline import time_lost
+from hpc_fl.bench.faults.workloads import merged, timed_run
+from hpc_fl.config import make_config
+from hpc_fl.netlab.lab import NetLab
+
+_WARM: Final = 1.0
+"""The seconds that a spare gets to be admitted."""
+
+
+def time_recoveries(lab_name: str, times: int, seed: int, silence: float) -> dict[str, list[float]]:
+    """Inject each fault ``times`` times into a random rank.
+
+    Returns:
+        The seconds from a ``kill`` and from a ``freeze`` to the next commit, from a kill to the first commit
+        of a ``spare``, and those that each kill has ``lost``.
+    """
+    rng, found = random.Random(seed), defaultdict[str, list[float]](list)
+    config = make_config(merged(timed_run(), {"elastic": {"silence": silence}}))
+    with tempfile.TemporaryDirectory() as name:
+        warm_up(timed_run(), Path(name, "warm-up"))
+        with ElasticRun(NetLab.attach(lab_name), config, Path(name, "run"), Path(name)) as run:
+            run.launch()
+            for _ in range(times):
+                strike = partial(_time_kill, run, rng.choice(run.by_rank()), found["kill"])
+                found["lost"].append(time_lost(run.forks, run.timeline, strike, rng.random()))
+                run.settle()
+                found["freeze"].append(_time_freeze(run, rng.choice(run.by_rank())))
+                run.settle()
+                found["spare"].append(_time_spare(run, rng.choice(run.by_rank())))
+                run.settle()
+            run.stop()
+    return found
+
+
+def _time_kill(run: ElasticRun, victim: Process, seconds: list[float]) -> None:
+    began = time.monotonic()
+    run.kill(victim)
+    seconds.append(run.commit_without([victim]).time - began)
+
+
+def _time_freeze(run: ElasticRun, victim: Process) -> float:
+    began = time.monotonic()
+    victim.send(signal.SIGSTOP)
+    seconds = run.commit_without([victim]).time - began
+    victim.send(signal.SIGCONT)
+    return seconds
+
+
+def _time_spare(run: ElasticRun, victim: Process) -> float:
+    spare, known = run.join(victim.host, spare=True), set(map(run.name, run.by_rank()))
+    run.forks.pause(_WARM)
+    began = time.monotonic()
+    run.kill(victim)
+    run.workers[spare.host] = spare
+    return run.next_commit(lambda one: one.worker not in known, "a commit of the spare").time - began

@@ -1,0 +1,82 @@
+"""The progress of a run over time, from which the time lost to a fault follows in one way for all systems."""
+
+from collections.abc import Callable
+from itertools import pairwise
+from statistics import median
+from typing import Final
+
+from hpc_fl.bench.faults.forks import Forks
+
+LIMIT: Final = 120.0
+"""The seconds without the expected progress after which a timed run has failed."""
+_ROUNDS_BEFORE: Final = 10
+_ROUNDS_AFTER: Final = 3
+"""A round that was nearly done may still finish after a fault, so the measurement spans some more."""
+
+
+class Timeline:
+    """The times at which a run first completed its rounds. A repeated round is no progress."""
+
+    def __init__(self) -> None:
+        self._points: list[tuple[int, float]] = []
+
+    @property
+    def round(self) -> int:
+        """The highest completed round."""
+        return self._points[-1][0] if self._points else 0
+
+    def add(self, round_: int, time: float) -> None:
+        """Note that a round was completed at ``time``. Rounds may be left out."""
+        if round_ > self.round:
+            self._points.append((round_, time))
+
+    def round_seconds(self) -> float:
+        """Return the median time of a round."""
+        return median(
+            (end - start) / (last - first) for (first, start), (last, end) in pairwise(self._points)
+        )
+
+    def lost_since(self, round_: int) -> float:
+        """Return how much longer the rounds after ``round_`` took than as many median rounds."""
+        (first, start), *_, (last, end) = (point for point in self._points if point[0] >= round_)
+        return end - start - (last - first) * self.round_seconds()
+
+
+def time_lost(
+    forks: Forks,
+    timeline: Timeline,
+    strike: Callable[[], object],
+    phase: float,
+    poll: Callable[[], object] = bool,
+) -> float:
+    """Let a run settle, inject a fault, and return the seconds that the run lost.
+
+    Args:
+        forks: The run's processes.
+        timeline: The run's progress, which the processes' reports or ``poll`` update.
+        strike: Injects the fault.
+        phase: The moment within a round at which to call ``strike``, from 0 to 1.
+        poll: Called regularly while waiting.
+
+    Raises:
+        StalledError: If the run makes no progress.
+    """
+
+    def advance(rounds: int) -> None:
+        wanted = timeline.round + rounds
+
+        def reached() -> bool:
+            poll()
+            return timeline.round >= wanted
+
+        if not forks.wait(reached, LIMIT):
+            raise forks.stalled(f"round {wanted} was not completed within {LIMIT:g} s")
+
+    advance(1)
+    advance(_ROUNDS_BEFORE)
+    forks.pause(phase * timeline.round_seconds())
+    poll()
+    before = timeline.round
+    strike()
+    advance(_ROUNDS_AFTER)
+    return timeline.lost_since(before)
