@@ -12,7 +12,7 @@ from typing import Final
 
 from hpc_fl.comm.runtime import launched
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch.mpirun import available_cores, find_mpirun, open_mpi_major, ulfm_obstacle
+from hpc_fl.launch.mpirun import SSH_VARIABLE, available_cores, find_mpirun, open_mpi_major, ulfm_obstacle
 from hpc_fl.telemetry.units import terminal
 from hpc_fl.versions import version_of
 
@@ -127,7 +127,7 @@ def _torch_distributed() -> Iterator[Finding]:
     import torch.distributed as dist
 
     if dist.is_available() and dist.is_gloo_available():
-        yield Finding("gloo", "yes (torchrun, comm.transport=torch)")
+        yield Finding("gloo", "yes (torchrun, comm.transport=torch, --elastic on several hosts)")
     else:
         yield Finding("gloo", "none", "torchrun and comm.transport=torch need a torch build with gloo")
     if dist.is_available() and dist.is_nccl_available():
@@ -191,6 +191,12 @@ def _slurm() -> Iterator[Finding]:
     yield Finding("Slurm", f"in job {job}: {nodes} nodes, {tasks} tasks" if job else outside)
 
 
+def _ssh() -> Iterator[Finding]:
+    """Report the command that starts ranks on the hosts of ``-H``."""
+    found = os.environ.get(SSH_VARIABLE) or shutil.which("ssh")
+    yield Finding("ssh", found or f"none (-H and --hostfile need it, or a command in {SSH_VARIABLE})")
+
+
 def _packages() -> Iterator[Finding]:
     for module, package, purpose in _OPTIONAL:
         if find_spec(module) is None:
@@ -200,7 +206,7 @@ def _packages() -> Iterator[Finding]:
 
 
 _CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
-    _mpi, _mpirun, _cores, _cpu, _kernels, _torch, _torch_distributed, _frameworks, _slurm, _packages
+    _mpi, _mpirun, _cores, _cpu, _kernels, _torch, _torch_distributed, _frameworks, _slurm, _ssh, _packages
 )  # fmt: skip
 
 

@@ -11,6 +11,7 @@
 import json
 import os
 import re
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -345,21 +346,31 @@ def choose_folder(
     return folder
 
 
-def resume_hint(config: Config, run_dir: Path | None, ranks: int, began: float) -> str:
-    """Return a line with the command that resumes a failed run, or "" if the run has no checkpoint.
-
-    ``began`` is the run's start as Unix time. Folders whose configuration is older belong to other runs.
-    """
-    from hpc_fl.resilience.layout import rounds  # with torch
-
+def started_since(config: Config, run_dir: Path | None, began: float) -> RunDir | None:
+    """Return the folder of the run that was started or resumed at the Unix time ``began``, if it has one."""
     try:
         folder = newest_run(config.runs, config.name) if run_dir is None else RunDir(run_dir)
     except ConfigError:  # it failed before it had a folder
+        return None
+    return folder if folder.config.exists() and folder.config.stat().st_mtime >= began else None
+
+
+def resume_command(folder: RunDir, options: Sequence[str]) -> str:
+    """Return the command line that resumes a run, with ``options`` that start its ranks."""
+    return shlex.join(["hpc-fl", "train", *options, "--run-dir", str(folder.path), "--resume"])
+
+
+def resume_hint(config: Config, run_dir: Path | None, options: Sequence[str], began: float) -> str:
+    """Return a line with the command that resumes a failed run, or "" if the run has no checkpoint.
+
+    ``options`` are those that started the ranks, and ``began`` is the run's start as Unix time.
+    """
+    from hpc_fl.resilience.layout import rounds  # with torch
+
+    folder = started_since(config, run_dir, began)
+    if folder is None or not (found := rounds(folder.checkpoints)):
         return ""
-    ours = folder.config.exists() and folder.config.stat().st_mtime >= began
-    if not ours or not (found := rounds(folder.checkpoints)):
-        return ""
-    command = f"hpc-fl train -n {ranks} --run-dir {folder.path} --resume"
+    command = resume_command(folder, options)
     return f"hpc-fl: to resume from round {found[-1]}, once the cause is fixed: {command}\n"
 
 

@@ -15,6 +15,7 @@
 #   Stop it gently      scancel --signal=TERM --batch JOBID    (ends the round, writes a checkpoint)
 #   Move it elsewhere   scancel --signal=USR1 --batch JOBID    (the same, and requeues it)
 #   It waits, BeginTime Slurm lets a requeued job wait for two minutes; scontrol update JobId=JOBID StartTime=now
+#   Survive a lost node sbatch --no-kill slurm/train.sbatch CONFIG.yaml --elastic [--spares K]
 #   Resume by hand      sbatch slurm/train.sbatch CONFIG.yaml ... --run-dir runs/job-JOBID
 #   It ends with 2      the configuration is wrong: one line in slurm-JOBID.out says which key.
 #   It ends with 1, 137 a rank failed, or was killed (for memory, often): slurm-JOBID.out names it. It is not

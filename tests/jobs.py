@@ -44,6 +44,14 @@ def finish(process, seconds=TIME_LIMIT):
     return process.returncode, output
 
 
+def wait_until(holds, explain=str, seconds=TIME_LIMIT):
+    """Wait until `holds()` is true. If that takes too long, fail with the text of `explain()`."""
+    deadline = time.monotonic() + seconds
+    while not holds():
+        assert time.monotonic() < deadline, f"still waiting after {seconds} s\n{explain()}"
+        time.sleep(0.02)
+
+
 def run(command, folder=ROOT, seconds=TIME_LIMIT, **variables):
     """Run `command` with one thread per process, and return its exit code and output."""
     return finish(start(command, folder, OMP_NUM_THREADS="1", **variables), seconds)

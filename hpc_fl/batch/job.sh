@@ -7,6 +7,7 @@
 #   run_dir    the run's folder; the same at each start of the job       runs/job-JOBID, or what --run-dir says
 #   python     array: the command of a Python that has hpc_fl            .venv/bin/python
 #   launcher   array: the command that starts a process for each task    mpirun of that Python's environment
+# With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
 set -euo pipefail
 
 # Exit codes of hpc-fl train: invalid configuration, and stopped by a signal after writing a checkpoint.
@@ -19,6 +20,12 @@ job_id="$SLURM_JOB_ID"
 [[ -z "${SLURM_ARRAY_JOB_ID:-}" ]] || job_id="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
 
 [[ -v python ]] || python=("$PWD/.venv/bin/python")
+for argument in "$@"; do
+    if [[ "$argument" == --elastic && ! -v launcher ]]; then
+        launcher=(env)
+        set -- --elastic-backend store "$@"
+    fi
+done
 if [[ ! -v launcher ]]; then
     # mpirun must belong to mpi4py's MPI library. Prefer the one that scripts/setup.sh installs next to Python.
     mpirun="$(dirname -- "${python[0]}")/mpirun"

@@ -24,7 +24,14 @@ _NOTICE: Final = 120
 
 
 def render(
-    request: AllocationRequest, site: ClusterDefaults, name: str, folder: Path, array: str | None = None
+    request: AllocationRequest,
+    site: ClusterDefaults,
+    name: str,
+    folder: Path,
+    array: str | None = None,
+    *,
+    elastic: bool = False,
+    spares: int = 0,
 ) -> str:
     """Return the text of the sbatch script.
 
@@ -34,6 +41,8 @@ def render(
         name: The job's name.
         folder: The absolute path of the run, or of a sweep with one ``TASK-...`` folder per run.
         array: The value of ``--array`` for a sweep.
+        elastic: Whether the job continues when it loses a node. It then uses no launcher.
+        spares: The number of an elastic job's tasks that wait as spares.
 
     Raises:
         ConfigError: If an option's value does not fit on one line.
@@ -41,7 +50,8 @@ def render(
     where = shlex.quote(str(folder))
     # A bash array makes the glob expand, and $run_dir is its first element.
     run_dir = where if array is None else f'({where}/"$SLURM_ARRAY_TASK_ID"-*)'
-    options = _options(request, site, name, folder, array)
+    options = {"no-kill": elastic, **_options(request, site, name, folder, array)}
+    arguments = (" --elastic" if elastic else "") + (f" --spares {spares}" if spares else "")
     lines = [
         "#!/bin/bash",
         "# Written by hpc-fl submit. `sbatch` this file again, from the same folder, to resume the run.",
@@ -53,8 +63,8 @@ def render(
         "note && trap note EXIT  # so that a job that was refused meanwhile is not the last line",
         f"run_dir={run_dir}",
         f"python=({site.python or shlex.quote(sys.executable)})",
-        *([f"launcher=({site.launcher})"] if site.launcher else []),
-        f'source {shlex.quote(str(BODY))} "$run_dir/{SETTINGS}"',
+        *([f"launcher=({site.launcher})"] if site.launcher and not elastic else []),
+        f'source {shlex.quote(str(BODY))} "$run_dir/{SETTINGS}"{arguments}',
     ]
     return "\n".join(lines) + "\n"
 

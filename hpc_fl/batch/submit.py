@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from hpc_fl.batch.defaults import ClusterDefaults
 from hpc_fl.batch.script import SETTINGS, render
 from hpc_fl.batch.submission import Submission
 from hpc_fl.config import Config, dump_config
+from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
 from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.rundir import RunDir, config_for_resume, new_folder
 
@@ -25,6 +26,7 @@ def prepare(
     resume: bool = False,
     at_once: int | None = None,
     dry_run: bool = False,
+    spares: int = 0,
 ) -> tuple[Submission, str]:
     """Validate a submission and render its script, without writing any file.
 
@@ -36,6 +38,7 @@ def prepare(
         resume: Whether the folder may already hold a run.
         at_once: The maximum number of a sweep's runs that execute at the same time.
         dry_run: Whether to remove the new folder again, and to tolerate a machine without Slurm.
+        spares: The number of tasks that wait as spares, if the runs are elastic.
 
     Returns:
         The submission and the text of its script.
@@ -43,6 +46,7 @@ def prepare(
     Raises:
         ConfigError: If the request does not fit the cluster or the configuration, or the folder is in use.
     """
+    _check_elastic(list(runs.values()), request, site, spares)
     if slurm.installed() or not dry_run:
         request.check(slurm.cluster())
     first = next(iter(runs.values()))
@@ -52,9 +56,11 @@ def prepare(
     try:
         _check_free(submission)
         for name, config in runs.items():
-            _check_parties(request, config)
+            _check_parties(request, config, spares)
             _check_run(RunDir(folder / name), config, resume)
-        script = render(request, site, first.name, submission.folder, array)
+        script = render(
+            request, site, first.name, submission.folder, array, elastic=first.elastic.enabled, spares=spares
+        )
         _check_script(script)
     except HpcFlError:
         _remove_empty(folder)
@@ -113,12 +119,40 @@ def _check_free(submission: Submission) -> None:
         )
 
 
-def _check_parties(request: AllocationRequest, config: Config) -> None:
+def _check_elastic(
+    configs: Sequence[Config], request: AllocationRequest, site: ClusterDefaults, spares: int
+) -> None:
+    """Raise ConfigError if the runs cannot be elastic as they ask, before the job waits in the queue."""
+    elastic = [config for config in configs if config.elastic.enabled]
+    if not elastic:
+        for config in configs:
+            require_no_elastic_settings(config)
+        if spares:
+            raise ConfigError("--spares: needs --elastic; add that, or remove this option")
+        return
+    if len(elastic) < len(configs):
+        raise ConfigError("elastic.enabled: the runs of a sweep share one script; submit two sweeps")
+    if len(site.python.split()) > 1:
+        raise ConfigError(
+            f"python: got {site.python!r}, but an elastic job starts the interpreter itself with srun, "
+            "outside any container; give the path of a Python in slurm.yaml, or remove --elastic"
+        )
+    for config in configs:
+        require_recoverable(config, ulfm=False)
+        if request.ranks - spares < config.elastic.min_ranks:
+            raise ConfigError(
+                f"--spares, elastic.min_ranks: {spares} + {config.elastic.min_ranks} workers do not fit into "
+                f"{request}; ask for more with --nodes and --ntasks-per-node"
+            )
+
+
+def _check_parties(request: AllocationRequest, config: Config, spares: int) -> None:
     """Raise ConfigError if the ranks cannot be divided into parties, before the job waits in the queue."""
-    if request.ranks % (size := config.parallel.party_ranks):
+    if (request.ranks - spares) % (size := config.parallel.party_ranks):
         raise ConfigError(
             f"parallel.party_ranks: {request} cannot be divided into parties of {size}: ask for a "
             f"multiple of {size} with --nodes and --ntasks-per-node"
+            + (", besides the spares" if spares else "")
         )
 
 

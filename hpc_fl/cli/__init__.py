@@ -6,7 +6,7 @@ from typing import Final, NoReturn
 
 import typer
 
-from hpc_fl.cli import batch, export, keys, lead, measure, predict, privacy, show, site, start  # noqa: F401 - they register their commands
+from hpc_fl.cli import batch, export, keys, lead, measure, predict, privacy, run, show, site, start  # noqa: F401 - they register their commands
 from hpc_fl.cli.app import app
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, ConfigError, HpcFlError, escape_controls
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -74,6 +75,21 @@ def lasting_imports() -> Iterator[None]:
         gc.enable()
 
 
+def split_settings(settings: list[str]) -> tuple[Path | None, list[str]]:
+    """Return the configuration file among the settings, if there is one, and the overrides."""
+    files = [word for word in settings if "=" not in word]
+    if len(files) > 1:
+        raise ConfigError(f"{files[1]!r}: give only one configuration file; write overrides as key.sub=value")
+    return Path(files[0]) if files else None, [word for word in settings if "=" in word]
+
+
+def with_elastic(settings: list[str]) -> list[str]:
+    """Return the settings with the override that ``--elastic`` stands for."""
+    if "elastic.enabled=false" in settings:
+        raise ConfigError("elastic.enabled: got false, which contradicts --elastic and --join; remove it")
+    return [*settings, "elastic.enabled=true"]
+
+
 def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
     """Load the configuration from an optional YAML path and ``key=value`` overrides.
 
@@ -83,10 +99,7 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
     from hpc_fl.config import load_config
     from hpc_fl.config.load import apply_overrides
 
-    files = [word for word in settings or [] if "=" not in word]
-    if len(files) > 1:
-        raise ConfigError(f"{files[1]!r}: give only one configuration file; write overrides as key.sub=value")
-    path, overrides = Path(files[0]) if files else None, [word for word in settings or [] if "=" in word]
+    path, overrides = split_settings(settings or [])
     if path is None and resumed is not None:
         from hpc_fl.comm.launchers import launched
         from hpc_fl.rundir import RunDir
@@ -95,7 +108,9 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
             stored = folder.kept_config().model_dump(mode="json")
             if (launch := launched()) is not None and launch.needs_torch:
                 stored["comm"]["transport"] = "auto"  # The stored choice was made for another launcher.
-            return apply_overrides(stored, overrides)
+            # The stored elastic settings apply only if the overrides ask for an elastic run again.
+            plain = apply_overrides(deepcopy(stored) | {"elastic": {}}, overrides)
+            return apply_overrides(stored, overrides) if plain.elastic.enabled else plain
     return load_config(path, overrides)
 
 

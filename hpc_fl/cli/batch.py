@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from hpc_fl.cli.app import Settings, app, load, newest_run
+from hpc_fl.cli.app import Settings, app, load, newest_run, with_elastic
 from hpc_fl.cli.help import examples
 from hpc_fl.errors import ConfigError
 
@@ -23,6 +23,8 @@ RANKS = "Ranks per node (default: 1)."
 CORES = "Cores per rank (default: 1)."
 RESUME = "Resume the run in --run-dir, or the newest run with the configured name."
 OPTION = "Any other sbatch option, such as mem=64G or exclusive. Repeatable."
+ELASTIC = "Continue on the other nodes, from memory, when a rank or a node is lost."
+SPARES = "With --elastic: this many of the job's ranks wait as spares, on its last nodes."
 DRY_RUN = "Print the batch script without writing or submitting it."
 RUNS = Path("runs")
 
@@ -36,6 +38,7 @@ Target = Annotated[
     epilog=examples(
         "submit configs/digits.yaml -N 2 --ntasks-per-node 4 -t 2:00:00",
         "submit configs/digits.yaml --array 'seed=0..4'",
+        "submit configs/digits.yaml -N 5 --elastic --spares 1",
     )
 )
 def submit(
@@ -54,6 +57,8 @@ def submit(
         Path | None, typer.Option(help="The run's folder (default: runs/NAME-DATE-TIME).")
     ] = None,
     resume: Annotated[bool, typer.Option("--resume", help=RESUME)] = False,
+    elastic: Annotated[bool, typer.Option("--elastic", help=ELASTIC)] = False,
+    spares: Annotated[int, typer.Option(min=0, show_default=False, help=SPARES)] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
 ) -> None:
     """Submit a training run or a sweep as a Slurm job.
@@ -74,9 +79,17 @@ def submit(
     request, site = resolve_request(read_cluster_defaults(), [*map(_option, option or []), *given.items()])
     sweep = SINGLE_RUN if array is None else read_sweep(array)
     run_dir = newest_run(settings or []) if resume and run_dir is None else run_dir
-    runs = _configurations(sweep, settings or [], run_dir if resume else None)
+    words = with_elastic(settings or []) if elastic else settings or []
+    runs = _configurations(sweep, words, run_dir if resume else None)
     submission, script = batch.prepare(
-        runs, request, site, run_dir=run_dir, resume=resume, at_once=sweep.at_once, dry_run=dry_run
+        runs,
+        request,
+        site,
+        run_dir=run_dir,
+        resume=resume,
+        at_once=sweep.at_once,
+        dry_run=dry_run,
+        spares=spares,
     )
     if dry_run:
         typer.echo(script, nl=False)

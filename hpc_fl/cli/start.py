@@ -1,31 +1,39 @@
-"""Commands that launch ranks: ``train``, and ``run`` for the user's own programs."""
+"""The ``train`` command, which trains in this process, launches ranks, or joins a running job."""
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from typer.core import TyperCommand
 
-from hpc_fl.cli.app import PolicyFile, Settings, app, lasting_imports, load, newest_run
+from hpc_fl.cli.app import (
+    PolicyFile,
+    Settings,
+    app,
+    lasting_imports,
+    load,
+    newest_run,
+    split_settings,
+    with_elastic,
+)
 from hpc_fl.cli.help import examples
+from hpc_fl.cli.layout import Backend, ElasticBackend, Hostfile, Hosts, Layout, Spare, Spares, reject
 from hpc_fl.errors import EXIT_CONFIG, EXIT_OK, EXIT_RESUME, ConfigError
 
 if TYPE_CHECKING:
     from hpc_fl.config import Config
-    from hpc_fl.launch.horovodrun import HorovodrunOptions
-    from hpc_fl.policy import Policy
 
-RANKS = (
-    "Start this many ranks with mpirun. Omit it under mpirun, srun or torchrun, or to train in one process."
-)
-RANKS_OF_RUN = "The number of ranks (default: all slots of the hosts or of the Slurm job)."
+RANKS = "Start this many ranks. Omit it under mpirun, srun or torchrun, or to train in one process."
+RUN_DIR = "The run's folder (default: runs/NAME-DATE-TIME)."
 RESUME = "Resume from the newest checkpoint in --run-dir, or of the newest run with the configured name."
 DRY_RUN = "Print the resolved configuration and the launch command, and exit."
-GOES_ON = "If a rank dies, resume from the newest checkpoint with the others (ULFM, one machine)."
+ELASTIC = "Continue with the others when a rank or a host is lost. The same as elastic.enabled=true."
+JOIN = "Join a running elastic job as one more worker. Give its folder, or a copy of its elastic.json."
 NO_ULFM = "With -n: disable ULFM fault tolerance, so that mpirun kills all ranks when one dies."
 
 
@@ -34,16 +42,22 @@ NO_ULFM = "With -n: disable ULFM fault tolerance, so that mpirun kills all ranks
         "train",
         "train configs/digits.yaml -n 4 rounds=50 exchange.codec=topk",
         "train --resume --run-dir runs/my-run",
+        "train configs/digits.yaml --elastic -H h1:1,h2:1,h3:1,h4:1 --spares 1",
+        "train --join runs/my-run",
     )
 )
 def train(
     settings: Settings = None,
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
-    run_dir: Annotated[
-        Path | None, typer.Option(help="The run's folder (default: runs/NAME-DATE-TIME).")
-    ] = None,
+    hosts: Hosts = None,
+    hostfile: Hostfile = None,
+    run_dir: Annotated[Path | None, typer.Option(help=RUN_DIR)] = None,
     resume: Annotated[bool, typer.Option("--resume", help=RESUME)] = False,
-    elastic: Annotated[bool, typer.Option("--elastic", help=GOES_ON)] = False,
+    elastic: Annotated[bool, typer.Option("--elastic", help=ELASTIC)] = False,
+    spares: Spares = 0,
+    backend: ElasticBackend = Backend.AUTO,
+    join: Annotated[Path | None, typer.Option(help=JOIN)] = None,
+    spare: Spare = False,
     no_ulfm: Annotated[bool, typer.Option("--no-ulfm", help=NO_ULFM)] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help=DRY_RUN)] = False,
     policy: PolicyFile = None,
@@ -52,126 +66,178 @@ def train(
 
     Without a configuration, trains the built-in example: 10 parties on scikit-learn's digits.
 
-    Exit codes: 0 done, 1 failed, 2 invalid input (nothing was started), 75 stopped by a signal after a
-    checkpoint (run again with --resume).
+    Exit codes: 0 done, 1 failed, 2 invalid input (nothing was started), 75 stopped after a checkpoint, by a
+    signal or for lack of workers (run again with --resume).
     """
+    layout, words = Layout(ranks, hosts, hostfile, spares, backend), settings or []
+    if join is not None:
+        others = {**layout.options, "--resume": resume, "--no-ulfm": no_ulfm}
+        reject(others, "--join adds one worker to a running job; remove this option")
+        request = _Request(_joiner_config(words, join), words, run_dir, False, policy, dry_run, join, spare)
+        raise typer.Exit(_train_here(request))
+    reject({"--spare": spare}, "needs --join; to start a job with spares, use --spares")
+    if resume and run_dir is None and all("=" in word for word in words):
+        run_dir = newest_run(words)
+    config = load(with_elastic(words) if elastic else words, run_dir if resume else None)
+    if no_ulfm and (not layout.words() or config.elastic.enabled):
+        raise ConfigError("--no-ulfm: needs -n and cannot be combined with --elastic; remove it")
+    request = _Request(config, words, run_dir, resume, policy, dry_run)
+    raise typer.Exit(_start(request, layout, no_ulfm=no_ulfm))
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The configuration of ``train``, and the arguments that do not say where its ranks start."""
+
+    config: Config
+    settings: list[str]
+    run_dir: Path | None
+    resume: bool
+    policy: Path | None
+    dry_run: bool
+    join: Path | None = None
+    spare: bool = False
+
+    def program(self) -> list[str]:
+        """Return the command of one rank."""
+        options = [] if self.run_dir is None else ["--run-dir", str(self.run_dir)]
+        options += ["--resume"] if self.resume else []
+        options += ["--elastic"] if self.config.elastic.enabled else []
+        options += [] if self.join is None else ["--join", str(self.join)]
+        options += ["--spare"] if self.spare else []
+        options += [] if self.policy is None else ["--policy", str(self.policy)]
+        return [sys.executable, "-m", "hpc_fl", "train", *self.settings, *options]
+
+    def show(self, command: str) -> int:
+        """Print the configuration and the launch command, for ``--dry-run``."""
+        from hpc_fl.config import dump_config
+
+        typer.echo(f"{dump_config(self.config)}\n{command}")
+        return EXIT_OK
+
+
+def _joiner_config(settings: list[str], run: Path) -> Config:
+    """Load the given configuration file, or else the run's configuration from its ticket, with overrides."""
+    from hpc_fl.comm.membership.protocol import Ticket
+    from hpc_fl.config.load import apply_overrides
+
+    tree = Ticket.read(run).config
+    path, overrides = split_settings(with_elastic(settings))
+    if path is not None:
+        return load(with_elastic(settings))
+    if tree is None:
+        raise ConfigError(
+            f"--join: {run} holds no configuration; give one, or use hpc-fl run --join for a script"
+        )
+    return apply_overrides(dict(tree), overrides)
+
+
+def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
+    """Check the request, and run it in this process, under mpirun or on the store backend."""
     from hpc_fl.comm import runtime
+    from hpc_fl.comm.membership.protocol import Ticket
+    from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
     from hpc_fl.config.compatibility.transport import require_torch_support
+    from hpc_fl.launch.hosts import slurm_nodes
     from hpc_fl.policy import load_policy
 
-    if no_ulfm and (ranks is None or elastic):
-        raise ConfigError("--no-ulfm: needs -n and cannot be combined with --elastic; remove it")
-    if resume and run_dir is None and all("=" in word for word in settings or []):
-        run_dir = newest_run(settings or [])
-    config = load(settings, run_dir if resume else None)
-    conditions = None if policy is None else load_policy(policy)
+    config = request.config
+    if not config.elastic.enabled:
+        reject(layout.elastic_options, "needs --elastic; add that, or remove this option")
+        require_no_elastic_settings(config)
     if runtime.choose_transport(config.comm.transport) == "torch":
         require_torch_support(config)
-    # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
-    supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
-    ulfm = elastic or (None if supports_ulfm and not no_ulfm else False)
-    options = [] if run_dir is None else ["--run-dir", str(run_dir)]
-    options += ["--resume"] if resume else []
-    options += ["--elastic"] if elastic else []
-    options += [] if policy is None else ["--policy", str(policy)]
-    program = [sys.executable, "-m", "hpc_fl", "train", *(settings or []), *options]
-    if dry_run:
-        _print_command(config, program, ranks, ulfm)
-    elif ranks is None:
-        _train_here(config, run_dir, resume, elastic, conditions)
-    elif (launch := runtime.launched()) is not None:
-        raise ConfigError(
-            f"-n: {launch.by} started this process already; leave -n out, or start hpc-fl alone"
-        )
-    else:
-        raise typer.Exit(_start_ranks(config, run_dir, ranks, program, ulfm, elastic))
+    if request.policy is not None:
+        load_policy(request.policy)
+    launch = runtime.launched()
+    by = "hpc-fl" if Ticket.from_environment() is not None else launch and launch.by
+    if by is not None and not request.dry_run:
+        reject(layout.options, f"{by} started this process already; leave this out, or start hpc-fl alone")
+    fills_allocation = config.elastic.enabled and by is None and slurm_nodes() > 0
+    if not layout.words() and not fills_allocation:
+        return _train_here(request)
+    if not config.elastic.enabled:
+        return _under_mpirun(request, layout, no_ulfm=no_ulfm)
+    _require_free_folder(request)
+    return _start_elastic(request, layout)
 
 
-HOSTS = "Hosts and their slots: h1:2,h2:2. Each needs this installation and ssh access."
-HOSTFILE = "An mpirun hostfile, with a line such as 'h1 slots=2' for each host."
-AS_HOROVOD = "Make `import horovod.torch` load hpc_fl.horovod, so that Horovod scripts run unchanged."
-ELASTIC = "Continue when a rank dies, for hvd.elastic.run (ULFM, one machine)."
+def _require_free_folder(request: _Request) -> None:
+    from hpc_fl.rundir import choose_folder
+
+    if request.run_dir is not None:
+        choose_folder(request.config, request.run_dir, request.resume, None)
 
 
-class AsHorovodrun(TyperCommand):
-    """A command that also accepts horovodrun's options, and leaves them in ``ctx.obj``."""
+def _start_elastic(request: _Request, layout: Layout) -> int:
+    from hpc_fl.config.compatibility.elastic import require_recoverable
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        from hpc_fl.launch.horovodrun import extract_horovodrun_options
-
-        valued = {
-            name for option in self.params if not getattr(option, "is_flag", True) for name in option.opts
-        }
-        ctx.obj, rest = extract_horovodrun_options(args, valued)
-        return super().parse_args(ctx, rest)
-
-
-@app.command(
-    cls=AsHorovodrun,
-    context_settings={"allow_interspersed_args": False, "ignore_unknown_options": True},
-    epilog=examples("run -n 4 python script.py", "run -H h1:2,h2:2 --as-horovod python script.py"),
-)
-def run(
-    context: typer.Context,
-    program: Annotated[
-        list[str], typer.Argument(metavar="PROGRAM [ARGUMENT ...]", help="The command to run on each rank.")
-    ],
-    ranks: Annotated[
-        int | None, typer.Option("-n", "-np", "--ranks", "--num-proc", min=1, help=RANKS_OF_RUN)
-    ] = None,
-    hosts: Annotated[str | None, typer.Option("-H", "--hosts", help=HOSTS)] = None,
-    hostfile: Annotated[Path | None, typer.Option("--hostfile", help=HOSTFILE)] = None,
-    as_horovod: Annotated[bool, typer.Option("--as-horovod", help=AS_HOROVOD)] = False,
-    elastic: Annotated[bool, typer.Option("--elastic", help=ELASTIC)] = False,
-) -> None:
-    """Run your own MPI or Horovod script, as horovodrun does.
-
-    Accepts horovodrun's options, such as -p, --start-timeout, --network-interfaces and --timeline-filename.
-    Each output line is prefixed with its rank. If one rank fails, all end with its exit code.
-    """
-    from hpc_fl.launch import mpirun as launch
-
-    if hosts is not None and hostfile is not None:
-        raise ConfigError("-H and --hostfile: give one of them")
-    host_options = ["--host", hosts] if hosts is not None else []
-    host_options += ["--hostfile", str(hostfile)] if hostfile is not None else []
-    given: HorovodrunOptions = context.obj
-    if given.unused:
-        typer.echo(f"hpc-fl run: without effect here, and left out: {', '.join(given.unused)}", err=True)
-    code = launch.run_program(ranks, program, host_options, given, as_horovod=as_horovod, elastic=elastic)
-    raise typer.Exit(code)
+    config = request.config
+    changed = config.elastic.model_dump(exclude_defaults=True, include={"silence", "round_timeout"})
+    needs_store = {"comm.transport=torch": config.comm.transport == "torch"}
+    chosen = layout.resolve(needs_store | {f"elastic.{key}": True for key in changed})
+    require_recoverable(config, ulfm=chosen.backend is Backend.ULFM)
+    chosen.require_ranks("elastic.min_ranks", config.elastic.min_ranks)
+    if chosen.backend is Backend.ULFM:
+        return _under_mpirun(request, Layout(chosen.ranks), no_ulfm=False)
+    return _over_store(request, layout)
 
 
-def _start_ranks(
-    config: Config, run_dir: Path | None, ranks: int, program: list[str], ulfm: bool | None, elastic: bool
-) -> int:
-    from hpc_fl.comm import runtime
-    from hpc_fl.launch import mpirun as launch
-    from hpc_fl.rundir import resume_hint
+def _over_store(request: _Request, layout: Layout) -> int:
+    from hpc_fl.cli.coordinate import StoreJob, run_job
+    from hpc_fl.rundir import resume_command, started_since
 
-    runtime.check_installed(config.comm.transport)
+    config, places = request.config, layout.places()
+    job = StoreJob(
+        request.program(), places, len(places) - layout.spares, config.elastic.rules(), config.comm.interface
+    )
+    if request.dry_run:
+        return request.show(job.describe())
     began = time.time()
-    code = launch.launch(ranks, program, ulfm=ulfm, survives=elastic)
-    if code not in (EXIT_OK, EXIT_CONFIG, EXIT_RESUME):
-        typer.echo(resume_hint(config, run_dir, ranks, began), err=True, nl=False)
+    code = run_job(job)
+    if code not in (EXIT_OK, EXIT_CONFIG) and (folder := started_since(config, request.run_dir, began)):
+        typer.echo(f"hpc-fl: to resume: {resume_command(folder, [*layout.words(), '--elastic'])}", err=True)
     return code
 
 
-def _print_command(config: Config, program: list[str], ranks: int | None, ulfm: bool | None) -> None:
-    import shlex
+def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
+    from hpc_fl.comm import runtime
+    from hpc_fl.launch import mpirun
+    from hpc_fl.rundir import resume_hint
 
-    from hpc_fl.config import dump_config
-    from hpc_fl.launch import mpirun as launch
+    config, elastic, options = request.config, request.config.elastic.enabled, layout.mpirun_hosts()
+    # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
+    supports_ulfm = config.comm.transport in runtime.FAULT_TOLERANT_TRANSPORTS and config.cohort.first is None
+    ulfm = elastic or (None if supports_ulfm and not no_ulfm and not options else False)
+    options += mpirun.remote_options(mpirun.portable_variables()) if options else []
+    if request.dry_run:
+        command = mpirun.mpirun_command(layout.ranks, request.program(), ulfm=ulfm, options=options)
+        return request.show(shlex.join(command))
+    runtime.check_installed(config.comm.transport)
+    began = time.time()
+    code = mpirun.launch(layout.ranks, request.program(), ulfm=ulfm, options=options, survives=elastic)
+    if code not in (EXIT_OK, EXIT_CONFIG, EXIT_RESUME):
+        typer.echo(resume_hint(config, request.run_dir, layout.words(), began), err=True, nl=False)
+    return code
 
-    typer.echo(dump_config(config))
-    typer.echo(shlex.join(program if ranks is None else launch.mpirun_command(ranks, program, ulfm=ulfm)))
 
+def _train_here(request: _Request) -> int:
+    if request.dry_run:
+        return request.show(shlex.join(request.program()))
+    if request.join is not None:
+        from hpc_fl.cli.coordinate import quiet_torch
 
-def _train_here(
-    config: Config, run_dir: Path | None, resume: bool, elastic: bool, policy: Policy | None
-) -> None:
+        quiet_torch()
     with lasting_imports():
         from hpc_fl.session import train as run
 
-    if run(config, run_dir=run_dir, resume=resume, elastic=elastic, policy=policy).outcome.stopped:
-        raise typer.Exit(EXIT_RESUME)
+    result = run(
+        request.config,
+        run_dir=request.run_dir,
+        resume=request.resume,
+        elastic=request.config.elastic.enabled,
+        policy=request.policy,
+        join=request.join,
+        spare=request.spare,
+    )
+    return EXIT_RESUME if result.outcome.stopped else EXIT_OK

@@ -33,11 +33,11 @@ class OptionTranslation:
 _NIC: Final = OptionTranslation(mpirun="--mca btl_tcp_if_include {}", variable="NCCL_SOCKET_IFNAME={}")
 _CHECKS: Final = OptionTranslation(alone=True, refused="hpc-fl doctor shows what this machine has")
 _JOINING: Final = OptionTranslation(
-    refused="ranks cannot join a running job; --elastic continues with the survivors when one dies"
+    refused="hosts are not discovered or retried; use --elastic, and add workers with --spares or --join"
 )
 _ELASTIC_OPTIONS: Final = (
-    "--host-discovery-script", "--min-np", "--min-num-proc", "--max-np", "--max-num-proc", "--slots-per-host",
-    "--elastic-timeout", "--reset-limit", "--blacklist-cooldown-range",
+    "--host-discovery-script", "--max-np", "--max-num-proc", "--slots-per-host", "--reset-limit",
+    "--blacklist-cooldown-range",
 )  # fmt: skip
 _UNUSED: Final = (
     "--autotune-bayes-opt-max-samples", "--autotune-gaussian-process-noise", "--autotune-log-file",
@@ -73,7 +73,7 @@ _OPTIONS: Final[Mapping[str, OptionTranslation]] = {
     "--check-build": _CHECKS,
     "-cb": _CHECKS,
     "--config-file": OptionTranslation(refused="give what it holds as options"),
-    "--gloo": OptionTranslation(alone=True, refused="ranks talk over MPI here"),
+    "--gloo": OptionTranslation(alone=True, refused="use --elastic --elastic-backend store to run over gloo"),
     "--jsrun": OptionTranslation(alone=True, refused="ranks are started by mpirun here"),
     **dict.fromkeys(_ELASTIC_OPTIONS, _JOINING),
     **dict.fromkeys(_UNUSED, OptionTranslation()),
@@ -83,12 +83,16 @@ _OPTIONS: Final[Mapping[str, OptionTranslation]] = {
 
 @dataclass
 class HorovodrunOptions:
-    """The translated horovodrun options of a command line. ``unused`` lists those that have no effect."""
+    """The translated horovodrun options of a command line.
+
+    ``unused`` lists the options that have no effect, and ``mpirun_only`` those that have none without mpirun.
+    """
 
     mpirun: list[str] = field(default_factory=list)
     ssh: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
     unused: list[str] = field(default_factory=list)
+    mpirun_only: list[str] = field(default_factory=list)
 
     def add(self, name: str, value: str) -> None:
         """Translate and record one option. Raises ConfigError if it is not supported."""
@@ -104,6 +108,7 @@ class HorovodrunOptions:
         self.ssh += [ssh] if ssh else []
         self.variables |= dict([shlex.split(variable)[0].split("=", 1)]) if variable else {}
         self.unused += [] if mpirun or ssh or variable else [name]
+        self.mpirun_only += [name] if mpirun and not variable else []
 
 
 def extract_horovodrun_options(

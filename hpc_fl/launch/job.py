@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Final
 
 from hpc_fl.errors import EXIT_FAILURE
+from hpc_fl.launch.agent import PR_SET_PDEATHSIG
 from hpc_fl.launch.liveness import REPORT_FILE, ROLL_FOLDER, RollCall
 from hpc_fl.launch.watchdog import Watchdog, children
 from hpc_fl.telemetry.log import log_displayed
@@ -26,8 +27,6 @@ _ASK_TO_STOP: Final = signal.SIGUSR1
 _KILL_AFTER: Final = 5.0
 _ABORT_WITHIN: Final = 3.0
 _POLL_SECONDS: Final = 0.2
-_PR_SET_PDEATHSIG: Final = 1
-"""The Linux prctl option with which mpirun gets a signal, and ends its ranks, when this process dies."""
 
 
 class MpirunJob:
@@ -64,12 +63,13 @@ class MpirunJob:
         """
         launcher_env = {REPORT_FILE: str(report)} | ({ROLL_FOLDER: str(roll.folder)} if roll.ranks else {})
         # No stdin: reading the terminal from a background process group would suspend mpirun.
+        # If this process dies, mpirun gets SIGTERM and ends its ranks.
         self._process = process = subprocess.Popen(
             command,
             env={**env, **launcher_env},
             stdin=subprocess.DEVNULL,
             process_group=0,
-            preexec_fn=partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGTERM),  # noqa: PLW1509
+            preexec_fn=partial(ctypes.CDLL(None).prctl, PR_SET_PDEATHSIG, signal.SIGTERM),  # noqa: PLW1509
         )
         for signum in self._early_signals:
             self.on_signal(signum, None)

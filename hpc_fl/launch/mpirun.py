@@ -12,11 +12,13 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from socket import gethostname
 from tempfile import TemporaryDirectory, mkdtemp
+from types import FrameType
 from typing import Final
 
 from hpc_fl.errors import ConfigError
@@ -25,8 +27,13 @@ from hpc_fl.launch.job import MpirunJob
 from hpc_fl.launch.liveness import RollCall
 from hpc_fl.launch.watchdog import children
 
+SSH_VARIABLE: Final = "HPC_FL_SSH"
+"""The environment variable with a command to use in place of ssh."""
 _ULFM_SINCE: Final = 5
 _FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+_PORTABLE: Final = re.compile(
+    r"PATH|LD_LIBRARY_PATH|VIRTUAL_ENV|PYTHON\w+|(HPC_FL|HOROVOD|(PY)?TORCH|NCCL|GLOO|CUBLAS|G?OMP|MKL|HF)_\w+"
+)
 _HOSTFILE_VARIABLES: Final = (
     "PBS_NODEFILE",
     "LSB_DJOB_HOSTFILE",
@@ -180,10 +187,30 @@ def environment(base: Mapping[str, str] | None = None) -> dict[str, str]:
         env[_SESSIONS] = str(_sessions() / str(next(_starts)))
     if os.geteuid() == 0:
         env |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    if sys.stdout.isatty():
-        # mpirun gives its ranks a terminal of no width: they cannot know that a person is watching.
-        env = {"HPC_FL_LIVE": "1", "COLUMNS": str(shutil.get_terminal_size().columns)} | env
-    return env
+    return terminal_variables() | env
+
+
+def terminal_variables() -> dict[str, str]:
+    """Return the variables that describe this process's terminal, if any, to ranks that cannot see it."""
+    if not sys.stdout.isatty():
+        return {}
+    return {"HPC_FL_LIVE": "1", "COLUMNS": str(shutil.get_terminal_size().columns)}
+
+
+def portable_variables() -> dict[str, str]:
+    """Return the part of this process's environment that ranks on other hosts need as well."""
+    return {name: value for name, value in os.environ.items() if _PORTABLE.fullmatch(name)}
+
+
+@contextmanager
+def handling_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    """Handle SIGINT, SIGTERM and SIGUSR1 within the block. Call this from the main thread."""
+    before = {signum: signal.signal(signum, handler) for signum in _FORWARDED}
+    try:
+        yield
+    finally:
+        for signum, previous in before.items():
+            signal.signal(signum, previous)
 
 
 def launch(
@@ -216,15 +243,40 @@ def launch(
     """
     command = mpirun_command(ranks, program, ulfm=ulfm, options=options)
     job = MpirunJob(survives=survives, asks=asks)
-    before = {signum: signal.signal(signum, job.on_signal) for signum in _FORWARDED}
-    try:
-        with TemporaryDirectory(prefix="hpc_fl-") as folder:
-            watched = "--with-ft" in command[: -len(program)]
-            roll = RollCall(Path(folder), ranks or 0 if watched else 0)
-            return job.run(command, environment() | dict(variables or {}), Path(folder) / "report", roll)
-    finally:
-        for signum, handler in before.items():
-            signal.signal(signum, handler)
+    with handling_signals(job.on_signal), TemporaryDirectory(prefix="hpc_fl-") as folder:
+        watched = "--with-ft" in command[: -len(program)]
+        roll = RollCall(Path(folder), ranks or 0 if watched else 0)
+        return job.run(command, environment() | dict(variables or {}), Path(folder) / "report", roll)
+
+
+def remote_options(exported: Iterable[str], ssh: Sequence[str] = ()) -> list[str]:
+    """Return Open MPI's options that export variables to other hosts, and reach them with ssh arguments."""
+    if not (major := open_mpi_major(find_mpirun())):
+        return []
+    # mpirun forwards only its own variables to other hosts, unless -x names them.
+    options = [word for name in exported for word in ("-x", name)]
+    kind, prefix = ("--prtemca", "plm_ssh") if major >= _ULFM_SINCE else ("--mca", "plm_rsh")
+    for name, value in (("agent", os.environ.get(SSH_VARIABLE)), ("args", " ".join(ssh))):
+        options += [kind, f"{prefix}_{name}", value] if value else []
+    return options
+
+
+def script_variables(*, as_horovod: bool, report_exits: bool) -> dict[str, str]:
+    """Return the environment variables of a user's program under ``hpc-fl run``.
+
+    Args:
+        as_horovod: Whether ``import horovod.torch`` yields hpc_fl.horovod.
+        report_exits: Whether the first Python rank that fails ends the job.
+    """
+    package = Path(__file__).parents[1]
+    paths = [str(package / "launch" / "site")] if report_exits else []
+    paths += [str(package / "horovod" / "alias")] if as_horovod else []
+    return {
+        "PYTHONPATH": os.pathsep.join([*paths, *filter(None, [os.environ.get("PYTHONPATH")])]),
+        "PYTHONUNBUFFERED": "1",
+        # `python` is the one that has hpc_fl, also where its environment is not activated.
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
+    }
 
 
 def run_program(
@@ -244,37 +296,22 @@ def run_program(
         hosts: The mpirun options that name the hosts.
         given: Translated horovodrun options.
         as_horovod: Whether ``import horovod.torch`` yields hpc_fl.horovod.
-        elastic: Whether to run under ULFM and tolerate dead ranks.
+        elastic: Whether to run under ULFM and tolerate dead ranks. This needs `ranks`, and no `hosts`.
 
     Returns:
         The job's exit code, as from :func:`launch`.
 
     Raises:
-        ConfigError: If the number of ranks is unknown, or `elastic` is set without `ranks` or with `hosts`.
+        ConfigError: If the number of ranks is unknown.
     """
     if ranks is None and not hosts and "SLURM_JOB_ID" not in os.environ:
         raise ConfigError("-n: give the number of ranks, or the hosts that they are to run on")
-    if elastic and (ranks is None or hosts):
-        raise ConfigError("--elastic: dead ranks are tolerated on one machine only: give -n, and no hosts")
-    package = Path(__file__).parents[1]
-    paths = [str(package / "launch" / "site")]
-    paths += [str(package / "horovod" / "alias")] if as_horovod else []
-    variables = {
-        "PYTHONPATH": os.pathsep.join([*paths, *filter(None, [os.environ.get("PYTHONPATH")])]),
-        "PYTHONUNBUFFERED": "1",
-        # `python` is the one that has hpc_fl, also where its environment is not activated.
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
-    }
     given = given or HorovodrunOptions()
-    variables |= given.variables
+    variables = script_variables(as_horovod=as_horovod, report_exits=True) | given.variables
     options = [*hosts, *given.mpirun]
     if major := open_mpi_major(find_mpirun()):
-        renamed = major >= _ULFM_SINCE
-        options += ["--output", "rank"] if renamed else ["--tag-output"]
-        # mpirun forwards only its own variables to other hosts, unless -x names them.
-        options += [word for name in variables for word in ("-x", name)] if hosts else []
-        ssh = ("--prtemca", "plm_ssh_args") if renamed else ("--mca", "plm_rsh_args")
-        options += [*ssh, " ".join(given.ssh)] if given.ssh else []
+        options += ["--output", "rank"] if major >= _ULFM_SINCE else ["--tag-output"]
+        options += remote_options(variables if hosts else (), given.ssh)
     return launch(
         ranks, program, ulfm=elastic, options=options, variables=variables, survives=elastic, asks=False
     )

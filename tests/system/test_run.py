@@ -165,7 +165,7 @@ def test_signals_reach_the_script(signum: signal.Signals, tmp_path: Path) -> Non
     [
         ([], "-n: give the number of ranks"),
         (["-H", "a:1", "--hostfile", "b"], "give one of them"),
-        (["--elastic", "-H", "a:2"], "--elastic"),
+        (["--elastic", "--elastic-backend", "ulfm", "-H", "a:2"], "ULFM does not support -H"),
     ],
 )
 def test_an_invalid_command_is_reported_in_one_line(options: list[str], said: str, tmp_path: Path) -> None:

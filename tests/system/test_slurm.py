@@ -184,6 +184,25 @@ def test_a_run_continues_on_the_surviving_nodes(cluster: SlurmCluster, desk: Des
     assert "5 parties on 2 ranks" in job.output
 
 
+def test_an_elastic_job_loses_a_node_and_repeats_no_round(cluster: SlurmCluster, desk: Desk) -> None:
+    nodes = ["--nodes=3", "--sbatch=nodelist=n1,n2,n4"]
+    job = desk.submit(*SLOW, "checkpoint.every=1000", f"rounds={ROUNDS}", *nodes, "--elastic")
+    job.reach(3)
+    committed = read_jsonl(job.run / "metrics.jsonl")[:-1]
+    cluster.cut_power("n4")
+    job.until(lambda: "continuing with 2 ranks" in job.output, "the loss was not noticed")
+    cluster.start("n4")
+    (desk.folder / "hurry").touch()
+    assert job.ended() == ("COMPLETED", "0:0"), job.output
+    assert cluster.job(job.number)["Restarts"] == "0"
+    records = read_jsonl(job.run / "metrics.jsonl")
+    assert job.rounds() == list(range(1, ROUNDS + 1))
+    assert records[: len(committed)] == committed
+    assert (len(records[0]["members"]), records[-1]["members"]) == (3, records[0]["members"][:2])
+    (recovery,) = [record["recovery"] for record in records if "recovery" in record]
+    assert (recovery["source"], recovery["lost_rounds"]) == ("memory", 0)
+
+
 def test_a_job_that_is_preempted_is_requeued(desk: Desk, runs: dict[str, Job]) -> None:
     """Slurm ends the ranks at once here."""
     runs["preempted"].reach(1)

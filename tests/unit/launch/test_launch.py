@@ -158,7 +158,7 @@ def test_the_options_of_horovodrun_keep_their_meaning(
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--min-np", "2"], "--min-np: ranks cannot join a running job"),
+        (["--max-np", "2"], "--max-np: hosts are not discovered"),
         (["--config-file=x.yaml"], "--config-file: give what it holds as options"),
         (["--ssh-port"], "--ssh-port: it needs a value"),
     ],

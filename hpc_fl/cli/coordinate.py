@@ -1,0 +1,202 @@
+"""The launcher of the store backend, which connects the supervisor of the workers to their coordinator."""
+
+import logging
+import math
+import os
+import shlex
+import signal
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Final
+
+from hpc_fl.cli.app import lasting_imports
+from hpc_fl.comm.membership.protocol import Rules
+from hpc_fl.comm.torch import addresses
+from hpc_fl.errors import EXIT_OK, ConfigError
+from hpc_fl.launch.hosts import Place
+from hpc_fl.launch.mpirun import handling_signals
+from hpc_fl.launch.supervisor import SSH_FAILED, Supervisor, agent_command
+from hpc_fl.telemetry.log import print_and_log
+
+if TYPE_CHECKING:
+    from hpc_fl.comm.membership.coordinator import Coordinator
+
+_POLL_SECONDS: Final = 0.02
+_TERMINATE_WITHIN: Final = 5.0
+_say: Final = partial(print_and_log, __name__, logging.WARNING)
+
+
+@dataclass(frozen=True)
+class StoreJob:
+    """An elastic job on the store backend.
+
+    Attributes:
+        program: The command of every worker.
+        places: The place of each worker. The first `ranks` found the run, and the others are spares.
+        ranks: The number of ranks.
+        rules: The time limits, and the least number of ranks.
+        interface: The network interface on which the coordinator listens, or None to choose one.
+        script: Whether the program is the user's own. Its output is then labelled, and a signal ends it.
+        variables: Further environment variables for the workers.
+        ssh: Further arguments of ssh.
+        ticket: The file to which the ticket for joining workers is written, if any.
+    """
+
+    program: Sequence[str]
+    places: Sequence[Place]
+    ranks: int
+    rules: Rules
+    interface: str | None = None
+    script: bool = False
+    variables: Mapping[str, str] = field(default_factory=dict)
+    ssh: Sequence[str] = ()
+    ticket: Path | None = None
+
+    def describe(self) -> str:
+        """Return a comment line for each worker, and then the workers' command."""
+        lines = [
+            f"# worker{slot}{' (spare)' if slot >= self.ranks else ''} on {place.host.name}"
+            + ("" if place.host.via == "local" else f": {shlex.join(agent_command(place.host, self.ssh))}")
+            for slot, place in enumerate(self.places)
+        ]
+        return "\n".join([*lines, shlex.join(self.program)])
+
+
+def coordinator_address(places: Sequence[Place], interface: str | None) -> str:
+    """Return the address at which all workers can reach this process, which is loopback on one machine.
+
+    Raises:
+        ConfigError: If this host has no such interface, or the other hosts cannot reach it.
+    """
+    remote = list(dict.fromkeys(place.host.address for place in places if place.host.via != "local"))
+    if not remote and interface is None:
+        return addresses.LOOPBACK
+    routed = next((found for found in map(_route, remote) if not addresses.is_loopback(found)), None)
+    chosen = addresses.chosen_address(interface)
+    if chosen and routed and addresses.is_loopback(chosen):
+        raise ConfigError(
+            f"{'comm.interface' if interface else 'GLOO_SOCKET_IFNAME'}: other hosts cannot reach the "
+            "loopback interface; name another interface, or none"
+        )
+    return chosen or routed or addresses.LOOPBACK
+
+
+def _route(host: str) -> str:
+    with suppress(ConfigError):  # Only ssh may know the name.
+        if found := addresses.address_towards(addresses.resolve(host)):
+            return found
+    return addresses.outward_address()
+
+
+def run_job(job: StoreJob) -> int:
+    """Run a job to its end, and return its exit code. Call this from the main thread.
+
+    No worker is left when this returns, as far as its host can be reached.
+    """
+    address = coordinator_address(job.places, job.interface)
+    signals: list[signal.Signals] = []
+
+    def record(signum: int, _frame: FrameType | None) -> None:
+        signals.append(signal.Signals(signum))
+
+    quiet_torch()
+    with handling_signals(record):
+        with lasting_imports():
+            from hpc_fl.comm.membership.coordinator import Coordinator
+        if signals:
+            return 128 + signals[0]
+        with (
+            Coordinator(address, ranks=job.ranks, rules=job.rules, say=_say) as coordinator,
+            Supervisor(job.program, job.ssh, labelled=job.script) as workers,
+        ):
+            if job.ticket is not None:
+                _write_ticket(coordinator, job.ticket)
+            for slot, place in enumerate(job.places):
+                ticket = coordinator.ticket.environment(slot, spare=slot >= job.ranks)
+                workers.start(slot, place, {**job.variables, **ticket})
+            return _Watch(job, coordinator, workers, signals).run()
+
+
+def quiet_torch() -> None:
+    """Hide the stack trace that torch logs for each lost connection. Call this before importing torch."""
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+
+
+def _write_ticket(coordinator: "Coordinator", path: Path) -> None:
+    try:
+        coordinator.ticket.write(path)
+    except OSError as error:
+        raise ConfigError(f"--ticket: cannot write {path} ({error.strerror}); choose another file") from error
+
+
+class _Watch:
+    """Follows a job whose workers have started. `signals` grows as this process receives them."""
+
+    def __init__(
+        self,
+        job: StoreJob,
+        coordinator: "Coordinator",
+        workers: Supervisor,
+        signals: Sequence[signal.Signals],
+    ) -> None:
+        self._job, self._coordinator, self._workers, self._signals = job, coordinator, workers, signals
+
+    def run(self) -> int:
+        """Report exits and signals to the coordinator until the job is over, and return its exit code."""
+        coordinator, unreported = self._coordinator, dict[int, int]()
+        while (interrupted := self._interrupted()) is None:
+            if self._job.script and not coordinator.contacted:
+                unreported.update(self._workers.exits())
+                if (code := self._end_of_plain_script(unreported)) is not None:
+                    return code
+            elif coordinator.code is not None:
+                return self._finish(coordinator.code)
+            else:
+                unreported.update(self._workers.exits())
+                while unreported:
+                    coordinator.exited(*unreported.popitem())
+            time.sleep(_POLL_SECONDS)
+        return interrupted
+
+    def _end_of_plain_script(self, exits: Mapping[int, int]) -> int | None:
+        """Return the exit code of a program that has not used the coordinator, if it has failed or ended."""
+        for slot, code in exits.items():
+            if code > 0:
+                _say(f"worker{slot} exited with code {code} before the run began")
+                self._workers.end(signal.SIGTERM, _TERMINATE_WITHIN)
+                return code
+        if self._workers.running:
+            return None
+        return next((128 - code for code in exits.values() if code), EXIT_OK)
+
+    def _interrupted(self) -> int | None:
+        """Act on the signals so far. Return an exit code if they end the job at once."""
+        if not self._signals:
+            return None
+        if self._job.script:
+            self._workers.end(signal.SIGTERM, _TERMINATE_WITHIN)
+            return 128 + self._signals[0]
+        self._coordinator.stop(self._signals[0].name)
+        return 128 + signal.SIGINT if self._signals.count(signal.SIGINT) > 1 else None
+
+    def _finish(self, code: int) -> int:
+        """Wait for the workers that took part until the end. They still write results, and may fail at it."""
+        awaited = self._workers.running - self._coordinator.lost
+        self._workers.send(
+            signal.SIGCONT
+        )  # One may have been stopped too late for the coordinator to notice.
+        deadline = math.inf if self._job.script else time.monotonic() + self._job.rules.round_timeout
+        while awaited & self._workers.running and time.monotonic() < deadline:
+            if (interrupted := self._interrupted()) is not None:
+                return interrupted
+            for slot, own in self._workers.exits():
+                # A spare also fails if it was still starting when the run ended.
+                if code == EXIT_OK and slot in awaited and slot < self._job.ranks and 0 < own != SSH_FAILED:
+                    code = own
+            time.sleep(_POLL_SECONDS)
+        return code
