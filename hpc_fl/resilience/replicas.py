@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ctypes
 import json
+import logging
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -34,6 +35,8 @@ from hpc_fl.resilience.lazy import materialize
 from hpc_fl.resilience.tensor_messages import TensorMessage, exchange_tensors
 from hpc_fl.state import PartyStates
 from hpc_fl.telemetry.ledger import Ledger
+
+logger = logging.getLogger(__name__)
 
 REPLICATION: Final = "replication"
 """The ledger's kind for the bytes of commits."""
@@ -101,6 +104,8 @@ class Replicas:
         if choice is None:
             return Found(None, {}, newest)
         root, own = choice.holders[0], self._find(choice.id)
+        if own is not None:
+            logger.debug("restoring round %d", choice.round, extra={"restoring": own})
         text = json.dumps(own.meta).encode() if own is not None and transport.rank == root else None
         return Found(
             choice, json.loads(broadcast_bytes(declare(transport, SHARED_STATE), text, root)), newest

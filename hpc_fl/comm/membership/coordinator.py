@@ -199,7 +199,8 @@ class Coordinator:
 
     def _write_announcement(self) -> None:
         self._version += 1
-        self._store.multi_set([ANNOUNCEMENT_KEY, VERSION_KEY], [self._published.encode(), str(self._version)])
+        self._store.set(ANNOUNCEMENT_KEY, self._published.encode())
+        self._store.set(VERSION_KEY, str(self._version))
 
     def _end(self, code: int, reason: str, *, finished: bool) -> None:
         for connection in self._connections.values():

@@ -28,7 +28,8 @@ def largest_side(arrived: Sequence[int], linked: Linked) -> set[int]:
     if not any(cut.values()):
         return set(arrived)
     best_linked_first = sorted(arrived, key=cut.__getitem__)
-    return set(max((extend([seed], best_linked_first, linked) for seed in arrived), key=len))
+    sides = [set(extend([seed], best_linked_first, linked)) for seed in arrived]
+    return max(sides, key=len)
 
 
 def has_quorum(side: Collection[int], committed: Collection[int], previous: Collection[int]) -> bool:
