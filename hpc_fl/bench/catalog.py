@@ -335,7 +335,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "faults": Benchmark(
         "Elastic training under faults, against torchft and torchrun (needs root).",
-        25, "case=schedule,fallback workload=scaffold,topk faults=26", {
+        25, "case=schedule,fallback workload=scaffold,topk faults=28", {
         "case": (
             "schedule,fallback,recovery,overhead",
             "Correctness under many faults; the fallback to disk; time to recover; cost without faults.",
@@ -345,8 +345,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
             "schedule: workloads.",
         ),
         "kind": (
-            "kill,kill_rank0,second_kill,freeze,hang,cut_link,cut_off,partition_3_1,partition_2_2,"
-            "minority_with_store,full_disk,store_killed,store_and_worker_killed",
+            "kill,kill_rank0,second_kill,joiner_killed,freeze,hang,cut_link,cut_off,partition_3_1,"
+            "partition_2_2,minority_with_store,full_disk,store_killed,store_and_worker_killed",
             "schedule: kinds of fault.",
         ),
         "faults": ("500", "schedule: faults, divided among the workloads."),

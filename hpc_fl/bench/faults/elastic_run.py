@@ -29,7 +29,7 @@ _NAP: Final = 0.01
 
 def warm_up(settings: Mapping[str, Any], folder: Path) -> None:
     """Train one round in this process, so that its forks find every module imported."""
-    train(make_config({**settings, "rounds": 1}), run_dir=folder, transport=solo())
+    train(make_config({**settings, "rounds": 1, "elastic": {}}), run_dir=folder, transport=solo())
     gc.freeze()  # as the command line does after its imports
 
 

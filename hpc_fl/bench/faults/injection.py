@@ -68,6 +68,14 @@ class Injector:
         self._run.kill(second)
         self._run.commit_without([first, second])
 
+    def joiner_killed(self, workers: list[Process], gap: float) -> None:
+        """Kill a worker, and then its replacement, about when that enters the group."""
+        victim = self._mortal(workers)[0]
+        self.kill(workers, gap)
+        joiner = self._run.join(victim.host)
+        self._run.forks.pause(3 * gap * self._recovery)
+        joiner.send(signal.SIGKILL)
+
     def freeze(self, workers: list[Process], _: float) -> None:
         """Suspend a worker until the others have continued."""
         workers[0].send(signal.SIGSTOP)

@@ -11,6 +11,7 @@ KINDS: Final[Mapping[str, int]] = {
     "kill": 8,
     "kill_rank0": 4,
     "second_kill": 6,
+    "joiner_killed": 2,
     "freeze": 4,
     "hang": 2,
     "cut_link": 3,
