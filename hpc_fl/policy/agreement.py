@@ -120,11 +120,13 @@ def agree_on_run(
     given: Sequence[str],
     held: ExitStack | None,
     job: tuple[str, int] | None = None,
+    resolved: Config | None = None,
 ) -> Agreement:
     """Broadcast rank 0's folder and final configuration, and have every rank review it.
 
     Every rank must call this. See :class:`hpc_fl.session.Session` for the arguments, and
-    :func:`hpc_fl.resilience.lock.locked` for ``job``.
+    :func:`hpc_fl.resilience.lock.locked` for ``job``. A ``resolved`` configuration is used in place of the
+    stored one.
 
     Raises:
         ConfigError: On every rank, if any refuses. No data have been opened.
@@ -136,7 +138,7 @@ def agree_on_run(
     if transport.rank == 0:
         config = _with_policy(config, rules.policy)
         folder = choose_folder(config, run_dir, resume, held, job)
-        chosen = config_for_resume(folder, config, given) if resume else config
+        chosen = resolved or (config_for_resume(folder, config, given) if resume else config)
         trees = [one.model_dump(mode="json") for one in (chosen, config)]
         proposal = json.dumps([str(folder.path.absolute()), *trees]).encode()
     path, offered, requested = _share_proposal(transport, proposal, limited=config.data.local)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.comm import runtime
-from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import COMMITS
 from hpc_fl.comm.membership.base import Membership, RunEndedError
@@ -19,6 +18,7 @@ from hpc_fl.comm.membership.ulfm import UlfmMembership
 from hpc_fl.comm.membership.worker import StoreMembership
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import rank_per_party_problem, require_recoverable
 from hpc_fl.data import Dataset
 from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
@@ -93,6 +93,7 @@ class _Worker:
         self._request, self._signals = replace(request, model=model), signals
         self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
         self._folder = None if request.run_dir is None else Path(request.run_dir)
+        self._resolved: Config | None = None
         self.opened: Dataset | None = None
         self.ticket: Ticket | None = None
         self.name = "worker"
@@ -125,27 +126,27 @@ class _Worker:
         return behind_gate(transport, self._request.config, self._folder, resume=resumes)
 
     def _attempt(self, attempt: Attempt) -> Result:
-        request, transport, repeated = self._request, attempt.transport, attempt.generation.number > 1
-        with logged(transport):
-            prepare_ranks(request.config, transport)
-            if repeated:  # Rank 0 may be new, and has then learned the folder from the one before.
-                repeated = any(allgather_json(declare(transport, COMMITS), self._folder is not None))
-            resume = request.resume or repeated
-            make = self._session_maker(attempt, resume=resume, repeated=repeated)
-            return run_sessions(make, self._signals)
+        request, transport = self._request, attempt.transport
+        has_folder = repeated = False
 
-    def _session_maker(
-        self, attempt: Attempt, *, resume: bool, repeated: bool
-    ) -> Callable[[PartyPlacement | None, ExitStack], Session]:
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
-            elastic = ElasticSession(attempt, self.opened, repeated)
-            session = self._request.session(attempt.transport, self._folder, resume, placement, held, elastic)
+            elastic = ElasticSession(attempt, self.opened, repeated, self._resolved)
+            resume = request.resume or has_folder
+            session = request.session(transport, self._folder, resume, placement, held, elastic)
             self._folder = session.folder
-            if self.ticket is not None and attempt.transport.rank == 0:
+            self._resolved = None if request.config.data.local else session.site.config
+            if self.ticket is not None and transport.rank == 0:
                 self.ticket.write(session.folder / TICKET_FILE)
             return session
 
-        return make
+        with logged(transport):
+            prepare_ranks(request.config, transport)
+            if attempt.generation.number > 1:  # An earlier generation may have written to the folder.
+                mine = self._folder is not None, attempt.failures.tried
+                has_folder, repeated = map(
+                    bool, allgather_integers(declare(transport, COMMITS), *mine).any(0)
+                )
+            return run_sessions(make, self._signals)
 
     def _rescue(self, reason: str) -> None:
         """Write the last commit to the run's folder, unless a checkpoint has it."""

@@ -50,12 +50,15 @@ def write_own_recipe(folder: RunDir, parties: Parties) -> None:
         folder.recipe_of(linked.names[party]).write_text(linked.own.recipe.dumps())
 
 
-def make_sinks(folder: RunDir, config: Config, after_round: int | None) -> list[Sink]:
+def make_sinks(
+    folder: RunDir, config: Config, after_round: int | None, *, recovering: bool = False
+) -> list[Sink]:
     """Return the sinks of the run's events. Only rank 0 calls this.
 
-    The records of a resumed run are kept up to ``after_round``, which is None for a new run.
+    The records of a resumed run are kept up to ``after_round``, which is None for a new run. An elastic run
+    is ``recovering`` after a change of its group.
     """
-    sinks: list[Sink] = [JsonlSink(folder.metrics, after_round)]
+    sinks: list[Sink] = [JsonlSink(folder.metrics, after_round, recovering=recovering)]
     if is_enabled(config.telemetry.tensorboard, "tensorboard"):
         sinks.append(TensorBoardSink(folder.tensorboard))
     sinks += [sink(folder.path) for key, sink in TRACKERS.items() if getattr(config.telemetry, key)]

@@ -12,6 +12,7 @@ from torch import nn
 
 from hpc_fl.assemble import RunContext
 from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
 from hpc_fl.data import Dataset
 from hpc_fl.errors import listed
 from hpc_fl.resilience import CheckpointStore, Snapshot, layout
@@ -30,12 +31,14 @@ class ElasticSession:
     Attributes:
         attempt: The generation and its replicas.
         opened: The data set, if this worker has opened it already.
-        repeated: Whether an earlier generation may have worked in the run's folder.
+        repeated: Whether an earlier generation has begun to train.
+        resolved: The configuration of this worker's last session, if it holds for every rank.
     """
 
     attempt: Attempt
     opened: Dataset | None
     repeated: bool
+    resolved: Config | None
 
     @property
     def job(self) -> tuple[str, int] | None:

@@ -95,6 +95,7 @@ class Session:
                 given=given,
                 held=held,
                 job=None if elastic is None else elastic.job,
+                resolved=None if elastic is None else elastic.resolved,
             )
         first, local_path, agreed = agreement.first, agreement.own_folder, agreement.config
         transport = behind_gate(transport, agreed, run_dir, resume=resume)  # Rank 0 decides on data.local.
@@ -178,8 +179,9 @@ class Session:
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
             write_beginning(folder, site, given)
         write_own_recipe(folder, site.parties)
-        after = snapshot.round if snapshot else None
-        sinks = make_sinks(folder, site.config, after) if site.world.rank == 0 else []
+        recovering = self._recovery.repeated
+        after = snapshot.round if snapshot else 0 if recovering else None
+        sinks = make_sinks(folder, site.config, after, recovering=recovering) if site.world.rank == 0 else []
         self._own_report = make_site_report(folder, site, keeps_files=storage.keeps_files, after_round=after)
         self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
         optional = privacy, limits, make_audit_log(folder, site, privacy), make_score_sharing(site, folder)

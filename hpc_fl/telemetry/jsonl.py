@@ -4,7 +4,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final, TextIO
@@ -25,14 +25,18 @@ class JsonlSink:
         path: The metrics file.
         append_after_round: None overwrites both files. A number resumes after that round: lines of later
             rounds and a half-written last line are dropped, and new lines are appended.
+        recovering: Whether the same run has just written the files, so that only their ends need to be read.
 
     Raises:
         HpcFlError: If the files cannot be read or written.
     """
 
-    def __init__(self, path: Path, append_after_round: int | None = None) -> None:
-        self._metrics = _open(path, append_after_round)
-        self._events = _open(path.with_name(EVENTS_FILE), append_after_round)
+    def __init__(
+        self, path: Path, append_after_round: int | None = None, *, recovering: bool = False
+    ) -> None:
+        keep = _keep_by_tail if recovering else _keep_by_records
+        self._metrics = _open(path, append_after_round, keep)
+        self._events = _open(path.with_name(EVENTS_FILE), append_after_round, keep)
 
     def handle(self, event: Event) -> None:
         """Append the event as one JSON line to the metrics file or the events file."""
@@ -98,11 +102,11 @@ def _write_line(file: TextIO, record: Mapping[str, Any]) -> None:
         raise _file_error(Path(file.name), error) from error
 
 
-def _open(path: Path, append_after_round: int | None) -> TextIO:
+def _open(path: Path, append_after_round: int | None, keep: Callable[[Path, int], bytes]) -> TextIO:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if append_after_round is not None and path.exists():
-            _drop_after(path, append_after_round)
+            _replace(path, keep(path, append_after_round))
         return path.open("w" if append_after_round is None else "a", encoding="utf-8")
     except OSError as error:
         raise _file_error(path, error) from error
@@ -112,16 +116,36 @@ def _file_error(path: Path, error: OSError) -> HpcFlError:
     return HpcFlError(f"{path}: {error.strerror or error}; free space there, or choose another run folder")
 
 
-def _drop_after(path: Path, last_round: int) -> None:
-    """Rewrite the file without the lines of later rounds; a crash meanwhile leaves the old file."""
+def _replace(path: Path, content: bytes) -> None:
+    """Put a new file in place of the old, which a crash leaves whole and a suspended writer keeps."""
     temporary = path.with_name(path.name + ".tmp")
-    with temporary.open("w", encoding="utf-8") as file:
-        for text, record in _lines(path):
-            if record.get("round", 0) <= last_round:
-                file.write(text + "\n")
+    with temporary.open("wb") as file:
+        file.write(content)
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
+
+
+def _keep_by_records(path: Path, last_round: int) -> bytes:
+    """Return the file without the lines of later rounds, after checking every line."""
+    return "".join(
+        f"{text}\n" for text, record in _lines(path) if record.get("round", 0) <= last_round
+    ).encode()
+
+
+def _keep_by_tail(path: Path, last_round: int) -> bytes:
+    """Return the file without the lines of later rounds, which must all follow the last line of any other."""
+    lines, tail = path.read_bytes().split(b"\n")[:-1], list[bytes]()
+    while lines:
+        try:
+            round_ = json.loads(lines[-1]).get("round")
+        except (ValueError, AttributeError):  # The disk was full.
+            round_ = last_round + 1
+        if round_ is not None and round_ <= last_round:
+            break
+        line = lines.pop()
+        tail += [line] if round_ is None else []
+    return b"\n".join([*lines, *reversed(tail), b""])
 
 
 def _lines(path: Path) -> Iterator[tuple[str, dict[str, Any]]]:
