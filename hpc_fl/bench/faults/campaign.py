@@ -104,7 +104,7 @@ def _launched(
     config = make_config(merged(settings, {"elastic": elastic}))
     with tempfile.TemporaryDirectory() as name, small_disk(Path(name, "disk"), _DISK_BYTES) as disk:
         warm_up(settings, Path(name, "warm-up"))
-        with ElasticRun(lab, config, disk.path / "run", Path(name), models=True) as run:
+        with ElasticRun(lab, config, disk.path / "run", Path(name), checked=True) as run:
             run.launch()
             yield run, disk
 
@@ -114,10 +114,9 @@ def _outcome(case: str, run: ElasticRun) -> list[Record]:
     commits, recorded = run.commits, read_jsonl(RunDir(run.folder).metrics)
     segments = segments_of(commits, recorded)
     error = checks.model_error(commits, recompute(run.config, segments))
+    compared = f"{case}: error in {len(recorded)} rounds, of a step"
     records = [
-        Record.at_most(
-            f"{case}: error in {len(recorded)} rounds", error, checks.TOLERANCE, "steps", ranks=HOSTS
-        ),
+        Record.at_most(compared, 1e6 * error, 1e6 * checks.TOLERANCE, "ppm", ranks=HOSTS),
         _none(f"{case}: ranks disagree", len(checks.disagreements(commits))),
         _none(f"{case}: wrong in metrics.jsonl", len(checks.misrecorded_rounds(commits, recorded))),
         _none(f"{case}: minorities that committed", len(checks.minority_generations(commits)), ""),

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.bench.faults.commits import Commit
+from hpc_fl.bench.faults.commits import Commit, Models
 from hpc_fl.bench.faults.forks import Usage
-from hpc_fl.bench.faults.recompute import Models
+from hpc_fl.bench.faults.recompute import Trajectory
 
 TOLERANCE: Final = 1e-3
 """The largest accepted :func:`model_error`. Rounding gives about 1e-5, and one wrong residual over 0.1."""
@@ -18,22 +18,29 @@ ALLOWED_GROWTH: Final = Usage(descriptors=3, threads=1, megabytes=8.0)
 """The largest accepted :func:`growth`. A worker that becomes rank 0 opens files and renews the lock."""
 
 
-def model_error(commits: Sequence[Commit], expected: Models) -> float:
+def model_error(commits: Sequence[Commit], expected: Trajectory) -> float:
     """Return the largest error of any committed parameter, relative to the median change of a round.
 
     The result is infinite if a model is not finite, or belongs to a round that ``expected`` lacks.
     """
-    step = median(float(np.abs(expected[b] - expected[a]).max()) for a, b in pairwise(sorted(expected)))
-    errors = [np.abs(one.model - expected.get(one.round, np.inf)).max() for one in commits]
-    return float(np.nan_to_num(errors, nan=np.inf, posinf=np.inf).max()) / step
+    step = median(
+        _distance(expected[after], expected[before]) for before, after in pairwise(sorted(expected))
+    )
+    return max(_distance(one.models, expected.get(one.round, {})) for one in commits) / step
+
+
+def _distance(models: Models, others: Models) -> float:
+    largest = np.max([np.abs(model - others.get(name, np.inf)).max() for name, model in models.items()])
+    return float(largest) if np.isfinite(largest) else np.inf
 
 
 def disagreements(commits: Sequence[Commit]) -> set[int]:
-    """Return the rounds for which the ranks of one generation committed models that differ in any bit."""
-    models = defaultdict[tuple[int, int, int], set[bytes]](set)
+    """Return the rounds for which the ranks of one group committed models that differ in any bit."""
+    copies = defaultdict[tuple[int, object, str], set[bytes]](set)
     for one in commits:
-        models[one.launch, one.generation, one.round].add(one.model.tobytes())
-    return {round_ for (*_, round_), different in models.items() if len(different) > 1}
+        for name, model in one.models.items():
+            copies[one.round, one.group, name].add(model.tobytes())
+    return {round_ for (round_, _, _), different in copies.items() if len(different) > 1}
 
 
 def repeated_rounds(commits: Sequence[Commit]) -> set[int]:

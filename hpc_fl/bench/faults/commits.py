@@ -8,8 +8,18 @@ from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from hpc_fl.resilience import commit as resilience
+
+Models = Mapping[str, NDArray[np.float32]]
+"""Flat models (n,) by name: the global one, or under gossip those of the parties."""
+
+
+def models_of(shared: Mapping[str, Tensor], parties: Mapping[str, Tensor]) -> Models:
+    """Return a copy of the models in a rank's state. The tensors of ``parties`` are named ``PARTY/NAME``."""
+    own = {name: tensor for name, tensor in parties.items() if name.endswith("/own.model")}
+    return {name: tensor.numpy().copy() for name, tensor in (own or {"global": shared["params"]}).items()}
 
 
 @dataclass(frozen=True)
@@ -24,7 +34,7 @@ class Commit:
         round: The number of completed rounds.
         restored: Whether the group has restored this state instead of training the round.
         time: The monotonic time of the report.
-        model: The flat global model (n,), or an empty array if models are not reported.
+        models: The worker's models, if they are reported.
     """
 
     launch: int
@@ -34,14 +44,15 @@ class Commit:
     round: int
     restored: bool
     time: float
-    model: NDArray[np.float32]
+    models: Models
 
     @classmethod
     def of(cls, report: Mapping[str, Any], launch: int) -> Self:
         """Return the commit of a report of :class:`CommitReporter`."""
-        model = np.frombuffer(base64.b64decode(report["model"]), np.float32)
+        texts = report["models"].items()
+        models = {name: np.frombuffer(base64.b64decode(text), np.float32) for name, text in texts}
         fields = {name: report[name] for name in ("generation", "rank", "round", "restored", "time")}
-        return cls(launch, members=tuple(report["members"]), model=model, **fields)
+        return cls(launch, members=tuple(report["members"]), models=models, **fields)
 
     @property
     def group(self) -> tuple[int, int]:
@@ -62,7 +73,7 @@ class CommitReporter(logging.Handler):
 
     Args:
         report: Receives the fields of each commit.
-        models: Whether the fields include the global model.
+        models: Whether the fields include the worker's models.
     """
 
     def __init__(self, report: Callable[..., None], *, models: bool) -> None:
@@ -86,12 +97,13 @@ class CommitReporter(logging.Handler):
             self._send(commit, restored=True)
 
     def _send(self, commit: resilience.Commit, *, restored: bool) -> None:
-        model = commit.shared["params"].numpy().tobytes() if self._models else b""
+        rank = next(rank for rank, part in commit.parts.items() if part.original)
+        models = models_of(commit.shared, commit.parts[rank].tensors) if self._models else {}
         self._report(
             generation=commit.order[0],
             members=list(commit.workers),
-            rank=next(rank for rank, part in commit.parts.items() if part.original),
+            rank=rank,
             round=commit.round,
             restored=restored,
-            model=base64.b64encode(model).decode(),
+            models={name: base64.b64encode(model.tobytes()).decode() for name, model in models.items()},
         )

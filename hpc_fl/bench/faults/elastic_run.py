@@ -50,7 +50,7 @@ class ElasticRun:
         config: The run's configuration.
         folder: The run folder.
         scratch: A folder for the ticket and the processes' output.
-        models: Whether the workers report the global model with each commit.
+        checked: Whether the workers report their models and obey ``hung``. A timed run does neither.
 
     Attributes:
         commits: All reports, in the order of their arrival.
@@ -59,7 +59,7 @@ class ElasticRun:
     """
 
     def __init__(
-        self, lab: NetLab, config: Config, folder: Path, scratch: Path, *, models: bool = False
+        self, lab: NetLab, config: Config, folder: Path, scratch: Path, *, checked: bool = False
     ) -> None:
         self.config, self.folder = config, folder
         self.forks = Forks(lab, scratch / "output", self._receive)
@@ -67,7 +67,7 @@ class ElasticRun:
         self.commits: list[Commit] = []
         self.workers: dict[int, Process] = {}
         self.hung = mmap.mmap(-1, STORE_HOST)
-        self._lab, self._models, self._ticket_file = lab, models, scratch / "ticket"
+        self._lab, self._checked, self._ticket_file = lab, checked, scratch / "ticket"
         self._latest: dict[int, Commit] = {}
         self._launches = 0
 
@@ -192,6 +192,7 @@ class ElasticRun:
                 time.sleep(_NAP)
 
         os.environ.update(environment)
-        register_module_forward_pre_hook(hang)
-        CommitReporter(self.forks.report, models=self._models).install()
+        if self._checked:
+            register_module_forward_pre_hook(hang)
+        CommitReporter(self.forks.report, models=self._checked).install()
         return exit_code(partial(train, self.config, **options))

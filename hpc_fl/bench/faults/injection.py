@@ -124,7 +124,8 @@ class Injector:
 
         def paused() -> bool:
             self._disk.fill()
-            return time.monotonic() - run.commits[-1].time > _PAUSED + 3 * gap * run.config.elastic.silence
+            trained = next(one for one in reversed(run.commits) if not one.restored)
+            return time.monotonic() - trained.time > _PAUSED + 3 * gap * run.config.elastic.silence
 
         run.wait(paused, "a pause on the full disk")
         self._disk.free()

@@ -10,11 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-import numpy as np
-from numpy.typing import NDArray
-
 from hpc_fl.assemble import make_context, make_rounds
-from hpc_fl.bench.faults.commits import Commit
+from hpc_fl.bench.faults.commits import Commit, Models, models_of
 from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
@@ -22,8 +19,8 @@ from hpc_fl.config import Config
 from hpc_fl.rounds import RoundState
 from hpc_fl.telemetry.spans import Spans
 
-Models = dict[int, NDArray[np.float32]]
-"""The flat global model (n,) by the number of completed rounds."""
+Trajectory = dict[int, Models]
+"""The models by the number of completed rounds."""
 _RESIDUALS: Final = "exchange."
 
 
@@ -62,8 +59,8 @@ def segments_of(commits: Sequence[Commit], records: Sequence[Mapping[str, Any]])
     return segments
 
 
-def recompute(config: Config, segments: Sequence[Segment]) -> Models:
-    """Return the initial model, and the model after each round of ``segments``."""
+def recompute(config: Config, segments: Sequence[Segment]) -> Trajectory:
+    """Return the initial models, and the models after each round of ``segments``."""
     # Threads share torch's global generator, so the initial model is drawn by a single rank.
     models, state = _compute(config, None, range(0), solo())
     if config.exchange.codec.name == "identity":
@@ -91,18 +88,25 @@ def _united(states: Mapping[str, RoundState], dropped: Sequence[str]) -> RoundSt
 
 def _compute(
     config: Config, state: RoundState | None, numbers: range, transport: Transport
-) -> tuple[Models, RoundState]:
+) -> tuple[Trajectory, RoundState]:
     """Run rounds from ``state``, and return their models and this rank's state. Every rank must call this."""
     rounds = make_rounds(make_context(config, transport, Spans(None)))
     if state is not None:
         rounds.restore(_copy(state, rounds.hosted))
-    models = {numbers.start: rounds.state().shared["params"].numpy().copy()}
+    models = {numbers.start: _models(rounds.state())}
     for number in numbers:
         rounds.step(number, stop=False)
-        models[number + 1] = rounds.state().shared["params"].numpy().copy()
+        models[number + 1] = _models(rounds.state())
     last = _copy(rounds.state(), rounds.hosted)
     rounds.close()
     return models, last
+
+
+def _models(state: RoundState) -> Models:
+    parties = state.parties.items()
+    return models_of(
+        state.shared, {f"{party}/{key}": one for party, own in parties for key, one in own.items()}
+    )
 
 
 def _copy(state: RoundState, hosted: Sequence[int]) -> RoundState:

@@ -20,6 +20,7 @@ from typing import Any, Final, NoReturn
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._C._distributed_c10d import TCPStore
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from hpc_fl.bench.faults.forks import Forks, StalledError
@@ -135,7 +136,7 @@ class _Trainer:
 
 def _replica(forks: Forks, lighthouse: str, timeout: float) -> NoReturn:
     torchft, trainer, host = import_module("torchft"), _Trainer(), socket.gethostname()
-    store = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False)
+    store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
     limit = timedelta(seconds=timeout)
     manager = torchft.Manager(
         torchft.ProcessGroupGloo(timeout=limit),

@@ -20,7 +20,7 @@ from hpc_fl.errors import ConfigError
 
 
 def model(round_):
-    return np.full(3, round_, np.float32)
+    return {"global": np.full(3, round_, np.float32)}
 
 
 def group(generation, members, first, last, launch=1, models=model):
@@ -77,7 +77,7 @@ def test_a_correct_run_passes_every_check():
 @pytest.mark.parametrize("wrong", [1.01, np.nan])
 def test_one_wrong_model_on_one_rank_is_found(wrong):
     commits = list(HEALTHY)
-    commits[5] = replace(commits[5], model=np.array([1, wrong, 1], np.float32))
+    commits[5] = replace(commits[5], models={"global": np.array([1, wrong, 1], np.float32)})
     assert checks.model_error(commits, EXPECTED) > checks.TOLERANCE
     assert checks.disagreements(commits) == {1}
 
