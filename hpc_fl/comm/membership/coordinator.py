@@ -40,6 +40,7 @@ class Coordinator:
         code: The run's exit code, or None while it lasts.
         contacted: Whether any worker has been admitted.
         lost: Once the run has ended, the slots of the workers that were silent or hung then.
+        present: Once the run has ended, the slots of the other workers that were connected until then.
 
     Raises:
         ConfigError: If this host cannot listen on ``address``.
@@ -68,7 +69,7 @@ class Coordinator:
             ) from None
         self.ticket = self._admission.ticket
         self.code: int | None = None
-        self.contacted, self.lost = False, set[int]()
+        self.contacted, self.lost, self.present = False, set[int](), set[int]()
         self._group = Group(ranks, self._rules, say)
         self._connections: dict[int, Connection] = {}
         self._meeting: tuple[int, TCPStore] | None = None
@@ -128,7 +129,8 @@ class Coordinator:
         self._read_heartbeats(now)
         self._read_exits()
         finished = [one.finished for one in self._connections.values() if one.finished is not None]
-        self._forget_closed()
+        if not finished:
+            self._forget_closed()
         group.announcement = replace(group.announcement, stop=self._stop)
         if self._stop and self.contacted and not group.announcement.generation:
             group.end = EXIT_RESUME, f"stopped by {self._stop} before the first round"
@@ -207,4 +209,5 @@ class Coordinator:
             connection.send(end=code, reason=reason, finished=finished)
         self._admission.stop_listening()
         self.lost = {peer.slot for peer in self._group.unresponsive() if peer.slot is not None}
+        self.present = {one.slot for one in self._connections.values() if one.slot is not None} - self.lost
         self.code = code
