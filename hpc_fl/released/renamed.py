@@ -75,7 +75,7 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     "privacy.steps": {"privacy.dp_sgd": "", "privacy.per_sample": ""},
     "report.pace": {"report.staleness": "who_when=training_timeline"},
     "resilience.behind": {"resilience.rejoin": "read_behind=read_for_rejoin"},
-    "resilience.survival": {"released.survival": "survive"},
+    "resilience.survival": {"released.survival": ""},
     "rounds.agreed": {"rounds.global_model": "AgreedRounds=GlobalModelRounds"},
     "rounds.ahead": {"rounds.asynchronous.overlap": "Ahead=OverlapScheduler"},
     "rounds.apart": {"rounds.asynchronous.push_pull": "Apart=PushPullExecutor Legs=Pulls"},

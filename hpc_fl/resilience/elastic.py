@@ -97,13 +97,14 @@ class Attempt:
 @contextmanager
 def _cheap_collections() -> Iterator[None]:
     """Hide the existing objects from the garbage collector. Scanning torch's would delay each recovery."""
-    was_frozen = gc.get_freeze_count() > 0
+    if gc.get_freeze_count():  # The program has done so itself.
+        yield
+        return
     gc.freeze()
     try:
         yield
     finally:
-        if not was_frozen:
-            gc.unfreeze()
+        gc.unfreeze()
 
 
 @_cheap_collections()
@@ -153,6 +154,8 @@ def run_elastic(
                 with _ending_on_thread_errors(membership, failures, generation), ExitStack() as always:
                     turn = Attempt(active, generation, membership, replicas, failures, cleanup, always)
                     results.append(attempt(turn))
+            if transport.size % multiple:  # A waiting worker must notice if all that train have died.
+                transport.barrier()
             membership.finish(exit_code(results[0]) if results and exit_code else 0)
         except Exception as error:
             failures.record(generation.number, error)

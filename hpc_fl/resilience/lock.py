@@ -37,7 +37,8 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
 
     Args:
         folder: The run folder.
-        job: The id and generation of an elastic run. It takes the lock of an earlier generation at once.
+        job: The id and generation of an elastic run. It takes the lock of an earlier generation at once,
+            and after an exception leaves its own for the next generation or for :func:`release`.
 
     Raises:
         ConfigError: If a live job holds the folder. The message identifies that job.
@@ -46,17 +47,34 @@ def locked(folder: Path, job: tuple[str, int] | None = None) -> Iterator[None]:
     path, me = folder / LOCK, _identity() | ({} if job is None else {"run": list(job)})
     folder.mkdir(parents=True, exist_ok=True)
     while not _try_create(path, me):
-        _remove(path, _wait_for_dead_holder(path, me))
-    stop = threading.Event()
+        holder = _wait_for_dead_holder(path, me)
+        if _generations_apart(holder, me) < 0:
+            draft = path.with_name(f"{LOCK}.next")
+            draft.write_text(json.dumps(me))
+            draft.replace(path)
+            break
+        _remove(path, holder)
+    stop, stays = threading.Event(), job is not None
     heartbeat = threading.Thread(target=_renew, args=(path, me, stop), name="hpc_fl lock", daemon=True)
     heartbeat.start()
     try:
         yield
+        stays = False
     finally:
         stop.set()
         heartbeat.join()
-        with suppress(OSError):
-            _remove(path, me)
+        if not stays:
+            with suppress(OSError):
+                _remove(path, me)
+                folder.rmdir()  # only where nothing was written
+
+
+def release(folder: Path, job: tuple[str, int]) -> None:
+    """Remove the lock that an elastic run has left, unless a generation after that of ``job`` holds it."""
+    with suppress(OSError):
+        holder, _ = _read(folder / LOCK)
+        if _generations_apart(holder, {"run": [job[0], job[1] + 1]}) < 0:
+            _remove(folder / LOCK, holder)
             folder.rmdir()  # only where nothing was written
 
 

@@ -2,7 +2,7 @@
 
 ::
 
-    RUN/rescue/worker2@node7-1f2e3d4c.safetensors   the shared state, the worker's parties and its replicas
+    RUN/rescue/worker2@node7-SHA256.safetensors   the shared state, the worker's parties and its replicas
 
 A worker that has lost its group cannot know whether the others still train. It therefore only adds a file of
 its own, and never touches the checkpoints. A resumed run uses the files if together they hold a whole round
@@ -11,6 +11,7 @@ that is newer than its newest checkpoint.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import secrets
 import shutil
@@ -45,8 +46,8 @@ def write_rescue(run: Path, worker: str, held: Sequence[Commit]) -> int | None:
     (run / RESCUE).mkdir(parents=True, exist_ok=True)
     draft = run / RESCUE / f"{worker}-{secrets.token_hex(4)}.tmp"
     try:
-        write_tensors(draft, tensors)
-        draft.rename(draft.with_suffix(".safetensors"))
+        record = write_tensors(draft, tensors)
+        draft.rename(draft.with_name(f"{worker}-{record.sha256}.safetensors"))
     finally:
         draft.unlink(missing_ok=True)
     return max(rounds)
@@ -57,6 +58,9 @@ def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> li
     commits = []
     for path in sorted((run / RESCUE).glob("*.safetensors")):
         try:
+            with path.open("rb") as file:
+                if hashlib.file_digest(file, "sha256").hexdigest() != path.stem.rpartition("-")[2]:
+                    raise ValueError("its SHA-256 is not the one in its name")
             tensors = load_file(path)
             content = json.loads(tensors[_DESCRIPTION].numpy().tobytes())
             if content["format"] != FORMAT:

@@ -317,8 +317,8 @@ class GlobalModelRounds(Rounds):
         return RoundState(state.shared, {party: {} for party in self._seen} | state.parties)
 
     def is_residual(self, name: str) -> bool:
-        # The residual of a tracked buffer is a part of the server's state that has not arrived yet.
-        return name.startswith("exchange.") and not self.exchange.tracked
+        # Where parties and server keep matching state, a residual is a part of it that has not arrived yet.
+        return name.startswith("exchange.") and not (self.strategy.paired or self.exchange.tracked)
 
     def restore(self, state: RoundState) -> None:
         super().restore(state)

@@ -22,7 +22,7 @@ from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import rank_per_party_problem, require_recoverable
 from hpc_fl.data import Dataset
 from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
-from hpc_fl.resilience import layout
+from hpc_fl.resilience import layout, lock
 from hpc_fl.resilience.elastic import Attempt, run_elastic
 from hpc_fl.resilience.original_parameters import repeatable
 from hpc_fl.resilience.replicas import Replicas
@@ -93,6 +93,7 @@ class _Worker:
         self._request, self._signals = replace(request, model=model), signals
         self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
         self._folder = None if request.run_dir is None else Path(request.run_dir)
+        self._job: tuple[str, int] | None = None
         self._resolved: Config | None = None
         self.opened: Dataset | None = None
         self.ticket: Ticket | None = None
@@ -131,7 +132,7 @@ class _Worker:
 
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
             elastic = ElasticSession(attempt, self.opened, repeated, self._resolved)
-            resume = request.resume or has_folder
+            resume, self._job = request.resume or has_folder, elastic.job
             session = request.session(transport, self._folder, resume, placement, held, elastic)
             self._folder = session.folder
             self._resolved = None if request.config.data.local else session.site.config
@@ -149,7 +150,7 @@ class _Worker:
             return run_sessions(make, self._signals)
 
     def _rescue(self, reason: str) -> None:
-        """Write the last commit to the run's folder, unless a checkpoint has it."""
+        """Write the last commit to the run's folder, unless a checkpoint has it, and unlock the folder."""
         text, folder = reason, self._folder
         if folder is not None and self._replicas.held:
             saved = max(layout.rounds(RunDir(folder).checkpoints), default=0)
@@ -159,6 +160,8 @@ class _Worker:
             except OSError as error:
                 text += f"; the rounds after {saved} cannot be saved ({error.strerror})"
             text += f"; round {saved} is saved in {folder}, and --resume continues from it"
+        if folder is not None and self._job is not None:
+            lock.release(folder, self._job)
         if reason:
             with suppress(OSError):  # The terminal may be gone together with the launcher.
                 print_and_log(__name__, logging.WARNING, f"{self.name} stops: {text}")
