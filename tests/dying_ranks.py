@@ -1,0 +1,121 @@
+"""Elastic runs on ranks that are threads, of which some die just before a chosen message."""
+
+import logging
+import threading
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from unittest import mock
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
+from hpc_fl.telemetry import read_jsonl
+
+DEAD = "dead"
+
+
+class Killed(BaseException):
+    """Unwinds the thread of a rank that has died."""
+
+
+@dataclass
+class Death:
+    """A rank sends ``message`` more messages after committing ``round`` in ``generation``, and dies."""
+
+    round: int
+    message: int = 0
+    generation: int = 1
+
+
+@dataclass
+class Rank:
+    transport: InProcessTransport
+    death: Death | None
+    countdown: int | None = None
+    commits: list = field(default_factory=list)
+
+
+class _Commits(logging.Handler):
+    def __init__(self, ranks):
+        super().__init__()
+        self.ranks = ranks
+
+    def emit(self, record):
+        if (rank := self.ranks.get(threading.get_ident())) and hasattr(record, "commit"):
+            generation, _, round_ = record.commit.order
+            rank.commits.append((generation, round_))
+            death = rank.death
+            if death and rank.countdown is None and round_ >= death.round and generation >= death.generation:
+                rank.countdown = death.message
+
+
+@contextmanager
+def _dying(ranks):
+    def checked(method):
+        def call(self, *args, **kwargs):
+            rank = ranks.get(threading.get_ident())
+            if rank is not None and rank.countdown is not None:
+                rank.countdown -= 1
+                if rank.countdown < 0:
+                    rank.transport.leave()
+                    raise Killed
+            return method(self, *args, **kwargs)
+
+        return call
+
+    logger, handler = logging.getLogger("hpc_fl.resilience.elastic"), _Commits(ranks)
+    level = logger.level
+    logger.setLevel(logging.DEBUG)
+    logger.addHandler(handler)
+    sending = {
+        name: checked(getattr(InProcessTransport, name)) for name in ("isend", "_start_collective", "agree")
+    }
+    try:
+        with (
+            mock.patch.multiple(InProcessTransport, **sending),
+            mock.patch("hpc_fl.comm.runtime.ulfm", return_value=True),
+        ):
+            yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+
+
+@dataclass
+class Survived:
+    """The outcome of a run: each rank's Result, DEAD or exit code, and its (generation, round) commits."""
+
+    results: list
+    commits: list
+    records: list
+
+    @property
+    def survivors(self):
+        return [one for one in self.results if isinstance(one, hpc_fl.Result)]
+
+    @property
+    def recoveries(self):
+        return [record["recovery"] for record in self.records if "recovery" in record]
+
+    def rounds_with(self, size):
+        return sum(record["world_size"] == size for record in self.records)
+
+
+def train_with_deaths(size, config, folder, deaths, **options):
+    """Call ``hpc_fl.train(elastic=True)`` on ``size`` ranks. ``deaths`` maps ranks to their Death."""
+    ranks, by_number = {}, {}
+
+    def program(transport):
+        ranks[threading.get_ident()] = by_number[transport.rank] = Rank(transport, deaths.get(transport.rank))
+        try:
+            return hpc_fl.train(config, transport=transport, run_dir=folder, elastic=True, **options)
+        except Killed:
+            return DEAD
+        except SystemExit as ended:
+            return ended.code
+        finally:
+            del ranks[threading.get_ident()]
+
+    with _dying(ranks):
+        results = run_ranks(size, program, 120)
+    records = read_jsonl(folder / "metrics.jsonl") if (folder / "metrics.jsonl").exists() else []
+    return Survived(results, [by_number[rank].commits for rank in range(size)], records)
