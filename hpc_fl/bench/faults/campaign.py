@@ -6,10 +6,10 @@ The functions of this module run on a host of the lab, in a PID namespace of the
 import signal
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from operator import le
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ from hpc_fl.bench.faults.elastic_run import ElasticRun, warm_up
 from hpc_fl.bench.faults.forks import StalledError, Usage
 from hpc_fl.bench.faults.injection import Injector
 from hpc_fl.bench.faults.recompute import recompute, segments_of
-from hpc_fl.bench.faults.schedule import ENDS_THE_RUN, draw_schedule
+from hpc_fl.bench.faults.schedule import ENDS_THE_RUN, Fault, draw_schedule
 from hpc_fl.bench.faults.workloads import CHECKPOINT_EVERY, HOSTS, checked_run, merged
 from hpc_fl.bench.record import Record
 from hpc_fl.config import make_config
@@ -28,6 +28,8 @@ from hpc_fl.rundir import RunDir
 from hpc_fl.telemetry.jsonl import read_jsonl
 
 _DISK_BYTES: Final = 64 << 20
+_LINGER: Final = 30.0
+"""The seconds for which a process may keep the resources of an ended generation."""
 _WAIT: Final = 100.0
 """The value of ``elastic.wait``. Every fault is undone long before."""
 
@@ -42,26 +44,28 @@ def run_schedule(
         ``seconds`` that they took, and the ``failure`` that ended the schedule early, or "".
     """
     lab, failure = NetLab.attach(lab_name), ""
-    links, usage = Links(lab), defaultdict[str, list[Usage]](list)
+    schedule = draw_schedule(f"{seed} {workload}", count, kinds)
     # Two neighbours can be lost at once, so one replica would not always be enough to recover from memory.
     with _launched(lab, workload, silence, replicas=2) as (run, disk):
-        injector, began = Injector(run, links, disk), time.monotonic()
+        injector, began = Injector(run, Links(lab), disk), time.monotonic()
         try:
-            for fault in draw_schedule(f"{seed} {workload}", count, kinds):
-                injector.inject(fault)
-                if fault.kind not in ENDS_THE_RUN:
-                    usage["a worker"].append(injector.veteran.usage())
-                    usage["the coordinator"].append(run.coordinator.usage())
+            grown = _growth_during([one for one in schedule if one.kind not in ENDS_THE_RUN], injector, run)
+            for fault in schedule:
+                if fault.kind in ENDS_THE_RUN:
+                    injector.inject(fault)
             run.stop()
         except StalledError as error:
             failure = str(error)
-            links.heal()
         seconds, total = time.monotonic() - began, injector.injected.total()
         records = [_none(f"{workload}: hangs or exits in {total} faults", bool(failure), "")]
         if not failure:
             records.append(_none(f"{workload}: lost or repeated", len(checks.repeated_rounds(run.commits))))
             records += _outcome(workload, run)
-            records += [one for who, samples in usage.items() for one in _growth(workload, who, samples)]
+            records += [
+                Record.at_most(f"{workload}: growth of {who}", *limit, ranks=HOSTS)
+                for who, usage in grown.items()
+                for limit in zip(usage, checks.ALLOWED_GROWTH, ("fds", "threads", "MB"), strict=True)
+            ]
     found = {"injected": dict(injector.injected), "seconds": seconds, "failure": failure}
     return found | {"records": list(map(asdict, records))}
 
@@ -127,9 +131,21 @@ def _outcome(case: str, run: ElasticRun) -> list[Record]:
     return records
 
 
-def _growth(workload: str, who: str, samples: Sequence[Usage]) -> list[Record]:
-    limits = zip(checks.growth(samples), checks.ALLOWED_GROWTH, ("fds", "threads", "MB"), strict=True)
-    return [Record.at_most(f"{workload}: growth of {who}", *limit, ranks=HOSTS) for limit in limits]
+def _growth_during(faults: Sequence[Fault], injector: Injector, run: ElasticRun) -> dict[str, Usage]:
+    """Inject faults that the run survives, and return the growth of its long-lived processes."""
+    processes = {"a worker": injector.veteran, "the coordinator": run.coordinator}
+    samples = {who: [process.usage()] for who, process in processes.items()}
+    for fault in faults:
+        injector.inject(fault)
+        for who, process in processes.items():
+            samples[who].append(process.usage())
+
+    def grown() -> dict[str, Usage]:
+        return {who: checks.growth([*samples[who], process.usage()]) for who, process in processes.items()}
+
+    # An attempt to connect to a lost worker keeps its thread and sockets until its own timeout.
+    run.forks.wait(lambda: all(all(map(le, one, checks.ALLOWED_GROWTH)) for one in grown().values()), _LINGER)
+    return grown()
 
 
 def _none(case: str, count: int, unit: str = "rounds") -> Record:
