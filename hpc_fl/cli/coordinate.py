@@ -6,7 +6,7 @@ import os
 import shlex
 import signal
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from hpc_fl.cli.app import lasting_imports
 from hpc_fl.comm.membership.protocol import Rules
 from hpc_fl.comm.torch import addresses
-from hpc_fl.errors import EXIT_OK, ConfigError
+from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError
 from hpc_fl.launch.hosts import Place
 from hpc_fl.launch.mpirun import handling_signals
 from hpc_fl.launch.supervisor import SSH_FAILED, Supervisor, agent_command
@@ -28,6 +28,11 @@ if TYPE_CHECKING:
 
 _POLL_SECONDS: Final = 0.02
 _TERMINATE_WITHIN: Final = 5.0
+_REPORT_WITHIN: Final = 30.0
+"""The seconds in which a worker that has left a failing run may save its state and print its error.
+
+The wait needs a limit, because the ssh or srun of a host that has died may never exit.
+"""
 _say: Final = partial(print_and_log, __name__, logging.WARNING)
 
 
@@ -56,6 +61,10 @@ class StoreJob:
     variables: Mapping[str, str] = field(default_factory=dict)
     ssh: Sequence[str] = ()
     ticket: Path | None = None
+
+    def is_ended_by(self, signals: Sequence[signal.Signals]) -> bool:
+        """Return whether these signals end the job at once, instead of after a checkpoint."""
+        return bool(signals) if self.script else signals.count(signal.SIGINT) > 1
 
     def describe(self) -> str:
         """Return a comment line for each worker, and then the workers' command."""
@@ -104,6 +113,10 @@ def run_job(job: StoreJob) -> int:
     def record(signum: int, _frame: FrameType | None) -> None:
         signals.append(signal.Signals(signum))
 
+    def say(text: str) -> None:
+        if not job.is_ended_by(signals):  # The workers that this process ends are no news.
+            _say(text)
+
     quiet_torch()
     with handling_signals(record):
         with lasting_imports():
@@ -111,7 +124,7 @@ def run_job(job: StoreJob) -> int:
         if signals:
             return 128 + signals[0]
         with (
-            Coordinator(address, ranks=job.ranks, rules=job.rules, say=_say) as coordinator,
+            Coordinator(address, ranks=job.ranks, rules=job.rules, say=say) as coordinator,
             Supervisor(job.program, job.ssh, labelled=job.script) as workers,
         ):
             if job.ticket is not None:
@@ -151,17 +164,25 @@ class _Watch:
         coordinator, unreported = self._coordinator, dict[int, int]()
         while (interrupted := self._interrupted()) is None:
             if self._job.script and not coordinator.contacted:
-                unreported.update(self._workers.exits())
+                unreported.update(self._exits())
                 if (code := self._end_of_plain_script(unreported)) is not None:
                     return code
             elif coordinator.code is not None:
                 return self._finish(coordinator.code)
             else:
-                unreported.update(self._workers.exits())
+                unreported.update(self._exits())
                 while unreported:
                     coordinator.exited(*unreported.popitem())
             time.sleep(_POLL_SECONDS)
         return interrupted
+
+    def _exits(self) -> Iterator[tuple[int, int]]:
+        """Yield the slot and code of each worker that has ended, and explain a failure of ssh."""
+        for slot, code in self._workers.exits():
+            host = self._job.places[slot].host
+            if unreachable := code == SSH_FAILED and host.via == "ssh":
+                _say(f"worker{slot}: ssh to {host.name} has failed; check that it works without a password")
+            yield slot, EXIT_FAILURE if unreachable else code
 
     def _end_of_plain_script(self, exits: Mapping[int, int]) -> int | None:
         """Return the exit code of a program that has not used the coordinator, if it has failed or ended."""
@@ -176,27 +197,29 @@ class _Watch:
 
     def _interrupted(self) -> int | None:
         """Act on the signals so far. Return an exit code if they end the job at once."""
-        if not self._signals:
-            return None
-        if self._job.script:
-            self._workers.end(signal.SIGTERM, _TERMINATE_WITHIN)
-            return 128 + self._signals[0]
-        self._coordinator.stop(self._signals[0].name)
-        return 128 + signal.SIGINT if self._signals.count(signal.SIGINT) > 1 else None
+        if self._job.is_ended_by(self._signals):
+            self._workers.end(signal.SIGTERM if self._job.script else signal.SIGKILL, _TERMINATE_WITHIN)
+            return 128 + (self._signals[0] if self._job.script else signal.SIGINT)
+        if self._signals:
+            self._coordinator.stop(self._signals[0].name)
+        return None
 
     def _finish(self, code: int) -> int:
         """Wait for the workers that took part until the end. They still write results, and may fail at it."""
-        awaited = self._workers.running - self._coordinator.lost
-        self._workers.send(
-            signal.SIGCONT
-        )  # One may have been stopped too late for the coordinator to notice.
-        deadline = math.inf if self._job.script else time.monotonic() + self._job.rules.round_timeout
-        while awaited & self._workers.running and time.monotonic() < deadline:
+        began, present = time.monotonic(), self._coordinator.present
+        self._workers.send(signal.SIGCONT)  # One may have been stopped too late to be noticed.
+        while any(time.monotonic() - began < self._patience(slot, code) for slot in self._workers.running):
             if (interrupted := self._interrupted()) is not None:
                 return interrupted
             for slot, own in self._workers.exits():
-                # A spare also fails if it was still starting when the run ended.
-                if code == EXIT_OK and slot in awaited and slot < self._job.ranks and 0 < own != SSH_FAILED:
+                if code == EXIT_OK and slot in present and 0 < own != SSH_FAILED:
                     code = own
             time.sleep(_POLL_SECONDS)
         return code
+
+    def _patience(self, slot: int, code: int) -> float:
+        """Return the seconds for which a worker may continue after the run has ended with ``code``."""
+        if slot in self._coordinator.present:
+            return math.inf if self._job.script else self._job.rules.round_timeout
+        failed = self._coordinator.contacted and code in (EXIT_FAILURE, EXIT_CONFIG)
+        return _REPORT_WITHIN if failed and slot not in self._coordinator.lost else 0.0

@@ -25,7 +25,7 @@ SSH_FAILED: Final = 255
 """The exit code of an ssh that has lost, or never had, its connection."""
 _AGENT: Final = (sys.executable, "-I", "-S", agent.__file__)
 _SRUN: Final = (
-    "srun", "--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--cpu-bind=none", "--export=ALL",
+    "srun", "--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--export=ALL",
     "--input=all", "--quiet",
 )  # fmt: skip
 """Each worker is a job step of its own, so its end, or that of its node, affects no other step."""
@@ -34,8 +34,9 @@ _STEP_SHAPE: Final = (
     "SLURM_CPUS_PER_TASK",
     "SRUN_CPUS_PER_TASK",
     "SLURM_TRES_PER_TASK",
+    "SLURM_CPU_BIND",
 )
-"""Variables that would confine a step to a part of its node. Overlapping steps could all get one part."""
+"""Prefixes of the variables that confine a step to some cores. Overlapping steps could all get the same."""
 _END_WITHIN: Final = 3.0
 _POLL_SECONDS: Final = 0.01
 
@@ -83,7 +84,7 @@ class Supervisor:
             # In a session of its own, the agent gets no signal from the launcher's terminal.
             self._running[slot] = subprocess.Popen(
                 command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True,
-                env={name: value for name, value in os.environ.items() if name not in hidden},
+                env={name: value for name, value in os.environ.items() if not name.startswith(hidden)},
             )  # fmt: skip
         except OSError as error:
             raise ConfigError(

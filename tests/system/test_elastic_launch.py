@@ -41,8 +41,9 @@ class Desk:
     def __init__(self, folder, stack):
         self.folder, self.run, self._stack = folder.resolve(), RunDir(folder / "run"), stack
 
-    def start(self, *words):
-        process = self._stack.enter_context(jobs.start([*CLI, *words], self.folder, OMP_NUM_THREADS="1"))
+    def start(self, *words, **variables):
+        process = jobs.start([*CLI, *words], self.folder, OMP_NUM_THREADS="1", **variables)
+        self._stack.enter_context(process)
         self._stack.callback(self._kill_all)
         return process
 
@@ -164,6 +165,14 @@ def test_a_script_joins_with_the_ticket_and_is_ended_by_a_signal(desk):
     launcher.send_signal(signal.SIGINT)
     assert jobs.finish(launcher) == (128 + signal.SIGINT, "")
     assert (desk.folder / "saved").exists()
+
+
+def test_a_host_that_cannot_be_reached_is_named_and_ends_the_start(desk):
+    hosts = ["--elastic", "-H", "localhost:1,127.0.0.2:1"]
+    code, output = jobs.finish(desk.start("train", *SETTINGS, *hosts, HPC_FL_SSH="sh -c 'exit 255'"))
+    assert code == 1, output
+    assert output.startswith("worker1: ssh to 127.0.0.2 has failed")
+    assert not desk.processes()
 
 
 @pytest.mark.root

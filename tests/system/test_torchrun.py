@@ -90,7 +90,7 @@ def test_a_script_may_initialise_and_destroy_its_own_groups(jobs):
         ("mpi", "comm.transport: got 'mpi', which needs MPI, but the ranks were started by torchrun"),
         ("horovod", "comm.transport: got 'horovod', which needs MPI"),
         ("first", "cohort.first: got 3, which counts arrivals in MPI windows"),
-        ("elastic", "--elastic: needs MPI with ULFM"),
+        ("elastic", "--elastic: this launcher ends all ranks when one dies"),
     ],
 )
 def test_what_needs_mpi_is_rejected_by_name_before_training(jobs, option, text):
