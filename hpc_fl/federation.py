@@ -268,7 +268,7 @@ class Federation:
                 meta = self._meta() | {UNSAVED: self._unsaved, SENT: self.records.cost()[1]}
                 verdict = self._commits.commit(self.checkpointer.state(self.round, meta))
         stop = verdict.stop if may_stop else None
-        if stop is not None and self._unsaved is None:
+        if (stop is not None or verdict.save) and self._unsaved is None:
             self._unsaved = self._is_best(scores)
         if self._unsaved is not None:
             self._checkpoint(best=self._unsaved)

@@ -46,12 +46,15 @@ class Verdict:
     """What all ranks have learned in a commit.
 
     Attributes:
-        newcomers: Whether workers wait to join. The caller should raise :class:`NewcomersWaitError`.
+        newcomers: Whether workers wait to join or to leave. The caller should then raise
+            :class:`NewcomersWaitError`.
+        save: Whether the state should go to disk first, because a rank may leave together with its buddy.
         stop: The reason to save the committed state and stop, or None.
     """
 
     newcomers: bool = False
     stop: str | None = None
+    save: bool = False
 
 
 @dataclass(frozen=True)
@@ -80,18 +83,25 @@ class Attempt:
     def commit(self, snapshot: Snapshot, droppable: Callable[[str], bool] = lambda _: False) -> Verdict:
         """Make ``snapshot`` the state to recover from (collective); see :meth:`Replicas.commit`."""
         membership, last = self.membership, max((one.round for one in self.replicas.held), default=None)
-        flags = membership.joining, membership.stop is not None, membership.store_lost
-        joining, stop, store_lost = self.replicas.commit(self.transport, snapshot, droppable, flags).T
-        membership.committed()
+        leaves = membership.leaving() is not None
+        flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
+        joining, stop, store_lost, leaving = self.replicas.commit(
+            self.transport, snapshot, droppable, flags
+        ).T
+        advanced = last is not None and last != snapshot.round
+        membership.committed(advanced=advanced)
         self.failures.tried = True
-        if last != snapshot.round:
+        if advanced:
             self.failures.progressed()
         logger.debug("committed round %d", snapshot.round, extra={"commit": self.replicas.held[0]})
         if store_lost.all():
             return Verdict(stop=STORE_LOST)
         if stop.any():
             return Verdict(stop=membership.stop or "a signal to the launcher")
-        return Verdict(newcomers=bool(joining.any()))
+        staying = int((leaving == 0).sum())
+        if leaving.any() and (2 * staying < len(leaving) or staying < membership.rules.min_ranks):
+            return Verdict(stop=membership.leaving() or "a signal to other workers")
+        return Verdict(newcomers=bool(joining.any() or leaving.any()), save=bool(leaving.any()))
 
 
 @contextmanager
@@ -143,6 +153,7 @@ def run_elastic(
                 return results[0]
             raise
         _report_losses(membership, before, generation)
+        failures.forget_unless_same(before, generation)
         before, results, cleanup = generation, [], ExitStack()
         try:
             transport = wrap(generation.transport)

@@ -68,8 +68,13 @@ class Failures:
             self._error = error
         self._generation = generation
 
+    def forget_unless_same(self, before: Generation | None, now: Generation) -> None:
+        """Forget the error if a fault may have caused it: a worker is gone, or this one was away."""
+        if before is None or before.number + 1 != now.number or not set(before.workers) <= set(now.workers):
+            self._error = None
+
     def progressed(self) -> None:
-        """Note that a round has been committed and saved as required."""
+        """Note that a new round has been committed."""
         self._full_since = None
 
     def settle(self, transport: Transport, generation: Generation) -> None:
@@ -129,7 +134,6 @@ class Failures:
             and (transport.rank == failed[0] or gate_of(transport) is not None)
         ):
             report_error(transport, error)
-        self._error = error  # If another worker is lost before the end, the next generation decides again.
         self.membership.finish(code)
         if error is not None and alone:
             raise error

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
-from torch import nn
+from torch import Tensor, nn
 
 from hpc_fl.slots import replace_tensors
 
@@ -61,6 +62,44 @@ def repeatable(factory: Factory | None) -> Factory | None:
         return module
 
     return make
+
+
+def with_initial_values(factory: Factory | None) -> Factory | None:
+    """Wrap a model function so that layers that it returns again have their first values again.
+
+    A recovery restores the global model, but takes the rest from the function's module: the buffers of
+    parties that have not trained yet, for example. The copies are dropped once a second call shares no layer.
+    """
+    if factory is None or isinstance(factory, nn.Module):
+        return factory
+    kept, calls = WeakKeyDictionary[nn.Module, dict[str, Tensor]](), count()
+
+    def make() -> nn.Module:
+        module, is_first = factory(), next(calls) == 0
+        if not isinstance(module, nn.Module):
+            return module
+        layers = list(module.modules())
+        if is_first:
+            kept.update({one: {k: v.to("cpu", copy=True) for k, v in _own(one).items()} for one in layers})
+            return module
+        for layer in set(kept).difference(layers):
+            del kept[layer]
+        for layer, values in kept.items():
+            for name, tensor in _own(layer).items():
+                if name in values and values[name].shape == tensor.shape:
+                    tensor.copy_(values[name])
+        return module
+
+    return make
+
+
+def _own(layer: nn.Module) -> dict[str, Tensor]:
+    """Return a layer's own tensors that can change in training, without deferred or uninitialised ones."""
+    trained = [(name, one) for name, one in layer.named_parameters(recurse=False) if one.requires_grad]
+    tensors = [*trained, *layer.named_buffers(recurse=False)]
+    return {
+        name: one.data for name, one in tensors if type(one) in (nn.Parameter, Tensor) and not one.is_meta
+    }
 
 
 def _in_memory(module: nn.Module) -> dict[str, nn.Parameter]:

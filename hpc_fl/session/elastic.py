@@ -24,7 +24,7 @@ from hpc_fl.data import Dataset
 from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
 from hpc_fl.resilience import layout, lock
 from hpc_fl.resilience.elastic import Attempt, run_elastic
-from hpc_fl.resilience.original_parameters import repeatable
+from hpc_fl.resilience.original_parameters import repeatable, with_initial_values
 from hpc_fl.resilience.replicas import Replicas
 from hpc_fl.resilience.rescue import write_rescue
 from hpc_fl.rounds.callbacks.base import PartyPlacement
@@ -54,21 +54,27 @@ def train_under_ulfm(request: Request, transport: Transport, signals: StopSignal
     return worker.train(UlfmMembership(transport, request.config.elastic.rules()))
 
 
-def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals) -> Result:
-    """Train as a worker of the run whose coordinator the ticket names."""
-    config, worker = request.config, _Worker(request, signals)
+def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | None) -> Result:
+    """Train as a worker of the run whose coordinator the ticket names.
+
+    A signal makes only this worker leave, as when its host shuts down. The caller's ``signals`` stop the run.
+    """
+    config, worker = request.config, _Worker(request, signals or StopSignals())
     _require_recoverable(request, ulfm=False)
     runtime.keep_freed_memory()
     facts = configuration_facts(config, {"model": request.model, "data": request.dataset is not None})
     # The first session meets a founder's error too, and reports it once for all ranks.
     with ExitStack() if ticket.slot is None else suppress(Exception):
         worker.opened = open_lasting_data(config, request.dataset)
-        facts |= model_facts(config, worker.opened, request.model)
+        facts |= model_facts(config, worker.opened, worker.model)
     import_for_rank_zero(config)
     worker.ticket = replace(ticket, config=config.model_dump(mode="json"))
     membership = StoreMembership(ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout)
     worker.name = membership.name
-    return worker.train(membership)
+    with signals or StopSignals() as received:
+        if signals is None:
+            membership.leaving = lambda: received.requested
+        return worker.train(membership)
 
 
 def _require_recoverable(request: Request, *, ulfm: bool) -> None:
@@ -82,6 +88,7 @@ class _Worker:
     """The state of one worker that outlives its generations.
 
     Attributes:
+        model: The user's model function, made safe to call again.
         opened: The data set, if it can be used again.
         ticket: The ticket for joiners, which rank 0 keeps in the run's folder.
         name: The worker's name in its rescue file.
@@ -90,6 +97,7 @@ class _Worker:
     def __init__(self, request: Request, signals: StopSignals) -> None:
         config = request.config
         model = repeatable(request.model) if config.parallel.party_ranks > 1 else request.model
+        self.model = model = with_initial_values(model)
         self._request, self._signals = replace(request, model=model), signals
         self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
         self._folder = None if request.run_dir is None else Path(request.run_dir)

@@ -89,14 +89,13 @@ def train(
     else:
         require_no_elastic_settings(config)
     request = Request(config, model, dataset, metrics, run_dir, resume, _as_rules(policy))
-    signals, section = signals or StopSignals(), config.comm
     if ticket is not None and transport is None and comm is None:
         if not elastic:
             raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
-        with signals:
-            return train_with_ticket(request, ticket, signals)
+        return train_with_ticket(request, ticket, signals)
     if join is not None:
         raise ConfigError("join: a worker that joins gets its ranks from the run. Remove comm and transport.")
+    signals, section = signals or StopSignals(), config.comm
     started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
     if elastic:
         with signals:

@@ -48,11 +48,13 @@ class Membership(ABC):
         run_id: A string that is equal on all workers of the run, or "" if they cannot outlive their host.
         rules: The limits of the run.
         on_break: Functions that are called, in any thread, when the current generation has ended.
+        leaving: Returns the reason for which this worker should leave the run after its next commit, or None.
     """
 
     def __init__(self, run_id: str, rules: Rules) -> None:
         self.run_id, self.rules = run_id, rules
         self.on_break: list[Callable[[], None]] = []
+        self.leaving: Callable[[], str | None] = lambda: None
 
     @abstractmethod
     def form(self) -> Generation:
@@ -77,8 +79,8 @@ class Membership(ABC):
             DeadRanksError: If the generation ends before.
         """
 
-    def committed(self) -> None:  # noqa: B027 - only a backend with a quorum counts commits
-        """Note that every worker of the generation has reached a commit."""
+    def committed(self, *, advanced: bool) -> None:  # noqa: B027 - only a backend with a quorum counts commits
+        """Note that the generation has committed, and whether that was a new round or a restored one."""
 
     @property
     def broken(self) -> bool:

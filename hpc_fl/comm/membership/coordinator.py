@@ -43,7 +43,7 @@ class Coordinator:
         present: Once the run has ended, the slots of the other workers that were connected until then.
 
     Raises:
-        ConfigError: If this host cannot listen on ``address``.
+        ConfigError: If this host cannot listen on ``address``, or ``ranks`` is below the rules' minimum.
 
     Example:
         ```python
@@ -58,6 +58,11 @@ class Coordinator:
         self, address: str, ranks: int, rules: Rules | None = None, say: Callable[[str], None] = print
     ) -> None:
         self._address, self._ranks, self._rules, self._say = address, ranks, rules or Rules(), say
+        if self._rules.min_ranks > ranks:
+            raise ConfigError(
+                f"elastic.min_ranks: got {self._rules.min_ranks}, but the run starts with {ranks} ranks. "
+                "Lower it, or start more ranks."
+            )
         try:
             self._store = serve_store(address)
             welcome = {"rules": asdict(self._rules), "store": self._store.port}

@@ -18,7 +18,7 @@ from hpc_fl.comm.membership.quorum import extend, has_quorum, largest_side
 from hpc_fl.errors import EXIT_FAILURE, EXIT_RESUME, listed
 
 _MOST_STRIKES: Final = 3
-"""The run fails when this many generations in a row have neither committed nor lost a worker."""
+"""The run fails when this many generations in a row have failed to connect, or to end a round in time."""
 
 
 @dataclass(eq=False)
@@ -76,8 +76,12 @@ class Group:
         peer, current = self.peers[id_], self.announcement
         if status.beat != peer.status.beat:
             peer.heard = now
-        if status.commits != peer.status.commits and status.committed == current.generation:
-            self._committed, self._progress, self._strikes = current.members, now, 0
+        advanced = status.rounds != peer.status.rounds
+        if status.committed == current.generation > 0 and (
+            advanced or peer.status.committed != status.committed
+        ):
+            self._committed, self._progress = current.members, now
+            self._strikes = 0 if advanced else self._strikes
         peer.arrived = min(peer.arrived, now) if status.waiting else inf
         peer.status = status
 
@@ -184,7 +188,7 @@ class Group:
         """Return ``ids`` with the waiting workers that reach all of them. Spares only fill vacancies."""
         ready = [id_ for id_ in self.peers if id_ not in ids and self._is_ready(id_)]
         members = extend(ids, (id_ for id_ in ready if not self.peers[id_].spare), self._linked)
-        wanted = max(self._ranks, self._rules.min_ranks, len(members))
+        wanted = max(self._ranks, len(members))
         return extend(members, ready, self._linked)[:wanted]
 
     def _announce(self, ids: Sequence[int]) -> None:

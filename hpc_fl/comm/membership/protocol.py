@@ -151,7 +151,7 @@ class Status:
         waiting: Whether its training thread waits for the generation after ``left``.
         left: The newest generation in which it will take no further part.
         committed: The generation of its last commit.
-        commits: The number of its commits.
+        rounds: The number of new rounds that it has committed.
         known: The highest id in the roster that it has read.
         unheard: The workers of that roster whose pings have not arrived lately.
         problem: Why it could not connect to its last generation, or "".
@@ -161,7 +161,7 @@ class Status:
     waiting: bool = False
     left: int = 0
     committed: int = 0
-    commits: int = 0
+    rounds: int = 0
     known: int = -1
     unheard: list[int] = field(default_factory=list)
     problem: str = ""

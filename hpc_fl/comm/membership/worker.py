@@ -80,7 +80,7 @@ class StoreMembership(Membership):
         self._mesh: Mesh | None = None
         self._transport: TorchTransport | None = None
         self._waiting_since: float | None = None
-        self._committed = self._commits = 0
+        self._committed = self._rounds = 0
         self._links: tuple[int, list[int]] = -1, []
         """The highest id that this worker pings, and the ids of those that it has not heard lately."""
         self._problem, self._store_silence = "", 0.0
@@ -128,6 +128,8 @@ class StoreMembership(Membership):
     def _require_run(self) -> None:
         if self._line.end is not None:
             raise self._line.end
+        if reason := self.leaving():
+            raise RunEndedError(f"it leaves the run because of {reason}", EXIT_RESUME)
         if self._line.closed:
             raise RunEndedError("the launcher, which holds the store, has exited", EXIT_RESUME)
         if self._store_silence > self.rules.silence + self.rules.wait:
@@ -181,9 +183,9 @@ class StoreMembership(Membership):
         if mesh is not None:
             mesh.close()  # This delivers this rank's last messages.
 
-    def committed(self) -> None:
+    def committed(self, *, advanced: bool) -> None:
         is_first = self._committed != self._entered.generation
-        self._committed, self._commits = self._entered.generation, self._commits + 1
+        self._committed, self._rounds = self._entered.generation, self._rounds + advanced
         if is_first:
             self._heartbeat.beat_now()
 
@@ -220,7 +222,7 @@ class StoreMembership(Membership):
             left = entered.generation - (not self._ended.is_set())
             if waiting and self._line.contact not in now.members:
                 left = now.generation
-            return Status(beat, waiting, left, self._committed, self._commits, *self._links, self._problem)
+            return Status(beat, waiting, left, self._committed, self._rounds, *self._links, self._problem)
 
     def _pause(self) -> float:
         since = self._waiting_since

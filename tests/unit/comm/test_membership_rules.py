@@ -21,6 +21,7 @@ class Cluster:
         self.said, self.now, self.beats, self.ids = [], 0.0, count(1), count()
         self.group = Group(ranks, rules, self.said.append)
         self.frozen, self.hung, self.cut, self.problem = set(), set(), set(), ""
+        self.slow = False
         for slot in range(ranks + spares):
             self.add(slot, spare=slot >= ranks)
         self.run(1)
@@ -59,7 +60,9 @@ class Cluster:
             return replace(status, waiting=True, left=generation, problem=self.problem)
         status = replace(status, waiting=False, left=generation - 1, problem="")
         stuck = not peers.keys() >= set(members) or (self.frozen | self.hung) & set(members)
-        return status if stuck else replace(status, committed=generation, commits=status.commits + 1)
+        return (
+            status if stuck else replace(status, committed=generation, rounds=status.rounds + (not self.slow))
+        )
 
 
 def between(one, other):
@@ -94,6 +97,14 @@ def test_a_hung_worker_is_dropped_after_the_round_timeout():
     assert cluster.run(99) == [0, 1, 2]
     assert cluster.run(5) == [0, 2]
     assert "w1 hangs" in cluster.said[0]
+
+
+def test_rounds_that_always_exceed_the_timeout_end_the_run_with_advice():
+    cluster = Cluster(2)
+    cluster.slow = True
+    cluster.run(310)
+    assert cluster.group.end[0] == 1
+    assert "elastic.round_timeout=100 s. Raise it" in cluster.group.end[1]
 
 
 def test_a_cut_link_drops_one_end_which_stays_out_until_the_link_works():

@@ -20,6 +20,10 @@ from hpc_fl.comm.membership.coordinator import Coordinator
 from hpc_fl.comm.membership.protocol import Rules, Ticket
 from hpc_fl.comm.membership.worker import StoreMembership
 from hpc_fl.errors import ConfigError, DeadRanksError
+from hpc_fl.resilience import Snapshot
+from hpc_fl.resilience.elastic import Attempt, Verdict
+from hpc_fl.resilience.failures import Failures
+from hpc_fl.resilience.replicas import Replicas
 from hpc_fl.telemetry import read_jsonl
 
 LIMIT = 120
@@ -71,6 +75,26 @@ def test_the_largest_exit_code_ends_the_run_also_for_a_spare(stack):
         spare.form()
     assert (ended.value.code, ended.value.finished) == (75, True)
     wait_until(lambda: coordinator.code == 75)
+
+
+@pytest.mark.parametrize(
+    ("signalled", "verdict"), [(1, Verdict(True, None, True)), (2, Verdict(stop="SIGTERM"))]
+)
+def test_signalled_workers_leave_unless_too_few_would_stay(stack, signalled, verdict):
+    _, workers, each = start(stack, 3)
+    generations = each(StoreMembership.form, workers)
+    for worker in workers[:signalled]:
+        worker.leaving = lambda: "SIGTERM"
+
+    def commit(rank):
+        generation, replicas = generations[rank], Replicas()
+        replicas.locate(generation.transport, generation)
+        attempt = Attempt(generation.transport, generation, workers[rank], replicas, Failures(workers[rank]))
+        return attempt.commit(Snapshot(1))
+
+    assert each(commit, range(3))[0] == verdict
+    with pytest.raises(RunEndedError, match="leaves the run because of SIGTERM"):
+        workers[0].form()
 
 
 def test_a_group_outlives_the_store_but_cannot_change(stack):

@@ -2,6 +2,8 @@
 
 import errno
 import os
+from copy import deepcopy
+from threading import get_ident
 from unittest import mock
 
 import numpy as np
@@ -136,6 +138,22 @@ def test_only_the_dead_ranks_residual_is_dropped_and_the_record_says_so(tmp_path
 
     assert torch.equal(weights(run.survivors[0]), resumed("dropped", 1))
     assert not torch.equal(weights(run.survivors[0]), resumed("kept", None))
+
+
+def test_a_module_that_is_returned_again_starts_from_its_first_values(tmp_path):
+    """The lottery rewinds to the initial weights, which are in no commit."""
+    training = {"executor": "loop", "steps": 2, "prune": {"name": "lottery", "keep": 0.5, "rounds": 3}}
+    initial, modules = nn.Sequential(nn.Linear(9, 6), nn.Linear(6, 2)), {}
+
+    def own_module():
+        return modules.setdefault(get_ident(), deepcopy(initial))
+
+    run = train_with_deaths(
+        2, config(training=training), tmp_path / "run", {1: Death(1)}, **OBJECTS | {"model": own_module}
+    )
+    objects = OBJECTS | {"model": lambda: deepcopy(initial)}
+    expected = hpc_fl.train(config(training=training), run_dir=tmp_path / "whole", **objects)
+    torch.testing.assert_close(weights(run.results[0]), weights(expected))
 
 
 def test_a_residual_that_belongs_to_the_servers_state_is_never_dropped(tmp_path):
