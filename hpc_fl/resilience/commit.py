@@ -106,6 +106,8 @@ class Choice:
     Attributes:
         id: The commit's id.
         round: Its number of completed rounds.
+        workers: The name of each rank that made the commit.
+        contents: The :class:`Content` of each of these.
         holders: The ranks that have its shared state.
         sources: For each rank that made the commit, the present rank that hands out its party state.
         dropped: The workers whose droppable state is lost.
@@ -113,6 +115,8 @@ class Choice:
 
     id: str
     round: int
+    workers: Sequence[str]
+    contents: Sequence[int]
     holders: Sequence[int]
     sources: Mapping[int, int]
     dropped: Sequence[str]
@@ -162,7 +166,8 @@ def _assemble(
         return None
     lost = [of for of, content in enumerate(contents) if content & Content.DROPPABLE and of not in originals]
     dropped = [workers[of] for of in lost] if whole else []
-    return Choice(first["id"], first["order"][-1], [rank for rank, _ in copies], sources, dropped)
+    holders = [rank for rank, _ in copies]
+    return Choice(first["id"], first["order"][-1], workers, contents, holders, sources, dropped)
 
 
 def buddies(hosts: Sequence[str], replicas: int) -> list[list[int]]:

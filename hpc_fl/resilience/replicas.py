@@ -133,6 +133,8 @@ class Replicas:
         choice = found.choice
         assert choice is not None
         own = self._find(choice.id)
+        if own is not None:  # A round that was only prepared now takes the place of the committed one.
+            own.contents = list(choice.contents)
         shared = self._fetch_shared(declare(transport, SHARED_STATE), choice, own)
         if self.private:
             committed = (commit for commit in reversed(self.held) if commit.contents is not None)

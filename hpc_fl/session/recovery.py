@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -102,6 +102,8 @@ class Recovery:
         if newest is None and not self.repeated:
             return None
         lost, dropped = max(0, (newest or 0) - rounds_done), [] if choice is None else list(choice.dropped)
+        if choice is not None and self._elastic is not None and self.repeated:
+            self._note_change(choice.workers, self._elastic.attempt.generation.workers, rounds_done)
         if lost:
             self._note(
                 f"warning: some parties' state of round {newest} was lost together with its replicas, so "
@@ -116,6 +118,14 @@ class Recovery:
             "lost_rounds": lost + earlier.get("lost_rounds", 0),
             "dropped_residuals": list(dict.fromkeys([*earlier.get("dropped_residuals", ()), *dropped])),
         }
+
+    def _note_change(self, before: Sequence[str], now: Sequence[str], rounds_done: int) -> None:
+        changes = {
+            "without": [one for one in before if one not in now],
+            "with": [one for one in now if one not in before],
+        }
+        if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
+            self._note(f"from round {rounds_done + 1} on {text}")
 
     def make_commits(self, site: RunContext, rounds: Rounds, rounds_done: int) -> RoundCommits | None:
         """Report what was recovered, and return the callback that commits an elastic run's rounds."""

@@ -128,16 +128,17 @@ def test_a_failed_run_says_how_to_resume(tmp_path: Path) -> None:
 def test_an_elastic_run_survives_a_dead_rank(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN.format(failure="os.kill(os.getpid(), 9)", calls=100))
     words = [w for w in SMALL if not w.startswith("model")]
-    rounds = ["rounds=60", "checkpoint.every=1", "--run-dir", "run"]
+    rounds = ["rounds=60", "checkpoint.every=50", "--run-dir", "run"]
     code, output = finish(start(tmp_path, "-n", "3", "--elastic", *words, "model=own:make", *rounds), 120)
     assert code == 0, output
-    assert "rank 1 died; continuing with 2 of 3 ranks" in output
+    assert "worker1 died; continuing with 2 of 3 ranks" in output
     records = read_jsonl(tmp_path / "run" / "metrics.jsonl")
     sizes = [record["world_size"] for record in records]
     assert [record["round"] for record in records] == list(range(1, 61))
     assert sizes == sorted(sizes, reverse=True)
     assert set(sizes) == {3, 2}
-    assert "rank 1 died; from round" in (tmp_path / "run" / "events.jsonl").read_text()
+    assert records[sizes.index(2)]["recovery"]["source"] == "memory"
+    assert " on without worker1" in (tmp_path / "run" / "events.jsonl").read_text()
 
 
 def test_an_error_on_all_ranks_is_printed_once(tmp_path: Path) -> None:

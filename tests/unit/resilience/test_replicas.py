@@ -43,6 +43,17 @@ def test_a_round_that_all_survivors_have_prepared_is_rolled_forward():
     assert (choice.round, choice.sources) == (5, {0: 0, 1: 1, 2: 0})
 
 
+def test_a_round_that_was_rolled_forward_counts_as_committed_in_the_next_recovery():
+    def program(transport):
+        replicas, rank = Replicas(), transport.rank
+        parts = {of: Part({}, Content.NOTHING, original=of == rank) for of in (rank, (rank - 1) % 3)}
+        replicas.held = [Commit("prepared", (1, 0, 5), "abc", {}, {"params": torch.ones(1)}, parts)]
+        replicas.fetch(transport, replicas.locate(transport), ())
+        return replicas.locate(transport.split(rank)).choice.round
+
+    assert run_ranks(2, program) == [5, 5]
+
+
 def test_a_round_with_a_part_that_nobody_has_prepared_is_not_used():
     choice, _ = choose(
         [[held(4, 0, committed=True), held(5, 0, committed=False)], [held(4, 1, committed=True)]], whole=True
