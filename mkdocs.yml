@@ -77,6 +77,7 @@ nav:
       - guide/horovod.md
       - guide/torchrun.md
       - guide/slurm.md
+      - guide/fault-tolerance.md
       - guide/checkpoints.md
       - guide/telemetry.md
       - guide/netlab.md
@@ -138,6 +139,7 @@ nav:
       - benchmarks/gossip.md
       - benchmarks/step.md
       - benchmarks/scaling.md
+      - benchmarks/faults.md
       - benchmarks/privacy.md
       - kernels.md
       - scaling.md
