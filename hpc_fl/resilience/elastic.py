@@ -126,6 +126,7 @@ def run_elastic(
     multiple: int = 1,
     wrap: Callable[[Transport], Transport] = lambda transport: transport,
     exit_code: Callable[[T], int] | None = None,
+    keep_open: bool = False,
 ) -> T:
     """Run ``attempt`` on one generation after another, until all its workers have returned from it.
 
@@ -136,6 +137,8 @@ def run_elastic(
         multiple: An attempt uses a multiple of this many ranks. The remaining workers wait.
         wrap: Returns the transport to use in place of a generation's own.
         exit_code: Gives the launcher's exit code for a result. The default is 0.
+        keep_open: Whether to return as soon as this worker's attempt has, with the generation still running.
+            The caller then trains, calls this function again after a fault, and finishes the membership.
 
     Returns:
         The result of the attempt that all workers completed.
@@ -167,7 +170,8 @@ def run_elastic(
                     results.append(attempt(turn))
             if transport.size % multiple:  # A waiting worker must notice if all that train have died.
                 transport.barrier()
-            membership.finish(exit_code(results[0]) if results and exit_code else 0)
+            if not keep_open:
+                membership.finish(exit_code(results[0]) if results and exit_code else 0)
         except Exception as error:
             failures.record(generation.number, error)
             membership.leave()

@@ -55,6 +55,7 @@ class StoreMembership(Membership):
     Attributes:
         name: This worker's name.
         ticket: The ticket with which it was admitted.
+        idle: Set while a script runs code without commits, such as its setup. It then never counts as hung.
 
     Raises:
         ConfigError: If no coordinator answers, or it refuses this worker's secret, release or facts.
@@ -71,6 +72,7 @@ class StoreMembership(Membership):
         self._line = line = Lifeline(ticket, {"version of hpc_fl": release(), **(facts or {})}, interface)
         super().__init__(ticket.prove("run id")[:16], line.rules)
         self.name, self.ticket, self._timeout = line.contact.name, ticket, timeout
+        self.idle = False
         self._pings = Pings(line.contact, line.ping_socket)
         self._changed = threading.Condition()
         self._announcement = self._entered = Announcement()
@@ -105,6 +107,18 @@ class StoreMembership(Membership):
             if not self.broken:  # Otherwise it has ended before the watchdog could close this mesh.
                 names, hosts = zip(*((one.name, one.host) for one in entered.members), strict=True)
                 return Generation(entered.generation, self._transport, names, hosts)
+
+    def wait_for_start(self) -> int:
+        """Wait for the run's first generation without entering one, and return the newest one's size.
+
+        Raises:
+            RunEndedError: If there will be none.
+        """
+        with self._changed:
+            while not self._announcement.generation:
+                self._require_run()
+                self._changed.wait(BEAT)
+            return len(self._announcement.members)
 
     def _enter(self) -> Announcement:
         """Wait for the announcement of a generation that includes this worker."""
@@ -183,6 +197,11 @@ class StoreMembership(Membership):
         if mesh is not None:
             mesh.close()  # This delivers this rank's last messages.
 
+    def end_run(self, code: int) -> None:
+        """End the run without the other workers' consent, unless they have continued without this one."""
+        if self._line.contact in self._announcement.members:
+            self._line.report_finished(code)
+
     def committed(self, *, advanced: bool) -> None:
         is_first = self._committed != self._entered.generation
         self._committed, self._rounds = self._entered.generation, self._rounds + advanced
@@ -219,6 +238,8 @@ class StoreMembership(Membership):
     def _status(self, beat: int) -> Status:
         with self._changed:
             waiting, now, entered = self._waiting_since is not None, self._announcement, self._entered
+            if self.idle:
+                self._committed, self._rounds = entered.generation, self._rounds + 1
             left = entered.generation - (not self._ended.is_set())
             if waiting and self._line.contact not in now.members:
                 left = now.generation
@@ -265,7 +286,7 @@ class StoreMembership(Membership):
             self._store_silence = clock - answered
             self._leave_if_ended(pings.unheard(clock - rules.silence))
             is_over = line.end is not None or self._store_silence > rules.round_timeout + rules.wait
-            ended = ended if is_over else clock
+            ended = ended if is_over and not self.idle else clock
             if clock - ended > _LAST_SECONDS + rules.silence:
                 self._exit()
 
