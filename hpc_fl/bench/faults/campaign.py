@@ -104,7 +104,7 @@ def _launched(
 ) -> Iterator[tuple[ElasticRun, SmallDisk]]:
     """Yield a run of a workload that has begun to train, and the disk of its folder."""
     settings = checked_run(workload)
-    elastic = {"silence": silence, "round_timeout": 2 * silence, "wait": _WAIT, "replicas": replicas}
+    elastic = {"silence": silence, "round_timeout": 4 * silence, "wait": _WAIT, "replicas": replicas}
     config = make_config(merged(settings, {"elastic": elastic}))
     with tempfile.TemporaryDirectory() as name, small_disk(Path(name, "disk"), _DISK_BYTES) as disk:
         warm_up(settings, Path(name, "warm-up"))
