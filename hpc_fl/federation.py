@@ -265,6 +265,7 @@ class Federation:
         verdict = Verdict()
         if self._commits is not None:
             with self._spans("checkpoint"):
+                self.callbacks.before_commit()
                 meta = self._meta() | {UNSAVED: self._unsaved, SENT: self.records.cost()[1]}
                 verdict = self._commits.commit(self.checkpointer.state(self.round, meta))
         stop = verdict.stop if may_stop else None

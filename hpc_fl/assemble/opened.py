@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 
 from hpc_fl.assemble.context import RunContext
+from hpc_fl.errors import PrivacyError, few
 from hpc_fl.privacy.opened import MIN_SECURE_SITES, OpenedSums
 from hpc_fl.telemetry.log import print_and_log
 
@@ -23,11 +24,23 @@ def make_opened_sums(context: RunContext) -> OpenedSums:
     """Return the rules of a run with secure aggregation under ``data.local``, and no rules for other runs.
 
     A sum needs three sites, or all sites if the run has fewer, and as many as any site's policy demands.
+
+    Raises:
+        PrivacyError: On every rank, if an elastic run has lost so many sites that masks would hide none.
     """
-    if context.config.exchange.secure is None or not context.config.data.local:
+    config, sites, names = context.config, _sites_with_data(context), context.parties.store.names
+    if config.exchange.secure is None or not config.data.local:
         return OpenedSums()
-    min_sites = max(min(MIN_SECURE_SITES, _sites_with_data(context)), context.exchange_context().min_sites)
-    return OpenedSums(context.transport, context.parties.store.names, min_sites)
+    hosted = {party for ids in context.parties.placement for party in ids}
+    absent = [name for party, name in enumerate(names) if party not in hosted]
+    if config.elastic.enabled and absent and sites < MIN_SECURE_SITES:
+        raise PrivacyError(
+            f"exchange.secure: without {few(absent)}, only {sites} of the {MIN_SECURE_SITES} sites are left "
+            "that it takes to hide a site's update. Resume when more can take part. With elastic.min_ranks, "
+            "a run waits for them."
+        )
+    min_sites = max(min(MIN_SECURE_SITES, sites), context.min_sites)
+    return OpenedSums(context.transport, names, min_sites, gives_up=config.elastic.enabled)
 
 
 def warn_of_few_sites(context: RunContext) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from hpc_fl.comm.control import broadcast_bytes
@@ -53,6 +53,8 @@ def make_privacy_callback(
     snapshot: Snapshot | None,
     scores_are_private: bool,
     warn: Callable[[str], None],
+    names: Sequence[str] = (),
+    worker: str | None = None,
 ) -> PrivacyCallback | None:
     """Build the accountant, continued from earlier sessions, or return None for a run without noise.
 
@@ -68,6 +70,8 @@ def make_privacy_callback(
         snapshot: The checkpoint that the run resumes from, if any.
         scores_are_private: Whether the model is evaluated on the parties' own data.
         warn: Receives a sentence about a guarantee that is lost or was reconstructed.
+        names: The names of the parties by id, if sites can be absent.
+        worker: This worker's name in an elastic run.
 
     Raises:
         ConfigError: If a new run has a budget that it cannot keep.
@@ -81,7 +85,7 @@ def make_privacy_callback(
     callback = PrivacyCallback(
         record,
         transport,
-        AccountStore(folder, transport, keeps_files),
+        AccountStore(folder, transport, keeps_files, worker),
         delta=config.privacy.delta,
         budget=config.privacy.epsilon,
         warn=warn,
@@ -90,6 +94,7 @@ def make_privacy_callback(
         per_party=config.training.dp is not None,
         samples_move=config.data.online is not None,
     )
+    callback.account.names = list(names)
     callback.open(_earlier_account(config, callback, folder, snapshot) if resume else None)
     return callback
 
@@ -126,6 +131,8 @@ def _earlier_account(
             f"{folder.privacy} is missing or damaged. The privacy account continues from the checkpoint, "
             f"and {rounds} later rounds are charged at the most that they can have cost."
         )
+    if names := callback.account.names:
+        account.renumber(names)
     account.calls += scale_calls(cost, rounds + (rounds > 0 and callback.background))
     account.releases += rounds
     if missing_noise is not None:

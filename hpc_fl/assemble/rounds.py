@@ -94,8 +94,8 @@ def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[
 
 def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> GlobalModelRounds:
     config, model, parties = context.config, context.model, context.parties
-    warn_of_few_sites(context)
     opened = make_opened_sums(context)
+    warn_of_few_sites(context)
     exchange = make_exchange(replace(context.exchange_context(), opened=opened), strategy)
     scheduler, cohort, executor = make_scheduler(
         context.executors, context.cohort, context.executor, model, context.work, context.buffers

@@ -128,7 +128,14 @@ def _sum_options(
         "warmup": context.config.exchange.warmup,
         "opened": context.opened,
         "secret_cohorts": isinstance(context.cohort, SecretCohort),
+        "may_skip": context.config.elastic.enabled and _has_noise_in_masks(context.config),
     }
+
+
+def _has_noise_in_masks(config: Config) -> bool:
+    """Return whether every sum that the ranks open has noise, which the accountant charges."""
+    noise = config.exchange.noise
+    return config.training.dp is not None or (noise is not None and noise.where != "central")
 
 
 def _sum_local_state(
@@ -145,8 +152,8 @@ def _sum_local_state(
 
     if not context.opened.sum("local state", parties, total.numpy(), add) and parties:
         logger.warning(
-            "fewer than %d sites have trained, so the global model has the initial personal parameters and "
-            "local buffers instead of their mean",
+            "fewer than %d sites have trained, or one was lost while their mean was opened, so the global "
+            "model has the initial personal parameters and local buffers instead of that mean",
             context.opened.min_sites,
         )
 

@@ -101,7 +101,9 @@ class NoisySumExchange(SumExchange):
         else:
             most = max(1, cohort)
         self._bound = most * noise.norm + _TAIL * noise.deviation * sqrt(self._variance)
-        known = max(map(len, self._cohort_by_rank)) / cohort if cohort else 0.0
+        # The parties of an absent site add no noise, so the others divide all of it among themselves.
+        self._present = sum(map(len, self._cohort_by_rank))
+        known = max(map(len, self._cohort_by_rank)) / self._present if self._present else 0.0
         min_step = 0.0 if self.secure is None else self._bound / _INT32
         self._mechanism = noise.mechanism(self._event(self._context, known), min_step)
         votes = [] if self._adaptive is None else [torch.zeros(())]
@@ -186,7 +188,7 @@ class NoisySumExchange(SumExchange):
         # central noise is therefore added in shares too, which gives the model the same distribution.
         self._in_shares = in_shares = self._noise.where == "distributed" or not enough
         if in_shares and (hosted := len(self._cohort_by_rank[self.transport.rank])):
-            integers += self._mechanism.noise(len(integers), self._variance * hosted / len(self._cohort))
+            integers += self._mechanism.noise(len(integers), self._variance * hosted / self._present)
         integers = integers.int()
         secure.sum_integers(integers.numpy())
         return integers if in_shares else self._with_central_noise(integers)

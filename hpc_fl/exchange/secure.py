@@ -71,8 +71,11 @@ class SumExchange(Exchange):
         elements: By buffer, the rule that chooses the indices. Other buffers are sent whole.
         warmup: The number of initial rounds in which all buffers are sent whole.
         opened: Decides whether the round's sum may be opened.
-        secret_cohorts: Whether a resumed run draws other cohorts. A round that was opened and whose result
-            was not kept can then never be repeated, so it is skipped.
+        secret_cohorts: Whether a resumed run draws other cohorts. A round that was opened is then never
+            computed again, because that would show whether the cohorts were equal. Without a kept result, it
+            is skipped.
+        may_skip: Whether a round whose result was lost is skipped. The next round then starts from the same
+            model, so this needs noise: the difference of the two sums could be the lost site's update.
     """
 
     ledger: Ledger
@@ -82,6 +85,7 @@ class SumExchange(Exchange):
     warmup: int = 0
     opened: OpenedSums = field(default_factory=OpenedSums)
     secret_cohorts: bool = False
+    may_skip: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -124,7 +128,8 @@ class SumExchange(Exchange):
         If the round was opened before with other members, the buffers get its kept result instead.
         """
         shapes = {f"buffer {name}": (len(buffer),) for name, buffer in self._buffers.items()}
-        self._claim = claim = self.opened.claim(UPDATES_SUM, parties, shapes, optional=self.secret_cohorts)
+        optional, once = self.secret_cohorts or self.may_skip, self.secret_cohorts
+        self._claim = claim = self.opened.claim(UPDATES_SUM, parties, shapes, optional=optional, once=once)
         for one in sums:
             one.before_opening = claim.record
         for name, buffer in self._buffers.items() if claim.repeated else ():

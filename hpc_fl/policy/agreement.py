@@ -14,6 +14,7 @@ from typing import Any
 from hpc_fl.assemble import RunContext
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.gate import declare, gate_of
+from hpc_fl.comm.gate.declaration import worker_of
 from hpc_fl.comm.gate.kinds.policy import CONFIGURATION
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
@@ -32,6 +33,7 @@ from hpc_fl.policy.paths import forbidden_files
 from hpc_fl.policy.plan import describe_plan
 from hpc_fl.policy.review import Review, SiteRules, review
 from hpc_fl.policy.schema import Policy
+from hpc_fl.policy.withheld import complete, withhold
 from hpc_fl.rundir import OWN_FOLDERS, RunDir, choose_folder, config_for_resume
 from hpc_fl.telemetry.log import print_and_log
 
@@ -134,17 +136,22 @@ def agree_on_run(
     config, policy = with_private_partition(config, own_data="data" in given), rules.policy or Policy()
     if policy.refuse_undeclared_messages and (gate := gate_of(transport)) is not None:
         gate.refuse_undeclared = True
-    proposal = None
+    # Only the first rank 0 of an elastic run was chosen to lead, so a later one discloses nothing of its own.
+    withholds = (worker := worker_of(transport)) is not None and worker.generation > 1
+    folder, proposal = None, None
     if transport.rank == 0:
         config = _with_policy(config, rules.policy)
         folder = choose_folder(config, run_dir, resume, held, job)
-        chosen = resolved or (config_for_resume(folder, config, given) if resume else config)
-        trees = [one.model_dump(mode="json") for one in (chosen, config)]
-        proposal = json.dumps([str(folder.path.absolute()), *trees]).encode()
+        chosen = resolved or (_stored(folder, config, given, any_data=withholds) if resume else config)
+        proposal = _proposal(folder, chosen, config, withholds=withholds)
     path, offered, requested = _share_proposal(transport, proposal, limited=config.data.local)
+    if withholds:
+        tree = config.model_dump(mode="json")
+        offered, requested = (complete(**one, own=tree) for one in (offered, requested))
     reviewed = review(offered, requested, config, rules, given)
     own = Path(run_dir or reviewed.config.runs / (Path(os.path.normpath(f"/{path}")).name or "run"))
-    first, site = RunDir(Path(path)), _site_name(config, rules, transport.rank)
+    first = (folder or RunDir(own)) if withholds else RunDir(Path(path))
+    site = _site_name(config, rules, transport)
     if rules.settings is not None and not (first.sent(0).exists() and first.sent(transport.rank).exists()):
         first = RunDir(own)  # The lead's path is used only if this site has shared that folder before.
     if resume and reviewed.config.data.local and _holds_every_sites_state(first):
@@ -155,12 +162,28 @@ def agree_on_run(
             Conflict("name", f"the lead's new run would overwrite {own}; give another --run-dir")
         )
     if not conflicts:
-        _announce(site, reviewed, rules, own)
+        if resolved is None:  # Otherwise this site has seen the plan in an earlier generation.
+            _announce(site, reviewed, rules, own)
         conflicts += refused_objects(reviewed.unchecked)
     limits = require_consent(transport, site, conflicts, **_facts(policy, reviewed.config, given))
     agreement = Agreement(reviewed.config, first, own, transport, site, policy, reviewed.values or {}, limits)
     agreement.require_sites(limits)
     return agreement
+
+
+def _stored(folder: RunDir, config: Config, given: Sequence[str], *, any_data: bool) -> Config:
+    """Return the configuration with which to resume. With ``any_data``, another site may have stored it."""
+    if any_data and folder.config.exists():
+        config = config.model_copy(update={"data": folder.kept_config().data})
+    return config_for_resume(folder, config, given)
+
+
+def _proposal(folder: RunDir, chosen: Config, requested: Config, *, withholds: bool) -> bytes:
+    path, trees = str(folder.path.absolute()), [one.model_dump(mode="json") for one in (chosen, requested)]
+    if withholds:  # A spare names its own folder after this one, if that name is not the site's choice.
+        path = folder.path.name if folder.path.name.startswith(f"{chosen.name}-") else chosen.name
+        trees = [withhold(tree) for tree in trees]
+    return json.dumps([path, *trees]).encode()
 
 
 def _share_proposal(
@@ -203,8 +226,11 @@ def _with_policy(config: Config, policy: Policy | None) -> Config:
     return make_config(tree)
 
 
-def _site_name(config: Config, rules: SiteRules, rank: int) -> str:
-    return rules.settings.name if rules.settings else getattr(config.data, "site", None) or f"rank {rank}"
+def _site_name(config: Config, rules: SiteRules, transport: Transport) -> str:
+    if rules.settings:
+        return rules.settings.name
+    worker = worker_of(transport)
+    return getattr(config.data, "site", None) or (f"rank {transport.rank}" if worker is None else worker.name)
 
 
 def _announce(site: str, reviewed: Review, rules: SiteRules, folder: Path) -> None:

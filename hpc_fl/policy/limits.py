@@ -38,6 +38,7 @@ class SiteLimits(Callback):
         self._hosts = {party: rank for rank, ids in enumerate(context.parties.placement) for party in ids}
         self._stop: str | None = None
         self._failure: str | None = None
+        self._in_round = False
 
     def open(self, rounds_done: int) -> None:
         """Reserve the first round, if there is one left.
@@ -61,6 +62,7 @@ class SiteLimits(Callback):
             raise
 
     def before_round(self, round_: int) -> None:
+        self._in_round = True
         if self._budget is not None and self._budget.unbounded:  # Data that were just read may have no bound.
             why = "; and ".join(self._budget.unbounded)
             raise PrivacyError(f"the max_epsilon of this site's policy cannot be kept, because {why}")
@@ -74,6 +76,7 @@ class SiteLimits(Callback):
             )
         if self._budget is not None and any(self._hosts.get(party) == world.rank for party in cohort):
             self._budget.count_update()
+        self._in_round = False
         if self._any_budget and round_ + 1 < self._context.config.rounds:
             exhausted = self._budget is not None and not self._budget.reserve_round()
             flags = allgather_integers(declare(world, BUDGET_STATUS), exhausted)
@@ -90,6 +93,11 @@ class SiteLimits(Callback):
 
     def failure(self) -> str | None:
         return self._failure
+
+    def interrupt(self) -> None:
+        """Release the reservation after a change of the group, unless its round has begun."""
+        if self._budget is not None and not self._in_round:
+            self._budget.settle()
 
     def after_run(self) -> None:
         if self._budget is not None:

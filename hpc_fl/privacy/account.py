@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -20,16 +20,31 @@ class Account:
         releases: The number of rounds that have begun, including rounds that were repeated after a failure.
         unbounded: The reasons why no epsilon holds. A reason is never removed.
         version: Increases whenever the account is stored, so that the newest of several copies is known.
+        names: The names of the parties by id, if sites can be absent.
     """
 
     calls: Calls = field(default_factory=Counter)
     releases: int = 0
     unbounded: list[str] = field(default_factory=list)
     version: int = 0
+    names: list[str] = field(default_factory=list)
 
     def no_bound(self, reasons: Iterable[str]) -> None:
         """Add reasons why no epsilon holds."""
         self.unbounded = list(dict.fromkeys([*self.unbounded, *reasons]))
+
+    def renumber(self, names: Sequence[str]) -> None:
+        """Move each party's calls to its id in ``names``. Those of other parties are kept under their names.
+
+        Ids can change if a run resumes from before some parties joined.
+        """
+        ids: dict[Group, int] = {f"party {name}": party for party, name in enumerate(names)}
+        named: dict[Group, str] = {party: f"party {name}" for party, name in enumerate(self.names)}
+        calls: Calls = Counter()
+        for (group, event), count in self.calls.items():
+            key = named.get(group, group)
+            calls[ids.get(key, key), event] += count
+        self.calls, self.names = calls, list(names)
 
     def to_json(self) -> dict[str, Any]:
         """Return the account as JSON values."""
@@ -38,9 +53,8 @@ class Account:
     @classmethod
     def from_json(cls, tree: Mapping[str, Any]) -> Account:
         """Rebuild an account from :meth:`to_json`. Other input raises KeyError, TypeError or ValueError."""
-        return cls(
-            decode_calls(tree["calls"]), int(tree["releases"]), list(tree["unbounded"]), int(tree["version"])
-        )
+        calls, names = decode_calls(tree["calls"]), list(tree.get("names", ()))
+        return cls(calls, int(tree["releases"]), list(tree["unbounded"]), int(tree["version"]), names)
 
 
 @dataclass(frozen=True)

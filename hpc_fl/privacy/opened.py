@@ -5,7 +5,7 @@ rounds since its checkpoint, perhaps without a site, so each site records the me
 lets the sum be opened. When a sum comes up again with other members::
 
     some rank has kept its result    that rank sends the result, and no site contributes again
-    no rank has                      RepeatedSumError on every rank
+    no rank has                      RepeatedSumError on every rank, unless the run can do without the sum
 
 Each site decides by its own record as well as by those of the others, so no other rank can waive the rule.
 """
@@ -21,10 +21,11 @@ from safetensors.numpy import load, save
 
 from hpc_fl.comm.control import allgather_json, broadcast_bytes
 from hpc_fl.comm.gate import declare, gate_of
+from hpc_fl.comm.gate.declaration import site_number
 from hpc_fl.comm.gate.kinds.updates import OPENED_SUMS, SUM_MEMBERS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import PrivacyError
-from hpc_fl.privacy.opened_log import Arrays, OpenedLog, SumKey, run_id_in
+from hpc_fl.privacy.opened_log import Arrays, OpenedLog, SumKey, keep_run_id, run_id_in
 
 MIN_SECURE_SITES: Final = 3
 """The fewest sites in a secure sum. Of two, each could compute the other's values."""
@@ -90,15 +91,22 @@ class OpenedSums:
         transport: The ranks that take part, or None for no rules.
         names: The name of each party, by id.
         min_sites: The fewest ranks that must contribute to a sum.
+        gives_up: Whether :meth:`sum` gives up a sum whose result was lost, so that the run continues.
 
     Attributes:
         round: The round to which the next sums belong, from 1, or 0 during the set-up.
     """
 
     def __init__(
-        self, transport: Transport | None = None, names: Sequence[str] = (), min_sites: int = 0
+        self,
+        transport: Transport | None = None,
+        names: Sequence[str] = (),
+        min_sites: int = 0,
+        *,
+        gives_up: bool = False,
     ) -> None:
         self.names, self.min_sites, self.round = names, min_sites, 0
+        self._gives_up = gives_up
         self._repeated: set[SumKey] = set()
         self._link: tuple[Transport, OpenedLog] | None = None
         gate = None if transport is None else gate_of(transport)
@@ -107,9 +115,20 @@ class OpenedSums:
                 raise PrivacyError("exchange.secure: the gate has no folder in which to record opened sums")
             transport = declare(transport, SUM_MEMBERS)
             run_id = broadcast_bytes(transport, None if transport.rank else run_id_in(gate.folder))
-            self._link = transport, OpenedLog(gate.folder, transport.rank, run_id)
+            self._link = transport, OpenedLog(gate.folder, site_number(transport), run_id)
+            if gate.worker is not None:  # This site may become rank 0.
+                keep_run_id(gate.folder, run_id)
 
-    def claim(self, purpose: str, parties: Iterable[int], needs: Shapes, *, optional: bool = False) -> Claim:
+    def claim(
+        self,
+        purpose: str,
+        parties: Iterable[int],
+        needs: Shapes,
+        *,
+        optional: bool = False,
+        once: bool = False,
+        round_: int | None = None,
+    ) -> Claim:
         """Decide on a sum of the current round (collective).
 
         Args:
@@ -117,19 +136,21 @@ class OpenedSums:
             parties: The ids of this rank's parties that contribute.
             needs: The arrays that a kept result must have, by name.
             optional: Whether the caller can continue without a result.
+            once: Whether the sum must not be opened again even with the same members.
+            round_: The round under which the sum is recorded, if it is an earlier one.
 
         Raises:
             RepeatedSumError: If the sum must not be opened, and no rank has kept what the caller ``needs``.
         """
         if self._link is None:
             return Claim()
-        (transport, log), key = self._link, (self.round, purpose)
+        (transport, log), key = self._link, (self.round if round_ is None else round_, purpose)
         mine, recorded = [self.names[party] for party in parties], log.members(key)
         ranks = allgather_json(transport, [mine, recorded])
         members = sorted(name for names, _ in ranks for name in names)
         sites = sum(bool(names) for names, _ in ranks)
         records = [recorded, *(theirs for _, theirs in ranks)]
-        earlier = next((one for one in records if one not in (None, members)), None)
+        earlier = next((one for one in records if one is not None and (once or one != members)), None)
         if earlier is None:
             return Claim(members, sites, sites < self.min_sites, _log=log, _key=key)
         self._repeated.add(key)
@@ -162,15 +183,15 @@ class OpenedSums:
             add: Sums ``values`` over the ranks in place.
 
         Returns:
-            False if too few sites contribute. The values are then zero.
+            False if too few sites contribute, or the sum is given up. The values are then zero.
 
         Raises:
             RepeatedSumError: If the sum was opened with other members, and no rank has kept its result.
         """
-        claim = self.claim(purpose, parties, {"sum": values.shape})
+        claim = self.claim(purpose, parties, {"sum": values.shape}, optional=self._gives_up)
         if claim.repeated or claim.too_few:
-            values[...] = claim.result["sum"] if claim.repeated else 0
-            return claim.repeated
+            values[...] = claim.result.get("sum", 0)
+            return bool(claim.result)
         claim.record()
         add()
         claim.keep(lambda: {"sum": values})

@@ -2,7 +2,7 @@
 
 ::
 
-    opened/run                   at rank 0: the random id of the run, which copies of its folder share
+    opened/run                   the random id of the run, which copies of rank 0's folder share
     opened/members-0002.jsonl    the round, purpose and members of each sum; rank 2 appends to it
     opened/17-updates-0.sum      the result of a sum of round 17
 
@@ -50,12 +50,18 @@ def run_id_in(run_folder: Path) -> bytes:
     return path.read_bytes()
 
 
+def keep_run_id(run_folder: Path, run_id: bytes) -> None:
+    """Store the id that rank 0 has sent in this site's run folder."""
+    if run_id_in(run_folder) != run_id:
+        (run_folder / "opened" / "run").write_bytes(run_id)
+
+
 class OpenedLog:
     """Reads and writes the ``opened`` folder of a run.
 
     Args:
         run_folder: This rank's run folder, which other ranks may share.
-        rank: This rank, which names the file that it appends to.
+        rank: This site's number, which names the file that it appends to.
         run_id: The result of :func:`run_id_in` at rank 0.
 
     Raises:

@@ -44,12 +44,20 @@ class ScoreFields(BaseModel):
     withheld_by_party: dict[str, str] = {}
 
 
+class _Recovery(BaseModel):
+    source: str
+    lost_rounds: int
+    dropped_residuals: list[str]
+
+
 class _Record(ScoreFields):
     """The schema of the metrics.jsonl fields that the report reads."""
 
     round: int
     elapsed: float
     world_size: int = 0
+    members: list[str] = []
+    recovery: _Recovery | None = None
     left_out: list[int] = []
     bytes_sent: dict[str, list[int]] = {}
     seconds: dict[str, float] = {}

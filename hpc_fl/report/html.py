@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from jinja2 import Environment, PackageLoader
 
 from hpc_fl.errors import HpcFlError, listed
-from hpc_fl.report import SITE_FILE, drawing, figures, roofline, staleness
+from hpc_fl.report import SITE_FILE, drawing, figures, membership, roofline, staleness
 from hpc_fl.report.canvas import Figure, plotting, svg, write_png
 from hpc_fl.report.folder import RunRecords, read_run
 from hpc_fl.report.site_page import own_scores, read_site
@@ -28,6 +28,7 @@ _PLOTS: Final[dict[str, _Plot]] = {
         figures.quality_against_cost,
         "The same values against three costs. Long runs: means over several rounds, here and below.",
     ),
+    "Membership": (membership.timeline, membership.CAPTION),
     "Evaluation metrics": (figures.user_metrics, "The metrics that the run was given, on the test samples."),
     "Differences between parties": (
         figures.party_spread,
@@ -82,7 +83,13 @@ def render(run: RunRecords) -> str:
         figure = draw(run)
         if figure is not None:
             plots.append((title, note if isinstance(note, str) else note(run), svg(figure, f"plot{place}")))
-    return _fill("page.html", run=run, plots=plots, versions=_version_rows(run.versions))
+    return _fill(
+        "page.html",
+        run=run,
+        plots=plots,
+        versions=_version_rows(run.versions),
+        changes=membership.changes(run),
+    )
 
 
 def _render_site(site: RunRecords) -> str:

@@ -49,7 +49,8 @@ class RoundCost:
             "checkpoints": phases.get("checkpoint", 0.0),
         }
         parts[_REST] = max(0.0, whole - sum(parts.values()))
-        ranks = max(1, len(run.totals.bytes_by_rank))
+        most = max(1, len(run.totals.bytes_by_rank))
+        ranks = sum(record.get("world_size") or most for record in run.records) / rounds  # It can change.
         dense = sum(record.get("bytes_dense", 0) for record in run.records)
         means = {name: seconds / rounds for name, seconds in parts.items()}
         return cls(means, run.totals.bytes_total / rounds / ranks, dense / rounds / ranks)

@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from hpc_fl.comm.gate.worker import worker_number
 from hpc_fl.errors import ConfigError
 from hpc_fl.launch.liveness import format_ranks
 from hpc_fl.rundir import RunDir
@@ -16,7 +17,7 @@ from hpc_fl.telemetry.units import format_bytes
 
 
 def read_audit_logs(folders: list[Path]) -> dict[int, list[dict[str, Any]]]:
-    """Read the audit logs in these run folders, as lists of records by rank, the rounds last.
+    """Read the audit logs in these run folders, as lists of records by the file's number, the rounds last.
 
     Raises:
         ConfigError: If there is no audit log, or one is damaged.
@@ -51,37 +52,52 @@ def _read_audit_log(path: Path) -> list[dict[str, Any]]:
 
 def lines(folders: list[Path]) -> tuple[list[str], bool]:
     """Return a summary of each site, and whether all audit logs agree with rank 0's metrics."""
-    records = [record for folder in folders for record in _records(folder)]
-    texts, logs = list[str](), read_audit_logs(folders)
-    ranks = max((len(by_rank) for record in records for by_rank in record["bytes_sent"].values()), default=0)
-    absent = sorted({*range(ranks)} - logs.keys())
-    agrees = not absent
-    texts += [f"{format_ranks(absent)}: no audit log in these folders"] * bool(absent)
+    logs, recorded = read_audit_logs(folders), _recorded_bytes(folders)
+    # Without a gate, an elastic run's logs are those of its ranks.
+    by_worker = any("worker" in entry for entries in logs.values() for entry in entries)
+    sent = {site: rounds for (site, is_worker), rounds in recorded.items() if is_worker == by_worker}
+    absent = sorted(sent.keys() - logs.keys())
+    agrees, named = (
+        not absent,
+        ", ".join(f"worker{one}" for one in absent) if by_worker else format_ranks(absent),
+    )
+    texts = [f"{named}: no audit log in these folders"] * bool(absent)
     missing_noise = next(filter(None, (RunDir(folder).missing_noise() for folder in folders)), None)
-    for rank, entries in logs.items():
+    for site, entries in logs.items():
         rounds = [entry for entry in entries if entry["round"]]  # The set-up and the end are round 0.
         last = {entry["round"]: entry for entry in rounds}  # a round that was repeated counts once there
         mismatched_rounds = [
-            record["round"]
-            for record in records
-            if any(
-                rank < len(by_rank)
-                and (
-                    record["round"] not in last
-                    or by_rank[rank] != last[record["round"]]["bytes"].get(kind, 0)
-                )
-                for kind, by_rank in record["bytes_sent"].items()
-            )
+            round_
+            for round_, by_kind in sent.get(site, {}).items()
+            if round_ not in last
+            or any(last[round_]["bytes"].get(kind, 0) != nbytes for kind, nbytes in by_kind.items())
         ]
         agrees = agrees and not mismatched_rounds
         texts.append(
-            f"rank {rank}, {entries[-1]['host']}, {_rounds_summary(rounds, with_epsilon=not missing_noise)}"
+            f"{'worker' if by_worker else 'rank '}{site}, {entries[-1]['host']}, "
+            + _rounds_summary(rounds, with_epsilon=not missing_noise)
             + (f"; differs from rank 0's record in round {mismatched_rounds[0]}" if mismatched_rounds else "")
             + "".join(f"\n  {row}" for row in _messages_summary(entries))
         )
     if missing_noise:
         texts.append(f"warning: no privacy guarantee: the run began with a release in which {missing_noise}")
     return texts, agrees
+
+
+def _recorded_bytes(folders: list[Path]) -> dict[tuple[int, bool], dict[int, dict[str, int]]]:
+    """Return the recorded bytes by round and kind: of each rank (False), and of each worker's number (True).
+
+    Of several copies of a round's record, that of the longest file counts. A lost site's may be outdated.
+    """
+    copies = sorted(map(_records, folders), key=len)
+    found: dict[tuple[int, bool], dict[int, dict[str, int]]] = {}
+    for round_, record in {one["round"]: one for records in copies for one in records}.items():
+        members = record.get("members")
+        for kind, by_rank in record["bytes_sent"].items():
+            for rank, nbytes in enumerate(by_rank):
+                for key in ((rank, False), (worker_number(members[rank]) if members else rank, True)):
+                    found.setdefault(key, {}).setdefault(round_, {})[kind] = nbytes
+    return found
 
 
 def _rounds_summary(rounds: list[dict[str, Any]], *, with_epsilon: bool) -> str:

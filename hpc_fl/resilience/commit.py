@@ -141,10 +141,19 @@ def choose(held: Sequence[Sequence[Mapping[str, Any]]], *, whole: bool) -> tuple
             copies.setdefault(summary["id"], []).append((rank, summary))
     for found in sorted(copies.values(), key=lambda found: found[0][1]["order"], reverse=True):
         contents = next((one["contents"] for _, one in found if one["contents"] is not None), None)
+        if contents is None and not whole and _is_lacking(held, found[0][1]["id"]):
+            continue
         choice = _assemble(found, contents, whole=whole)
         if choice is not None or contents is not None:
             return choice, found[0][1]["order"][-1]
     return None, None
+
+
+def _is_lacking(held: Sequence[Sequence[Mapping[str, Any]]], id_: str) -> bool:
+    """Return whether a rank of a commit's session has not prepared it, so that nobody has committed it."""
+    session = id_.rpartition("-")[0]
+    ids = ([one["id"] for one in of_rank if one["id"].rpartition("-")[0] == session] for of_rank in held)
+    return any(of_session and id_ not in of_session for of_session in ids)
 
 
 def _assemble(

@@ -9,7 +9,8 @@ from pathlib import Path
 from socket import gethostname
 
 from hpc_fl.assemble import RunContext
-from hpc_fl.comm.gate import gate_of, with_gate
+from hpc_fl.comm.gate import Gate, gate_of, with_gate
+from hpc_fl.comm.gate.declaration import site_number, worker_of
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
@@ -22,22 +23,28 @@ from hpc_fl.telemetry.audit import Audit
 
 
 def behind_gate(
-    transport: Transport, config: Config, run_dir: Path | str | None, *, resume: bool
+    transport: Transport,
+    config: Config,
+    run_dir: Path | str | None,
+    *,
+    resume: bool,
+    gate: Gate | None = None,
 ) -> Transport:
     """Return the transport that a run uses: under ``data.local``, one that has a gate.
 
     The gate buffers its counts until :func:`log_set_up` names the run folder. If the run fails before, they
-    are written to ``run_dir``, or to a new folder if there is none or it belongs to another run.
+    are written to ``run_dir``, or to a new folder if there is none or it belongs to another run. A worker of
+    an elastic run passes the same ``gate`` in every generation.
     """
     if not config.data.local:
         return transport
-    gated = with_gate(with_staging(transport))
+    gated = with_gate(with_staging(transport), gate)
 
     def open_log() -> Audit:
         folder = None if run_dir is None else RunDir(Path(run_dir))
         if folder is None or (folder.holds_run() and not resume):
             folder = new_folder(config)
-        return _audit(folder, gated.rank)
+        return _audit(folder, gated)
 
     gate = gate_of(gated)
     if gate is not None and gate.open_log is None and _keeps_log(config):
@@ -52,9 +59,10 @@ def log_set_up(transport: Transport, config: Config, folder: Path, first: Path) 
     """
     if (gate := gate_of(transport)) is not None:
         gate.secure, gate.write_ahead = config.exchange.secure is not None, True
-        gate.open_log = cache(partial(_audit, RunDir(folder), transport.rank)) if _keeps_log(config) else None
+        gate.open_log = cache(partial(_audit, RunDir(folder), transport)) if _keeps_log(config) else None
         gate.folder = folder
-        gate.private_folder = None if first.exists() and folder.resolve() == first.resolve() else folder
+        if gate.worker is None or gate.worker.generation == 1:  # A later rank 0 does not name its folder.
+            gate.private_folder = None if first.exists() and folder.resolve() == first.resolve() else folder
 
 
 def end_set_up(transport: Transport) -> None:
@@ -91,7 +99,7 @@ def make_audit_log(folder: RunDir, site: RunContext, privacy: Callback | None) -
         return None
     names, hosted, gate = site.parties.store.names, site.parties.store.party_ids, gate_of(site.world)
     parties = ", ".join(names[party] for party in hosted) if names else f"parties: {len(hosted)}"
-    log = _audit(folder, site.world.rank, parties)
+    log = _audit(folder, site.world, parties)
     if gate is not None:
         gate.open_log = lambda: log
     return AuditLogging(log, dict if privacy is None else privacy.metrics, site.record, hosted, gate)
@@ -101,5 +109,7 @@ def _keeps_log(config: Config) -> bool:
     return config.data.local if config.telemetry.audit is None else config.telemetry.audit
 
 
-def _audit(folder: RunDir, rank: int, parties: str = "") -> Audit:
-    return Audit(folder.sent(rank), {"host": gethostname(), "parties": parties}, KINDS)
+def _audit(folder: RunDir, transport: Transport, parties: str = "") -> Audit:
+    facts, worker = {"host": gethostname(), "parties": parties}, worker_of(transport)
+    facts |= {} if worker is None else {"worker": worker.name}
+    return Audit(folder.sent(site_number(transport)), facts, KINDS)

@@ -10,13 +10,15 @@ from pathlib import Path
 from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate import Gate, declare
 from hpc_fl.comm.gate.kinds.control import COMMITS
+from hpc_fl.comm.gate.worker import SiteWorker
 from hpc_fl.comm.membership.base import Membership, RunEndedError
 from hpc_fl.comm.membership.protocol import TICKET_FILE, Ticket
 from hpc_fl.comm.membership.ulfm import UlfmMembership
 from hpc_fl.comm.membership.worker import StoreMembership
 from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.torch.addresses import is_loopback
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.elastic import rank_per_party_problem, require_recoverable
@@ -61,6 +63,11 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
     """
     config, worker = request.config, _Worker(request, signals or StopSignals())
     _require_recoverable(request, ulfm=False)
+    if config.data.local and ticket.slot is None and request.run_dir is None:
+        raise ConfigError(
+            "--join: under data.local, a site keeps its parties' state in its own folder. Give that folder "
+            "with --run-dir: the one that the site has used in this run, or a new one."
+        )
     runtime.keep_freed_memory()
     facts = configuration_facts(config, {"model": request.model, "data": request.dataset is not None})
     # The first session meets a founder's error too, and reports it once for all ranks.
@@ -68,7 +75,8 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
         worker.opened = open_lasting_data(config, request.dataset)
         facts |= model_facts(config, worker.opened, worker.model)
     import_for_rank_zero(config)
-    worker.ticket = replace(ticket, config=config.model_dump(mode="json"))
+    # Other sites get copies of the ticket, so it must not hold this site's paths.
+    worker.ticket = replace(ticket, config=None if config.data.local else config.model_dump(mode="json"))
     membership = StoreMembership(ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout)
     worker.name = membership.name
     with signals or StopSignals() as received:
@@ -90,7 +98,7 @@ class _Worker:
     Attributes:
         model: The user's model function, made safe to call again.
         opened: The data set, if it can be used again.
-        ticket: The ticket for joiners, which rank 0 keeps in the run's folder.
+        ticket: The ticket for joiners, which is kept in every folder of the run.
         name: The worker's name in its rescue file.
     """
 
@@ -103,6 +111,7 @@ class _Worker:
         self._folder = None if request.run_dir is None else Path(request.run_dir)
         self._job: tuple[str, int] | None = None
         self._resolved: Config | None = None
+        self._gate = Gate() if config.data.local else None
         self.opened: Dataset | None = None
         self.ticket: Ticket | None = None
         self.name = "worker"
@@ -126,25 +135,37 @@ class _Worker:
         except (SystemExit, HpcFlError):
             self._rescue("")
             raise
+        finally:
+            if self._gate is not None:
+                with suppress(OSError, HpcFlError):  # The disk may be full, and the run has its own outcome.
+                    self._gate.flush("end")
         if self.ticket is not None and self._folder is not None:
             (self._folder / TICKET_FILE).unlink(missing_ok=True)
         return result
 
     def _behind_gate(self, transport: Transport) -> Transport:
         resumes = self._request.resume or bool(self._replicas.held)
-        return behind_gate(transport, self._request.config, self._folder, resume=resumes)
+        return behind_gate(transport, self._request.config, self._folder, resume=resumes, gate=self._gate)
+
+    def _identity(self, attempt: Attempt) -> SiteWorker:
+        ticket, generation = self.ticket, attempt.generation
+        is_remote = ticket is not None and bool(ticket.slot) and not is_loopback(ticket.address)
+        name = generation.workers[attempt.transport.rank]
+        return SiteWorker(name, generation.number, can_return=ticket is not None, is_forwarded=is_remote)
 
     def _attempt(self, attempt: Attempt) -> Result:
         request, transport = self._request, attempt.transport
         has_folder = repeated = False
+        if self._gate is not None:
+            self._gate.worker = self._identity(attempt)
 
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
             elastic = ElasticSession(attempt, self.opened, repeated, self._resolved)
             resume, self._job = request.resume or has_folder, elastic.job
             session = request.session(transport, self._folder, resume, placement, held, elastic)
             self._folder = session.folder
-            self._resolved = None if request.config.data.local else session.site.config
-            if self.ticket is not None and transport.rank == 0:
+            self._resolved = session.site.config
+            if self.ticket is not None and session.keeps_files:
                 self.ticket.write(session.folder / TICKET_FILE)
             return session
 

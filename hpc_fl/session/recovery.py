@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,16 +11,23 @@ from typing import Any
 from torch import nn
 
 from hpc_fl.assemble import RunContext
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import CHECKPOINTS, COMMITS
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data import Dataset
-from hpc_fl.errors import listed
+from hpc_fl.errors import ConfigError, listed
+from hpc_fl.migrations import FORMAT
 from hpc_fl.resilience import CheckpointStore, Snapshot, layout
+from hpc_fl.resilience.commit import Commit
 from hpc_fl.resilience.elastic import Attempt
 from hpc_fl.resilience.replicas import Found, Replicas
 from hpc_fl.resilience.rescue import read_rescues
 from hpc_fl.rounds import Rounds
 from hpc_fl.rounds.callbacks.commits import UNREPORTED, UNSAVED, RoundCommits
+from hpc_fl.rounds.callbacks.state_restart import STALE_STATE
 from hpc_fl.rundir import RunDir
 
 
@@ -32,7 +39,7 @@ class ElasticSession:
         attempt: The generation and its replicas.
         opened: The data set, if this worker has opened it already.
         repeated: Whether an earlier generation has begun to train.
-        resolved: The configuration of this worker's last session, if it holds for every rank.
+        resolved: The configuration of this worker's last session, if it has had one.
     """
 
     attempt: Attempt
@@ -53,7 +60,7 @@ class Recovery:
     Args:
         transport: All ranks of the run.
         elastic: The elastic run, or None for an ordinary one, which can only find rescue files.
-        folders: The run folders that this rank may see, if it resumes.
+        folders: The run folders that this rank may see, its own last, if it resumes.
         private: Whether party state must stay on its rank.
         note: Receives notices for the user.
 
@@ -65,35 +72,69 @@ class Recovery:
         self,
         transport: Transport,
         elastic: ElasticSession | None,
-        folders: Iterable[Path] | None,
+        folders: Sequence[Path] | None,
         *,
         private: bool,
         note: Callable[[str], None],
     ) -> None:
         self._transport, self._elastic, self._note = transport, elastic, note
         self._replicas = replicas = Replicas(private=private) if elastic is None else elastic.attempt.replicas
+        if replicas.private != private:
+            raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
+        self._in_memory = any(commit.order[0] and commit.contents is not None for commit in replicas.held)
+        folders = folders and (folders[-1:] if private else folders)  # A site reads no other site's state.
         for folder in () if replicas.held else dict.fromkeys(folders or ()):
             newest = max(layout.rounds(RunDir(folder).checkpoints), default=0)
             for commit in read_rescues(folder, newest, note):
                 commit.meta[UNSAVED] = bool(commit.meta.get(UNSAVED))
                 replicas.adopt(commit)
+        if private and folders:
+            self._offer_checkpoint(folders[0])
         self.found = Found(None, {}, None)
         if elastic is not None or folders is not None:
             self.found = replicas.locate(transport, None if elastic is None else elastic.attempt.generation)
+
+    def _offer_checkpoint(self, folder: Path) -> None:
+        """Let the sites' newest checkpoint compete with their rescue files (collective).
+
+        A site that was lost has older checkpoints and rescue files than the others, and may be rank 0 now.
+        """
+        transport, held = declare(self._transport, CHECKPOINTS), self._replicas.held
+        store = CheckpointStore(RunDir(folder).checkpoints, warn=self._note)
+        mine = self._in_memory, bool(held), max(store.rounds(), default=0)
+        in_memory, rescued, newest = allgather_integers(transport, *mine).T
+        is_needed = rescued.any() or (self._elastic is not None and newest.min() < newest.max())
+        if is_needed and not in_memory.any() and transport.rank == newest.argmax():
+            found = store.read(solo(), ())
+            if found is not None and found.format == FORMAT:
+                meta, order = found.meta | {UNSAVED: False}, (0, 0, found.round)
+                held.append(Commit(f"checkpoint-{found.round}", order, (), meta, found.tensors, contents=[]))
+        held.sort(key=lambda commit: commit.order)
 
     @property
     def repeated(self) -> bool:
         """Whether the session follows a change of the group, and not a start by the user."""
         return self._elastic is not None and self._elastic.repeated
 
+    @property
+    def worker(self) -> str | None:
+        """This worker's name, or None if the run is not elastic."""
+        elastic = self._elastic
+        return None if elastic is None else elastic.attempt.generation.workers[self._transport.rank]
+
     def fetch(self, site: RunContext, store: CheckpointStore) -> Snapshot | None:
         """Return the committed state with this rank's parties, or None if the checkpoints must serve."""
-        if self.found.choice is None:
+        if (choice := self.found.choice) is None:
             return None
         hosted = site.parties.store.party_ids
         snapshot = self._replicas.fetch(self._transport, self.found, hosted)
-        if self._replicas.private and not self._replicas.held:  # The site returns as a new process.
-            snapshot.parties = store.newest_of(hosted)
+        if self._replicas.private:
+            # A site that returns as a new process has only what it saved before it was lost.
+            missing = [] if self._in_memory else [party for party in hosted if party not in snapshot.parties]
+            snapshot.parties |= store.newest_of(missing)
+            is_stale = len(hosted) > 0 and (bool(missing) or self._transport.rank not in choice.holders)
+            stale = allgather_integers(declare(self._transport, COMMITS), is_stale)
+            snapshot.meta = snapshot.meta | {STALE_STATE: bool(stale.any())}
         return snapshot
 
     def _describe(self, rounds_done: int) -> dict[str, Any] | None:

@@ -13,7 +13,7 @@ from hpc_fl.assemble.description import describe_run, run_notices
 from hpc_fl.assemble.evaluation import evaluation_notices
 from hpc_fl.assemble.parties import Parties
 from hpc_fl.assemble.privacy import make_privacy_callback
-from hpc_fl.assemble.resume import NEW_RUN, read_resume_info
+from hpc_fl.assemble.resume import NEW_RUN, allows_absent_sites, read_resume_info
 from hpc_fl.assemble.site_scores import make_score_sharing
 from hpc_fl.assemble.student import Student
 from hpc_fl.comm.gate.failures import show_own_notes
@@ -29,6 +29,7 @@ from hpc_fl.metrics import peak_megabytes
 from hpc_fl.migrations import migrate_checkpoint
 from hpc_fl.parallel import display
 from hpc_fl.policy.agreement import agree_on_run
+from hpc_fl.policy.limits import SiteLimits
 from hpc_fl.policy.review import SiteRules
 from hpc_fl.resilience import Snapshot
 from hpc_fl.resilience.model_file import write_model
@@ -49,7 +50,7 @@ from hpc_fl.session.files import (
 from hpc_fl.session.recovery import ElasticSession, Recovery
 from hpc_fl.session.result import Result
 from hpc_fl.session.site_report import make_site_report
-from hpc_fl.session.storage import Storage, open_storage, size_change_warnings
+from hpc_fl.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
 from hpc_fl.telemetry.jsonl import read_jsonl
 from hpc_fl.telemetry.spans import Spans, Trace
@@ -102,6 +103,7 @@ class Session:
         log_set_up(transport, agreed, local_path, first.path)
         self._trace = Trace(transport.rank) if agreed.trace else None
         self._originals, self._recorder = OriginalParameters(), Recorder()
+        self._is_first = elastic is None or elastic.resolved is None
         self._running, self._closed, self._notes = False, False, list[str]()
         split = agreed.parallel.total > 1 or agreed.parallel.shards > 1
         model = self._originals.watch(model) if split else model
@@ -143,11 +145,13 @@ class Session:
         storage = open_storage(
             site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )
-        self._folder, self._keeps_files = storage.folder, storage.keeps_files
+        self._folder, self.keeps_files = storage.folder, storage.keeps_files
         rounds = make_rounds(site, metrics)
         if elastic is not None:
             elastic.attempt.cleanup.callback(self._discard, rounds)
         self.federation = self._make_federation(storage, rounds, given, resume=resume)
+        if elastic is not None and (limits := self.federation.callbacks.find(SiteLimits)) is not None:
+            elastic.attempt.cleanup.callback(limits.interrupt)
         if storage.snapshot is not None:
             self._resume(storage.snapshot)
 
@@ -174,6 +178,8 @@ class Session:
             snapshot=snapshot,
             scores_are_private=site.parties.test is None,
             warn=self._warn,
+            names=site.parties.store.names if allows_absent_sites(site.config) else (),
+            worker=self._recovery.worker,
         )
         limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0)
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
@@ -181,12 +187,13 @@ class Session:
         write_own_recipe(folder, site.parties)
         recovering = self._recovery.repeated
         after = snapshot.round if snapshot else 0 if recovering else None
+        copies = open_record_copies(storage, site, after, recovering=recovering)
         sinks = make_sinks(folder, site.config, after, recovering=recovering) if site.world.rank == 0 else []
         self._own_report = make_site_report(folder, site, keeps_files=storage.keeps_files, after_round=after)
         self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
         optional = privacy, limits, make_audit_log(folder, site, privacy), make_score_sharing(site, folder)
         commits = self._recovery.make_commits(site, rounds, after or 0)
-        callbacks = [one for one in (*optional, self._own_report, commits) if one is not None]
+        callbacks = [one for one in (*optional, self._own_report, copies, commits) if one is not None]
         return Federation(site, rounds, storage.checkpoints, self._recorder, callbacks)
 
     def _resume(self, snapshot: Snapshot) -> None:
@@ -258,9 +265,11 @@ class Session:
                 hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
                 self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
                 return Result(self.federation.module, outcome, self._folder.path)
-            if self._keeps_files:
+            if self.keeps_files:
                 remove_rescues(self._folder.path)
-            if transport.rank == 0 and self.federation.rounds.whole:
+            # The first site of an elastic run may have lost rank 0, and still expects the model.
+            is_site = self.keeps_files and config.data.local and config.elastic.enabled
+            if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
                 self.federation.checkpointer.write_model(self._folder.model)
             if self._trace is not None:
                 write_trace(self._trace, self._folder, transport)
@@ -315,11 +324,20 @@ class Session:
         n, facts = self.site.model.n, describe_run(self.site)
         self._recorder.emit(
             RunStarted(
-                config.name, self._folder.path, size, config.parties, n, done + 1, config.rounds, facts
+                config.name,
+                self._folder.path,
+                size,
+                config.parties,
+                n,
+                done + 1,
+                config.rounds,
+                facts,
+                self._recovery.repeated,
             )
         )
         for note in self._notes:
             self._recorder.emit(Notice(note))
         recipe = self.parties.recipe
-        show_own_notes(self.site.world, self.parties.notes, () if recipe is None else recipe.remarks)
+        if self._is_first:
+            show_own_notes(self.site.world, self.parties.notes, () if recipe is None else recipe.remarks)
         self._notes.clear()

@@ -89,10 +89,11 @@ def make_site_report(
     """Return this rank's report, or None if the rank is no site with data of its own.
 
     The report goes into ``folder`` if the rank ``keeps_files`` there and is not rank 0, whose folder holds
-    the report of the whole run. Otherwise it goes into the subfolder ``sites/NAME``.
+    the report of the whole run. Otherwise it goes into the subfolder ``sites/NAME``, as always in an elastic
+    run, where any site can become rank 0.
     """
     name = site_file_name(context) if context.config.data.local else None
     if name is None or (context.party is not None and context.party.rank > 0):
         return None
-    alone = keeps_files and context.world.rank > 0
+    alone = keeps_files and context.world.rank > 0 and not context.config.elastic.enabled
     return SiteReport(folder.path if alone else folder.path / "sites" / name, context, after_round)

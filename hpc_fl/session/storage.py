@@ -17,6 +17,7 @@ from hpc_fl.comm.gate.kinds.control import FOLDERS
 from hpc_fl.resilience import CheckpointStore, SeparateStores, Snapshot, common_folder
 from hpc_fl.resilience.rejoin import read_for_rejoin
 from hpc_fl.resilience.space import require_space
+from hpc_fl.rounds.callbacks.record_copies import RecordCopies
 from hpc_fl.rundir import RunDir
 from hpc_fl.session.recovery import Recovery
 
@@ -74,6 +75,17 @@ def open_storage(
     if resume and snapshot is None:
         note(f"no checkpoint in {path}: starting from the first round")
     return Storage(folder, checkpoints, same_folder.rank == 0, snapshot)
+
+
+def open_record_copies(
+    storage: Storage, site: RunContext, after_round: int | None, *, recovering: bool
+) -> RecordCopies | None:
+    """Return the callback that copies the records, if an elastic run has several folders (collective)."""
+    if not site.config.elastic.enabled or isinstance(storage.checkpoints, CheckpointStore):
+        return None
+    copies = RecordCopies(site.world, storage.folder.metrics if storage.keeps_files else None, site.ledger)
+    copies.open(after_round, recovering=recovering)
+    return copies
 
 
 def size_change_warnings(parties: Parties, had: Sequence[int]) -> list[str]:

@@ -16,6 +16,7 @@ from hpc_fl.assemble.model import make_module
 from hpc_fl.assemble.resume import NEW_RUN
 from hpc_fl.config import Config
 from hpc_fl.data import DataLike, Dataset
+from hpc_fl.policy.withheld import own_keys
 from hpc_fl.session.files import is_enabled
 
 _OF_THE_HOST: Final = frozenset(
@@ -35,8 +36,9 @@ def open_lasting_data(config: Config, dataset: DataLike | None) -> Dataset | Non
 
 def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str, object]:
     """Return the settings that all workers must share, by a name for messages."""
-    private = {"data", "parties"} if config.data.local else set()
-    settings = _leaves(config.model_dump(mode="json"), "", _OF_THE_HOST | private)
+    tree = config.model_dump(mode="json")
+    private = {"data", "parties", *own_keys(tree)} if config.data.local else set()
+    settings = _leaves(tree, "", _OF_THE_HOST | private)
     sources = {
         f"source of the {name}": "Python" if one else "the configuration" for name, one in given.items()
     }

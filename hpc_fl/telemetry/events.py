@@ -12,7 +12,10 @@ from typing import Any, Protocol, Self
 
 @dataclass(frozen=True, slots=True)
 class RunStarted:
-    """Event emitted before the first round. ``facts`` holds text such as ``{"data": "digits"}``."""
+    """Event emitted before the first round. ``facts`` holds text such as ``{"data": "digits"}``.
+
+    An elastic run emits it again, with ``recovered`` set, after each change of its group.
+    """
 
     name: str
     run_dir: Path | None
@@ -22,6 +25,7 @@ class RunStarted:
     first_round: int
     rounds: int
     facts: Mapping[str, str]
+    recovered: bool = False
 
 
 @dataclass(frozen=True, slots=True)

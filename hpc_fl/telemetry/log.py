@@ -6,7 +6,7 @@ from typing import Final
 
 from hpc_fl.errors import escape_controls
 from hpc_fl.telemetry import events
-from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion, start_rows
+from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion, describe_recovery, start_rows
 from hpc_fl.telemetry.units import format_seconds
 
 _WARNING_PREFIX: Final = "warning: "
@@ -56,6 +56,8 @@ class LoggingSink:
                 keys = ("train_loss", "loss", "accuracy", "bytes_total", "round_seconds")
                 values = " ".join(f"{key}={metrics[key]}" for key in keys if key in metrics)
                 self._log(logging.DEBUG, f"round {number}/{rounds}: {values}")
+            case events.RunStarted(recovered=True):
+                self._log(logging.INFO, describe_recovery(event))
             case events.RunStarted():
                 rows = "; ".join(f"{key}: {value}" for key, value in start_rows(event).items())
                 self._log(logging.INFO, f"run {event.name} started; {rows}")

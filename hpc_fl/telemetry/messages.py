@@ -19,6 +19,11 @@ def start_rows(event: RunStarted) -> dict[str, str]:
     }
 
 
+def describe_recovery(event: RunStarted) -> str:
+    """Return a line about an elastic run that continues after a change of its group."""
+    return f"training continues after round {event.first_round - 1}: {start_rows(event)['federation']}"
+
+
 def describe_exclusion(event: PartyLeftOut) -> str:
     """Return a line that names the parties that were excluded from a round, and the reason."""
     noun = "party" if len(event.party_ids) == 1 else "parties"

@@ -4,11 +4,13 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from hpc_fl.errors import escape_controls
 from hpc_fl.telemetry import events
-from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion, start_rows
+from hpc_fl.telemetry.jsonl import read_jsonl
+from hpc_fl.telemetry.messages import describe_checkpoint, describe_exclusion, describe_recovery, start_rows
 from hpc_fl.telemetry.totals import Totals, outcome_table
 from hpc_fl.telemetry.units import format_bytes, format_clock, format_seconds, terminal
 
@@ -140,11 +142,11 @@ class ProgressSink:
                 self._round_finished(event)
             case events.RunStarted():
                 self._started = event
-                self._view.line(_start_table(event))
+                self._view.line(describe_recovery(event) if event.recovered else _start_table(event))
             case events.RunFinished():
                 if self._latest is not None and self._latest.round != self._shown:
                     self._show(self._latest, self._clock())
-                self._view.table(outcome_table(event, self._started, self._totals))
+                self._view.table(self._outcome(event))
             case events.PartyLeftOut():
                 self._view.line(describe_exclusion(event))
             case events.CheckpointWritten():
@@ -155,6 +157,17 @@ class ProgressSink:
     def close(self) -> None:
         """Leave the terminal as it was; closing twice is allowed."""
         self._view.stop()
+
+    def _outcome(self, finished: events.RunFinished) -> "Table":
+        """Return the final table. After a recovery, it covers all records and not only this generation's."""
+        started = self._started
+        if started is None or not started.recovered or started.run_dir is None:
+            return outcome_table(finished, started, self._totals)
+        totals, seconds = Totals(), finished.seconds
+        for record in read_jsonl(started.run_dir / "metrics.jsonl"):
+            totals.add(record)
+            seconds = record["elapsed"]
+        return outcome_table(replace(finished, seconds=seconds), replace(started, first_round=1), totals)
 
     def _round_finished(self, event: events.RoundFinished) -> None:
         self._totals.add(event.metrics)
@@ -174,14 +187,15 @@ class ProgressSink:
         """Return the fields of a status line (scores, bytes, speed), empty for those that do not apply."""
         totals = self._totals
         seconds = self._seconds_per_round(event, now)
-        left = event.rounds - event.round
+        left, recovered = event.rounds - event.round, self._started is not None and self._started.recovered
+        sent = event.metrics["bytes_so_far"] if recovered else totals.bytes_total
         return [
             self._format_score("accuracy", "accuracy"),
             self._format_score("own models", "model_accuracy"),
             self._format_score("parties' test", "party_test_accuracy"),
             self._format_score("loss", "loss") or self._format_score("train loss", "train_loss"),
             self._format_score("distance", "consensus_distance", ".3g"),
-            f"sent {format_bytes(totals.bytes_total)}",
+            f"sent {format_bytes(sent)}",
             f"{format_seconds(seconds)}/round",
             f"ETA {format_clock(seconds * left)}" if left > 0 else "",
             f"left out {totals.left_out:,} updates" if totals.left_out else "",

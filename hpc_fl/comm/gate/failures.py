@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
-from hpc_fl.comm.gate.declaration import gate_of
+from hpc_fl.comm.gate.declaration import gate_of, site_number, worker_of
 from hpc_fl.comm.launchers import launched
 from hpc_fl.telemetry.log import print_and_log
 
@@ -27,8 +27,11 @@ def prints_at_site(transport: Transport) -> bool:
     """Return whether this rank may print private text, because its output stays at its site.
 
     mpirun and srun forward the output of every rank to the machine that launched them, which is taken to be
-    that of rank 0. Sites of a lead, and the nodes of torchrun, have consoles of their own.
+    that of rank 0. Sites of a lead, and the nodes of torchrun, have consoles of their own. The launcher of an
+    elastic run is taken to be at the site of its first worker.
     """
+    if (worker := worker_of(transport)) is not None:
+        return not worker.is_forwarded
     if gate_of(transport) is None or transport.rank == 0 or transport.local_size == transport.size:
         return True
     launch = launched()
@@ -41,7 +44,7 @@ def keep_at_site(transport: Transport, text: str, name: str) -> str:
     The file is ``NAME-RANK.txt`` in the site's own run folder. If the site has none, or shares rank 0's, it
     is a temporary file.
     """
-    gate, file_name = gate_of(transport), f"{name}-{transport.rank:04d}"
+    gate, file_name = gate_of(transport), f"{name}-{site_number(transport):04d}"
     try:
         if gate is not None and gate.private_folder is not None:
             gate.private_folder.mkdir(parents=True, exist_ok=True)

@@ -14,6 +14,7 @@ from weakref import WeakSet
 from hpc_fl.comm.gate.kind import MessageKind, Protection
 from hpc_fl.comm.gate.kinds.control import UNDECLARED
 from hpc_fl.comm.gate.traffic import Traffic, form_of_updates
+from hpc_fl.comm.gate.worker import SiteWorker
 from hpc_fl.errors import PrivacyError
 from hpc_fl.telemetry.audit import Audit
 
@@ -41,6 +42,7 @@ class Gate:
             the set-up, where another rank's error can end this process at any moment.
         folder: This rank's run folder, in which senders record what must outlive the process.
         private_folder: The run folder, if only this site uses it.
+        worker: This site's identity, if the run is elastic. The gate then outlives the generations.
     """
 
     def __init__(self) -> None:
@@ -51,6 +53,7 @@ class Gate:
         self.write_ahead = False
         self.folder: Path | None = None
         self.private_folder: Path | None = None
+        self.worker: SiteWorker | None = None
         self._lock = threading.Lock()
         self._traffic: dict[tuple[str, Protection | None], Traffic] = {}
         self._warned: set[str] = set()

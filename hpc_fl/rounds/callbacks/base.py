@@ -33,6 +33,7 @@ class Callback:
         after_round
         after_evaluation                                (only in rounds that are evaluated)
         after_record, metrics
+        before_commit                                   (only in elastic runs)
         checkpoint_meta, after_checkpoint               (only in rounds that are saved)
     """
 
@@ -78,6 +79,9 @@ class Callback:
 
     def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
         """Run when the round has been measured. ``bytes_sent`` holds this rank's bytes by kind."""
+
+    def before_commit(self) -> None:
+        """Run in an elastic run before each commit, when the round's record has been written."""
 
     def after_checkpoint(self) -> PartyPlacement | None:
         """Run after each checkpoint but the last. Return a placement to restart the run with it."""

@@ -81,6 +81,10 @@ class CallbackGroup(Callback):
         for member in self.members:
             member.after_record(rounds_done, bytes_sent)
 
+    def before_commit(self) -> None:
+        for member in self.members:
+            member.before_commit()
+
     def after_checkpoint(self) -> PartyPlacement | None:
         return _first([member.after_checkpoint() for member in self.members])
 

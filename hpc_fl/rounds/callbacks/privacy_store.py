@@ -4,10 +4,14 @@
 
     privacy.json         the account, and the reservation of the round that is running
     privacy-0003.json    calls of rank 3 that no reservation covers; rare
+    privacy.WORKER.json  in an elastic run, the last privacy.json that this worker wrote
     releases.txt         the number of rounds that have begun
 
 Each file is written before the calls that it covers. Every folder of a run holds a copy of the account, and
 so does every checkpoint.
+
+A suspended worker of an elastic run can wake up and complete a write long after the others have moved on.
+Each worker therefore has files that no other one replaces, and its name stands in place of the rank.
 """
 
 from __future__ import annotations
@@ -73,11 +77,13 @@ class AccountStore:
         folder: This rank's run folder.
         transport: All ranks of the run.
         keeper: Whether this is the one rank, of those that see ``folder``, that writes the account there.
+        worker: This worker's name in an elastic run.
     """
 
     folder: RunFiles
     transport: Transport
     keeper: bool
+    worker: str | None = None
 
     def write(self, account: Account, reserved: Calls) -> None:
         """Store a new version of the account. Every rank must call this, and waits until it is on disk."""
@@ -85,16 +91,28 @@ class AccountStore:
 
         def write() -> None:
             if self.keeper:
-                _write(self.folder.privacy, snapshot_of(account, reserved))
+                self._write_account(_encode(snapshot_of(account, reserved)))
                 # This count is only a fallback, so the round does not wait for the disk a second time.
                 self.folder.releases.write_text(str(account.releases))
 
         on_every(self.transport, write)
 
+    def _write_account(self, data: bytes) -> None:
+        path = self.folder.privacy
+        if self.worker is None:
+            replace_durably(path, data)
+            return
+        own = path.with_stem(f"privacy.{self.worker}")
+        replace_durably(own, data)
+        draft = own.with_suffix(".draft")
+        draft.write_bytes(data)
+        draft.replace(path)
+
     def write_unreserved(self, account: Account, calls: Calls) -> None:
         """Store the calls of this rank that the stored version of ``account`` does not cover."""
-        path = self.folder.privacy.with_stem(f"privacy-{self.transport.rank:04d}")
-        _write(path, {"version": account.version, "calls": encode_calls(calls)})
+        writer = self.worker or f"{self.transport.rank:04d}"
+        content = {"version": account.version, "calls": encode_calls(calls)}
+        replace_durably(self.folder.privacy.with_stem(f"privacy-{writer}"), _encode(content))
 
     def read(self, checkpoint: Mapping[str, Any] | None, checkpoint_round: int) -> Stored:
         """Combine all copies. Every rank must call this, and gets the same result.
@@ -112,13 +130,15 @@ class AccountStore:
             begun += 1  # A further round may have begun and crashed without a trace.
         if not copies:
             return Stored(None, begun, intact=False)
-        newest = max(copies, key=lambda copy: (copy["account"]["releases"], copy["account"]["version"]))
+        newest = max(copies, key=_age)
         account = Account.from_json(newest["account"])
         account.calls += decode_calls(newest["reserved"])
         for copy in copies:
             account.no_bound(copy["account"]["unbounded"])
-        for entry in (entry for found in folders for entry in found["unreserved"]):
-            if entry["version"] >= newest["account"]["version"]:
+        for found in folders:
+            # The others have moved on without knowing the last calls of a site that was lost.
+            version = min(one["account"]["version"] for one in (newest, found["copy"] or newest))
+            for entry in (entry for entry in found["unreserved"] if entry["version"] >= version):
                 account.calls += decode_calls(entry["calls"])
                 account.version = max(account.version, entry["version"])
         return Stored(account, max(0, begun - account.releases), intact=bool(files))
@@ -135,7 +155,8 @@ class AccountStore:
                     [recorded, *(line.get("releases", line["round"]) for line in read_jsonl(path))]
                 )
         unreserved = [*filter(None, map(_read, folder.privacy.parent.glob("privacy-*.json")))]
-        copy = _read(folder.privacy)
+        copies = map(_read, (folder.privacy, *folder.privacy.parent.glob("privacy.*.json")))
+        copy = max(filter(None, copies), key=_age, default=None)
         return {"copy": copy, "unreserved": unreserved, "releases": releases, "recorded": recorded}
 
 
@@ -144,9 +165,14 @@ def snapshot_of(account: Account, reserved: Calls | None = None) -> dict[str, An
     return {"account": account.to_json(), "reserved": encode_calls(reserved or Counter())}
 
 
-def _write(path: Path, content: Mapping[str, Any]) -> None:
+def _age(copy: Mapping[str, Any]) -> tuple[int, int]:
+    """Return a key by which later copies of the account compare as greater."""
+    return copy["account"]["releases"], copy["account"]["version"]
+
+
+def _encode(content: Mapping[str, Any]) -> bytes:
     text = json.dumps(content)
-    replace_durably(path, f'{{"sha256": "{_digest(text)}", "content": {text}}}\n'.encode())
+    return f'{{"sha256": "{_digest(text)}", "content": {text}}}\n'.encode()
 
 
 def _read(path: Path) -> Any:

@@ -21,6 +21,8 @@ from hpc_fl.strategies.strategy import ServerState
 from hpc_fl.telemetry.log import print_and_log
 
 _META: Final = "strategy_samples"
+STALE_STATE: Final = "stale party state"
+"""The key, in a snapshot's metadata, that is True if some site's party state is from an earlier round."""
 
 
 @dataclass(eq=False)
@@ -43,7 +45,7 @@ class StateRestart(Callback):
         return {_META: self.samples if self._matches else None}
 
     def restore_meta(self, meta: Mapping[str, Any]) -> None:
-        self._matches = meta.get(_META, self.samples) == self.samples
+        self._matches = meta.get(_META, self.samples) == self.samples and not meta.get(STALE_STATE)
 
     def end_round(self, round_: int, server: ServerState, parties: PartyStates, *, replayed: bool) -> None:
         """Restart the state if necessary. Replayed rounds continue the old state, so a restart waits."""
@@ -66,5 +68,6 @@ class StateRestart(Callback):
             __name__,
             logging.WARNING,
             f"warning: {change}. Under exchange.codec the strategy's state cannot be restarted, so the model "
-            "converges to a shifted optimum. Remove cohort.within or the codec for an exact fit.",
+            "converges to a shifted optimum. Remove the codec, or cohort.within and --elastic, for an exact "
+            "fit.",
         )

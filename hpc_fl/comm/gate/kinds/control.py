@@ -66,8 +66,23 @@ SHARED_STATE: Final = MessageKind(
 COMMITS: Final = MessageKind(
     "commits",
     "in an elastic run: the rounds that the site holds in memory, the names of the workers, and after each "
-    "round whether the site has heard of newcomers, of a stop or of the loss of the store",
+    "round whether the site has heard of newcomers, of a stop or of the loss of the store. After a recovery, "
+    "whether its parties' state is older than the global model",
     "when the site took part; none of its parties' state",
+)
+RECORDS: Final = MessageKind(
+    "records",
+    "in an elastic run with several run folders: from rank 0 each line of `metrics.jsonl`, and after a "
+    "change of the group the length and checksum of the site's copy, and the whole file from one site",
+    "the records of all rounds, also of those before the site joined",
+)
+COORDINATOR: Final = MessageKind(
+    "coordinator",
+    "in an elastic run over the store, past the gate and so not in the audit log: to the launcher a proof of "
+    "the run's secret, the release, the host's name, boot id and addresses, the process id, the "
+    "settings that all sites share, heartbeats with the number of commits, connection errors and the exit "
+    "code; to the other workers, pings",
+    "all of this, but no data setting or path. The other workers learn the site's host name and address",
 )
 EXCLUSIONS: Final = MessageKind(
     "exclusions",

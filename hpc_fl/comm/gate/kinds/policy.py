@@ -6,7 +6,8 @@ from hpc_fl.comm.gate.kind import MessageKind
 
 CONFIGURATION: Final = MessageKind(
     "configuration",
-    "from rank 0 only: the run's configuration and the path of its run folder",
+    "from rank 0 only: the run's configuration and the path of its run folder. After the first generation "
+    "of an elastic run, where any site can be rank 0, without `data`, paths and the site's own settings",
     "rank 0's settings, including the paths in them",
 )
 CONSENT: Final = MessageKind(
