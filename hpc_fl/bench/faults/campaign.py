@@ -126,6 +126,9 @@ def _outcome(case: str, run: ElasticRun) -> list[Record]:
         _none(f"{case}: minorities that committed", len(checks.minority_generations(commits)), ""),
         _none(f"{case}: orphan processes", len(run.forks.orphans()), ""),
     ]
+    if run.config.exchange.codec.name != "identity":
+        needless = checks.needless_drops(segments, recorded)
+        records.append(_none(f"{case}: residuals dropped needlessly", len(needless)))
     if run.config.elastic.residuals == "replicate":
         records.append(_none(f"{case}: dropped residuals", sum(len(one.dropped) for one in segments), ""))
     return records

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpc_fl.bench.faults.commits import Commit, Models
 from hpc_fl.bench.faults.forks import Usage
-from hpc_fl.bench.faults.recompute import Trajectory
+from hpc_fl.bench.faults.recompute import Segment, Trajectory
 
 TOLERANCE: Final = 1e-3
 """The largest accepted :func:`model_error`. Rounding gives about 1e-5, and one wrong residual over 0.1."""
@@ -76,6 +76,17 @@ def minority_generations(commits: Sequence[Commit]) -> set[tuple[int, int]]:
         group
         for (earlier, before), (group, members) in pairwise(groups)
         if earlier[0] == group[0] and 2 * len(set(before) & set(members)) < len(before)
+    }
+
+
+def needless_drops(segments: Sequence[Segment], records: Sequence[Mapping[str, Any]]) -> set[int]:
+    """Return the rounds whose record names the dropped residual of a worker that had not left the group."""
+    left = {(segment.rounds.start + 1, name) for segment in segments for name in segment.dropped}
+    return {
+        record["round"]
+        for record in records
+        for name in record.get("recovery", {}).get("dropped_residuals", ())
+        if (record["round"], name) not in left
     }
 
 

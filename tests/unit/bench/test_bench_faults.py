@@ -138,6 +138,12 @@ def test_segments_include_groups_without_rounds_and_drop_each_residual_once():
     ]
 
 
+@pytest.mark.parametrize(("dropped", "wrong"), [(["b"], set()), (["b", "c"], {3})])
+def test_the_dropped_residual_of_a_worker_that_stayed_is_found(dropped, wrong):
+    records = [*RECORDS[:2], RECORDS[2] | {"recovery": {"dropped_residuals": dropped}}, RECORDS[3]]
+    assert checks.needless_drops(segments_of(HEALTHY, records), records) == wrong
+
+
 def test_a_fallback_to_disk_removes_the_later_segments():
     segments = segments_of(HEALTHY + group(5, "ae", 1, 2), records_of("abcd", "ae"))
     assert segments == [Segment(tuple("abcd"), range(1)), Segment(tuple("ae"), range(1, 2))]
