@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntFlag
+from itertools import zip_longest
 from typing import Any, Self
 
 from torch import Tensor
@@ -122,14 +123,17 @@ class Choice:
     dropped: Sequence[str]
 
 
-def choose(held: Sequence[Sequence[Mapping[str, Any]]], *, whole: bool) -> tuple[Choice | None, int | None]:
+def choose(
+    held: Sequence[Sequence[Mapping[str, Any]]], present: Sequence[str] = (), *, whole: bool
+) -> tuple[Choice | None, int | None]:
     """Choose the newest commit that can be restored.
 
-    A round that is only prepared counts if every rank's part is there, because a lost rank may have seen it
-    committed. A commit that is older than a committed one never counts.
+    A round that is only prepared counts if all its surviving ranks have prepared it, because a lost rank may
+    have seen it committed. A commit that is older than a committed one never counts.
 
     Args:
         held: For each rank, the :meth:`Commit.summary` of every commit that it holds.
+        present: The name of each rank's worker, if the ranks have names.
         whole: Whether the party state of every rank is needed. Otherwise the shared state is enough.
 
     Returns:
@@ -141,7 +145,7 @@ def choose(held: Sequence[Sequence[Mapping[str, Any]]], *, whole: bool) -> tuple
             copies.setdefault(summary["id"], []).append((rank, summary))
     for found in sorted(copies.values(), key=lambda found: found[0][1]["order"], reverse=True):
         contents = next((one["contents"] for _, one in found if one["contents"] is not None), None)
-        if contents is None and not whole and _is_lacking(held, found[0][1]["id"]):
+        if contents is None and _is_lacking(held, present, found[0][1]):
             continue
         choice = _assemble(found, contents, whole=whole)
         if choice is not None or contents is not None:
@@ -149,11 +153,17 @@ def choose(held: Sequence[Sequence[Mapping[str, Any]]], *, whole: bool) -> tuple
     return None, None
 
 
-def _is_lacking(held: Sequence[Sequence[Mapping[str, Any]]], id_: str) -> bool:
+def _is_lacking(
+    held: Sequence[Sequence[Mapping[str, Any]]], present: Sequence[str], commit: Mapping[str, Any]
+) -> bool:
     """Return whether a rank of a commit's session has not prepared it, so that nobody has committed it."""
-    session = id_.rpartition("-")[0]
-    ids = ([one["id"] for one in of_rank if one["id"].rpartition("-")[0] == session] for of_rank in held)
-    return any(of_session and id_ not in of_session for of_session in ids)
+    session = commit["id"].rpartition("-")[0]
+    for name, summaries in zip_longest(present[: len(held)], held):
+        ids = [one["id"] for one in summaries or ()]
+        took_part = name in commit["workers"] or any(one.startswith(f"{session}-") for one in ids)
+        if took_part and commit["id"] not in ids:
+            return True
+    return False
 
 
 def _assemble(

@@ -100,7 +100,9 @@ class Replicas:
         held, names = zip(*allgather_json(transport, [mine, secrets.token_hex(8)]), strict=True)
         if generation is not None:
             self._begin(transport, generation, names[0])
-        choice, newest = choose(held, whole=not self.private)
+        choice, newest = choose(
+            held, () if generation is None else generation.workers, whole=not self.private
+        )
         if choice is None:
             return Found(None, {}, newest)
         root, own = choice.holders[0], self._find(choice.id)

@@ -177,9 +177,8 @@ class Recovery:
         commits = RoundCommits(
             attempt, site.ledger, lambda name: drops and rounds.is_residual(name), recovery
         )
-        if (
-            site.stages is None and not site.config.in_real_time
-        ):  # Only then does the main thread run the model.
+        runs_in_main_thread = site.stages is None and not site.config.in_real_time
+        if runs_in_main_thread:
             _interrupt_on_break(attempt, site.model.module, commits.require_group)
         return commits
 

@@ -61,6 +61,18 @@ def test_a_round_with_a_part_that_nobody_has_prepared_is_not_used():
     assert choice.round == 4
 
 
+@pytest.mark.parametrize("session", ["same", "next"])
+def test_a_round_that_a_survivor_has_not_prepared_is_not_used_although_its_replica_is_there(session):
+    before = [
+        held(4, rank, committed=True, content=Content.DROPPABLE) | {"id": "same-4"} for rank in range(3)
+    ]
+    after = [
+        held(5, rank, committed=False, content=Content.DROPPABLE) | {"id": f"{session}-5"} for rank in (0, 1)
+    ]
+    choice, _ = choose([[before[0], after[0]], [before[1], after[1]], [before[2]]], "abc", whole=True)
+    assert (choice.round, choice.dropped) == (4, [])
+
+
 def test_a_stale_commit_never_replaces_a_newer_one_that_is_lost():
     stale = [[held(2, rank, committed=True)] for rank in range(3)]
     assert choose([[held(9, 0, committed=True)], *stale], whole=True) == (None, 9)
