@@ -86,7 +86,7 @@ def timeline(run: RunRecords) -> Figure | None:
             places, lengths, starts = zip(*boxes, strict=True)
             axis.barh(places, lengths, 0.7, starts, label=state, linewidth=0, **style)
     if recoveries:
-        axis.vlines(recoveries, -0.5, len(rows) - 0.5, INK, ":", "recovery", linewidth=1)
+        axis.vlines(recoveries, -0.5, len(rows) - 0.5, INK, ":", label="recovery", linewidth=1)
     step = -(-len(rows) // _MOST_ROWS)
     axis.set_yticks(range(0, len(rows), step), list(rows)[::step], parse_math=False)
     rounds = records[0]["round"] - 0.5, records[-1]["round"] + 0.5

@@ -8,14 +8,17 @@ from unittest import mock
 
 import pytest
 import torch
+from dying_ranks import Death, train_with_deaths
 from elastic_sites import MASKED, Fault, Sites
-from site_runs import flat
+from site_runs import SECURE, flat
 
-from hpc_fl.comm.threads.transport import solo
+import hpc_fl
+from hpc_fl.comm.gate import with_gate
+from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.policy import Policy
 from hpc_fl.privacy.account import Account, decode_calls
 from hpc_fl.privacy.mechanism import GaussianMechanism
-from hpc_fl.privacy.opened import RepeatedSumError
+from hpc_fl.privacy.opened import OpenedSums, RepeatedSumError
 from hpc_fl.privacy.record import Event, PrivacyRecord
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.rounds.callbacks import privacy_store
@@ -226,3 +229,49 @@ def test_a_lost_sum_with_noise_is_charged_and_skipped(tmp_path):
     assert sites.records("a")[-1]["releases"] == 4
     # The unchanged model has been scored with site d, so scoring it without would show that site's scores.
     assert (2, "score sums") not in groups
+
+
+@slow
+def test_the_preprocessing_is_not_summed_again_without_a_site_that_was_lost_in_the_set_up(tmp_path):
+    sites = Sites(tmp_path, MASKED).run(faults={"d": Fault(0, 1, "column statistics", armed=True)})
+    assert isinstance(sites.error(), RepeatedSumError)
+    assert not any(kind == "column statistics" and at > 1 for at, kind in sites.kinds["a"])
+
+
+def test_a_sum_with_a_secret_cohort_is_replayed_even_if_the_same_parties_are_drawn(tmp_path):
+    def claims(transport):
+        gated = with_gate(transport)
+        gated.gate.secure, gated.gate.folder = True, tmp_path / str(transport.rank)
+        opened = OpenedSums(gated, "abc")
+        opened.claim("updates", [transport.rank], {}).record()
+        return [
+            opened.claim("updates", [transport.rank], {}, optional=True, once=once).repeated
+            for once in (False, True)
+        ]
+
+    with mock.patch("hpc_fl.privacy.opened_log.cache_path", lambda name: tmp_path / name):
+        assert run_ranks(3, claims) == [[False, True]] * 3
+
+
+@slow
+def test_rounds_that_are_repeated_from_the_disk_are_charged_again(tmp_path, made):
+    training = {
+        "executor": "loop",
+        "steps": 1,
+        "keep_optimizer": True,
+        "dp": {"norm": 1.0, "multiplier": 2.0},
+    }
+    tree = {
+        "rounds": 4,
+        "parties": 4,
+        "model": "logistic",
+        "training": training | {"optimizer": {"name": "SGD", "momentum": 0.9}},
+        "checkpoint": {"every": 2},
+        "telemetry": SECURE["telemetry"],
+    }
+    run = train_with_deaths(4, hpc_fl.make_config(tree), tmp_path, {0: Death(3), 1: Death(3)})
+    assert [(one["source"], one["lost_rounds"]) for one in run.recoveries] == [("disk", 1)]
+    account = Account.from_json(json.loads((tmp_path / "privacy.json").read_text())["content"]["account"])
+    assert account.releases >= 5
+    assert [count for _, count in account.calls.items()] == [account.releases] * 4
+    assert max(made.values()) <= account.releases

@@ -1,16 +1,21 @@
 """Under data.local, an elastic run continues without a lost site, whose state never leaves it."""
 
 import json
+import threading
 
 import numpy as np
 import pytest
 import torch
-from elastic_sites import MASKED, Fault, Sites
+from dying_ranks import Death, train_with_deaths
+from elastic_sites import MASKED, PLAIN, Fault, Sites
 from site_runs import flat
 
+from hpc_fl import make_config
+from hpc_fl.data import from_arrays
 from hpc_fl.errors import ConfigError
 from hpc_fl.policy import Policy
 from hpc_fl.report.sites import lines
+from hpc_fl.resilience.checkpoint import read_manifest
 from hpc_fl.telemetry import read_jsonl
 
 pytestmark = pytest.mark.slow
@@ -74,8 +79,8 @@ def assert_control_variates_match(sites, names, round_):
     (key,) = [name for name in commits[0]["shared"] if name.startswith("server.")]
     states = [state for one in commits for party, state in one.items() if party != "shared"]
     variates = torch.stack([next(t for n, t in state.items() if "strategy" in n) for state in states])
-    sizes = json.loads(next(sites.folder(names[0]).glob("checkpoints/*8/manifest.json")).read_text())
-    weights = torch.tensor(sizes.get("content", sizes)["meta"]["samples"]).float()
+    last = read_manifest(max(sites.folder(names[0]).glob("checkpoints/round-*")))
+    weights = torch.tensor(last.meta["samples"]).float()
     weights = weights[["abcd".index(site) for site in names]]
     assert variates.abs().max() > 1e-3
     torch.testing.assert_close(commits[0]["shared"][key], weights @ variates / weights.sum())
@@ -167,3 +172,14 @@ def test_a_masked_run_stops_when_fewer_than_three_sites_are_left(tmp_path):
     sites = Sites(tmp_path, MASKED | {"rounds": 4}).run("abc", faults={"c": Fault(1)})
     assert "without c, only 2 of the 3 sites" in str(sites.error())
     assert not any(kind in ("updates", "score sums") and at > 1 for at, kind in sites.kinds["a"])
+
+
+def test_parties_that_are_named_by_rank_keep_their_ids_under_ulfm(tmp_path):
+    def own_data():
+        x = np.random.default_rng(int(threading.current_thread().name[-1])).normal(size=(40, 3))
+        return from_arrays("ward", x[:30].astype("f"), (x[:30, 0] > 0) * 1, x[30:].astype("f"), (x[30:, 0] > 0) * 1)
+
+    config = make_config({**PLAIN, "rounds": 3, "data": {"local": True}})
+    run = train_with_deaths(3, config, tmp_path, {0: Death(1)}, dataset=own_data)
+    assert [len(one["by_party"]) for one in run.records] == [3, 2, 2]
+    assert [name[-6:] for name in run.records[-1]["by_party"]] == ["rank 1", "rank 2"]
