@@ -25,9 +25,7 @@ from hpc_fl.assemble.site_checks import (
 from hpc_fl.assemble.stores import Stores
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.declaration import site_number, worker_of
 from hpc_fl.comm.gate.kinds.parties import PARTY_METADATA
-from hpc_fl.comm.gate.worker import SiteWorker
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import ANY, Fingerprint, checksum, content, disagreement, layout
@@ -66,15 +64,16 @@ def gather_parties(
     ``order`` holds the names of all parties by id if every rank can open every party. The ranks then share
     their notes and fingerprints, and a rank without parties passes an ``example`` of the samples.
     """
-    private, worker = is_private(config), worker_of(transport)
-    metadata = _site_metadata(mine, transport.rank, site_number(transport), private=private)
+    private = is_private(config)
+    metadata = _site_metadata(mine, transport.rank, private=private)
     if order:
         metadata = _with_fingerprints(metadata, mine, order[0], private=private)
     any_site = AnySite(transport, secure=config.exchange.secure is not None and not order)
     if any_site.secure and mine.recipe is None:  # A preprocessing names the classes of all sites.
         metadata = _with_pooled_classes(metadata, max(mine.classes or 0, before.classes), any_site)
     sites = allgather_json(declare(transport, PARTY_METADATA), metadata)
-    parties = _in_id_order([party for site in sites for party in site["parties"]], worker, before)
+    brought = [party for site in sites for party in site["parties"]]
+    parties = _in_id_order(brought, ranks_change=config.elastic.enabled)
     _check_local_parties(mine.name, parties, {f"rank {at}": site["test"] for at, site in enumerate(sites)})
     _check_collated_parties(parties, sites, have_examples=bool(order))
     classes = _classes(mine.name, sites, before)
@@ -172,7 +171,7 @@ def _facts(
     return {**test, **parties[0]["content"], **facts, "checksum of the parties' labels": labels}
 
 
-def _site_metadata(mine: data.LocalData, rank: int, number: int, *, private: bool) -> Metadata:
+def _site_metadata(mine: data.LocalData, rank: int, *, private: bool) -> Metadata:
     """Return all the metadata that other ranks get about this site."""
     sources = [source for party in mine.parties.values() for source in (party.train, party.held_out)]
     declared = [one.class_names or [] for one in (*sources, mine.test) if isinstance(one, BatchSource)]
@@ -180,7 +179,6 @@ def _site_metadata(mine: data.LocalData, rank: int, number: int, *, private: boo
         {
             "name": name,
             "rank": rank,
-            "site": number,
             "place": place,
             "samples": len(party.train),
             "held_out": 0 if party.held_out is None else len(party.held_out),
@@ -263,26 +261,17 @@ def _check_collated_parties(
         )
 
 
-def _in_id_order(
-    parties: list[dict[str, Any]], worker: SiteWorker | None, before: ResumeInfo
-) -> list[dict[str, Any]]:
-    """Return the parties in the order of their ids, with unique names that outlast a change of the ranks."""
-    by_rank = [{**party, "name": f"{party['name']} of rank {party['site']}"} for party in parties]
-    names = {party["name"] for party in by_rank}
+def _in_id_order(parties: list[dict[str, Any]], *, ranks_change: bool) -> list[dict[str, Any]]:
+    """Return the parties in the order of their ids, with unique names."""
     shared = [name for name, count in Counter(party["name"] for party in parties).items() if count > 1]
-    if not shared and (worker is None or names.isdisjoint(before.parties)):
+    if not shared:
         return sorted(parties, key=lambda party: str(party["name"]))
-    if worker is not None and worker.can_return and shared:
+    if ranks_change:
         raise DataError(
-            f"several sites have a party named {few(shared)}, so a site that returns could not be "
-            "recognised. Give each site its own name with data.site, or name the files or parties apart."
+            f"several sites have a party named {few(shared)}, but an elastic run tells parties apart by "
+            "name. Give each site its own with data.site, or name the files or the parties differently."
         )
-    if worker is not None and worker.generation == 1 and not names.issuperset(before.parties):
-        raise DataError(
-            f"the parties of this run are told apart by rank ({few(before.parties)}), so it resumes only "
-            "with all its sites, in their first order"
-        )
-    return by_rank
+    return [{**party, "name": f"{party['name']} of rank {party['rank']}"} for party in parties]
 
 
 def _check_local_parties(name: str, parties: Sequence[Metadata], tests: Mapping[str, Fingerprint]) -> None:

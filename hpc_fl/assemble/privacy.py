@@ -55,6 +55,7 @@ def make_privacy_callback(
     warn: Callable[[str], None],
     names: Sequence[str] = (),
     worker: str | None = None,
+    recovering: bool = False,
 ) -> PrivacyCallback | None:
     """Build the accountant, continued from earlier sessions, or return None for a run without noise.
 
@@ -72,6 +73,7 @@ def make_privacy_callback(
         warn: Receives a sentence about a guarantee that is lost or was reconstructed.
         names: The names of the parties by id, if sites can be absent.
         worker: This worker's name in an elastic run.
+        recovering: Whether the session follows a change of an elastic run's group.
 
     Raises:
         ConfigError: If a new run has a budget that it cannot keep.
@@ -85,7 +87,7 @@ def make_privacy_callback(
     callback = PrivacyCallback(
         record,
         transport,
-        AccountStore(folder, transport, keeps_files, worker),
+        AccountStore(folder, transport, keeps_files, worker, recovering),
         delta=config.privacy.delta,
         budget=config.privacy.epsilon,
         warn=warn,

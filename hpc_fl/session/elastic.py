@@ -141,6 +141,8 @@ class _Worker:
                     self._gate.flush("end")
         if self.ticket is not None and self._folder is not None:
             (self._folder / TICKET_FILE).unlink(missing_ok=True)
+        if self._job is not None and self._folder is not None:  # A site may have been rank 0 before.
+            lock.release(self._folder, self._job)
         return result
 
     def _behind_gate(self, transport: Transport) -> Transport:
@@ -151,7 +153,7 @@ class _Worker:
         ticket, generation = self.ticket, attempt.generation
         is_remote = ticket is not None and bool(ticket.slot) and not is_loopback(ticket.address)
         name = generation.workers[attempt.transport.rank]
-        return SiteWorker(name, generation.number, can_return=ticket is not None, is_forwarded=is_remote)
+        return SiteWorker(name, generation.number, is_forwarded=is_remote)
 
     def _attempt(self, attempt: Attempt) -> Result:
         request, transport = self._request, attempt.transport

@@ -180,6 +180,7 @@ class Session:
             warn=self._warn,
             names=site.parties.store.names if allows_absent_sites(site.config) else (),
             worker=self._recovery.worker,
+            recovering=self._recovery.repeated,
         )
         limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0)
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):

@@ -12,13 +12,11 @@ class SiteWorker:
     Attributes:
         name: Its lasting name, such as ``worker2@node7``.
         generation: The number of its present generation.
-        can_return: Whether a lost site can join the run again as a new process.
         is_forwarded: Whether a launcher at another site receives its output.
     """
 
     name: str
     generation: int
-    can_return: bool
     is_forwarded: bool
 
     @property

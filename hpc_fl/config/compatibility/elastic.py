@@ -43,6 +43,11 @@ def _problems(config: RunSchema, *, ulfm: bool) -> Iterator[str]:
             f"under data.local a lost site's parties are absent, which the mode {config.mode} does not "
             "support. Use synchronous rounds with a global model, or remove --elastic."
         )
+    if config.data.local and config.data.online is not None:
+        yield (
+            "under data.local a lost site's parties are absent, but data.online reads the data of all sites "
+            "again. Remove data.online or --elastic."
+        )
     if config.data.local and config.parallel.party_ranks > 1:
         yield (
             "under data.local no other rank has the data of a lost rank's party, so parallel.party_ranks "

@@ -78,12 +78,14 @@ class AccountStore:
         transport: All ranks of the run.
         keeper: Whether this is the one rank, of those that see ``folder``, that writes the account there.
         worker: This worker's name in an elastic run.
+        recovering: Whether the same run has just written the account, so that the logs need not be read.
     """
 
     folder: RunFiles
     transport: Transport
     keeper: bool
     worker: str | None = None
+    recovering: bool = False
 
     def write(self, account: Account, reserved: Calls) -> None:
         """Store a new version of the account. Every rank must call this, and waits until it is on disk."""
@@ -149,14 +151,15 @@ class AccountStore:
         folder, releases, recorded = self.folder, None, 0
         with suppress(*_DAMAGED):
             releases = int(folder.releases.read_text())
-        for path in (folder.metrics, *folder.sent(0).parent.glob("*.jsonl")):
+        copies = map(_read, (folder.privacy, *folder.privacy.parent.glob("privacy.*.json")))
+        copy = max(filter(None, copies), key=_age, default=None)
+        logs = folder.metrics, *folder.sent(0).parent.glob("*.jsonl")
+        for path in () if self.recovering and copy else logs:
             with suppress(HpcFlError, *_DAMAGED):
                 recorded = max(
                     [recorded, *(line.get("releases", line["round"]) for line in read_jsonl(path))]
                 )
         unreserved = [*filter(None, map(_read, folder.privacy.parent.glob("privacy-*.json")))]
-        copies = map(_read, (folder.privacy, *folder.privacy.parent.glob("privacy.*.json")))
-        copy = max(filter(None, copies), key=_age, default=None)
         return {"copy": copy, "unreserved": unreserved, "releases": releases, "recorded": recorded}
 
 

@@ -23,7 +23,13 @@ from hpc_fl.resilience.elastic import Attempt
 from hpc_fl.telemetry import read_jsonl
 
 LIMIT = 120
-PLAIN = {**SECURE, "exchange": {}, "training": {"executor": "loop"}, "comm": {"threads": 1}, "device": "cpu"}
+PLAIN = SECURE | {
+    "data": {"name": "files", "local": True, "target": "y", "classes": 2, "prepare": "none"},
+    "exchange": {},
+    "training": {"executor": "loop"},
+    "comm": {"threads": 1},
+    "device": "cpu",
+}
 MASKED = {"exchange": {"secure": {}}}
 
 

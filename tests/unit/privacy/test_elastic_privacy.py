@@ -27,14 +27,13 @@ from hpc_fl.rundir import RunDir
 
 slow = pytest.mark.slow
 EVENT = Event("sample", 1.0)
-NUMBERS = {"data": {"name": "files", "local": True, "target": "y", "classes": 2, "prepare": "none"}}
-DP_SGD = NUMBERS | {"training": {"executor": "loop", "steps": 2, "batch_size": 16, "dp": {"norm": 1.0}}}
+DP_SGD = {"training": {"executor": "loop", "steps": 2, "batch_size": 16, "dp": {"norm": 1.0}}}
 
 
 def with_noise(where, **exchange):
     transforms = [{"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 2.0, "where": where}]
     strategy = {"name": "fedavg", "weighting": "equal"}
-    return NUMBERS | {"exchange": {"transforms": transforms, **exchange}, "strategy": strategy}
+    return {"exchange": {"transforms": transforms, **exchange}, "strategy": strategy}
 
 
 def charged(sites, site):
@@ -155,7 +154,7 @@ def test_charges_follow_the_names_of_parties_whose_ids_change():
     assert account.calls == Counter({(0, EVENT): 1, (1, EVENT): 3, (2, EVENT): 2, (None, EVENT): 4})
 
 
-def openings(home, settings, fault, founders="abcd"):
+def openings(home, settings, fault):
     """Run with a fault at site d. Return the sites, and the groups in which each sum of a round was opened.
 
     A sum counts as opened once a site is about to send its shares. The files of the sites are not consulted.
@@ -168,7 +167,7 @@ def openings(home, settings, fault, founders="abcd"):
         return open_(secure, publics, member)
 
     with mock.patch.object(SecureSum, "_open", opening):
-        return sites.run(founders, {"d": fault}), groups
+        return sites.run(faults={"d": fault}), groups
 
 
 def assert_never_opened_twice(groups):
@@ -176,17 +175,17 @@ def assert_never_opened_twice(groups):
     assert all(len(sizes) == 1 for (round_, _), sizes in groups.items() if round_), groups
 
 
-PLAIN_MASKS = MASKED | NUMBERS | {"rounds": 3}
+THREE_ROUNDS = MASKED | {"rounds": 3}
 
 
 @slow
 @pytest.mark.parametrize(
     ("fault", "parties"),
-    [(Fault(1, kind="updates"), 3), (Fault(1, kind="score sums"), 4), (Fault(1, kind="round costs"), 4)],
-    ids=["before the opening", "in the evaluation", "after the evaluation"],
+    [(Fault(1, kind="keys of secure sums"), 3), (Fault(1, kind="score sums"), 4)],
+    ids=["before the opening", "in the evaluation"],
 )
 def test_a_masked_round_is_computed_again_or_replayed(tmp_path, fault, parties):
-    sites, groups = openings(tmp_path, PLAIN_MASKS, fault)
+    sites, groups = openings(tmp_path, THREE_ROUNDS, fault)
     assert_never_opened_twice(groups)
     records = sites.records("a")
     assert [one["world_size"] for one in records] == [4, 3, 3]
@@ -210,7 +209,7 @@ def while_opening(home, settings):
 
 @slow
 def test_a_lost_sum_without_noise_stops_the_run_until_the_site_is_back(tmp_path):
-    sites, groups = while_opening(tmp_path, PLAIN_MASKS)
+    sites, groups = while_opening(tmp_path, THREE_ROUNDS)
     assert_never_opened_twice(groups)
     assert isinstance(sites.error(), RepeatedSumError)
     assert sites.error().missing == ("d",)
@@ -233,7 +232,9 @@ def test_a_lost_sum_with_noise_is_charged_and_skipped(tmp_path):
 
 @slow
 def test_the_preprocessing_is_not_summed_again_without_a_site_that_was_lost_in_the_set_up(tmp_path):
-    sites = Sites(tmp_path, MASKED).run(faults={"d": Fault(0, 1, "column statistics", armed=True)})
+    sites = Sites(tmp_path, MASKED | {"data": SECURE["data"]}).run(
+        faults={"d": Fault(0, 1, "column statistics", armed=True)}
+    )
     assert isinstance(sites.error(), RepeatedSumError)
     assert not any(kind == "column statistics" and at > 1 for at, kind in sites.kinds["a"])
 

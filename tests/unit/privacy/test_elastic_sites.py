@@ -1,17 +1,20 @@
 """Under data.local, an elastic run continues without a lost site, whose state never leaves it."""
 
 import json
-import threading
 
 import numpy as np
 import pytest
 import torch
-from dying_ranks import Death, train_with_deaths
-from elastic_sites import MASKED, PLAIN, Fault, Sites
-from site_runs import flat
+from elastic_sites import MASKED, Fault, Sites
+from site_runs import SECURE, flat
 
-from hpc_fl import make_config
-from hpc_fl.data import from_arrays
+from hpc_fl import load_config, train
+from hpc_fl.comm.gate import with_gate
+from hpc_fl.comm.gate.failures import prints_at_site
+from hpc_fl.comm.gate.worker import SiteWorker
+from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.config.compatibility.elastic import require_recoverable
 from hpc_fl.errors import ConfigError
 from hpc_fl.policy import Policy
 from hpc_fl.report.sites import lines
@@ -48,7 +51,12 @@ def present(record):
 def returned(request, tmp_path_factory):
     """Site a, which is rank 0, is lost in round 4 and is back in round 7. Site b has settings of its own."""
     own = {"b": {"data": {"site": "b", "holdout": 0.5}}}
-    sites = Sites(tmp_path_factory.mktemp("s"), SCAFFOLD | MOMENTUM, own, shared="shared" in request.param)
+    sites = Sites(
+        tmp_path_factory.mktemp("s"),
+        SCAFFOLD | MOMENTUM | {"data": SECURE["data"]},
+        own,
+        shared="shared" in request.param,
+    )
     sites.freezes = request.param == "frozen"
     return sites.run(faults={"a": Fault(3, kind="updates", freezes=sites.freezes)}, returns={5: "a"})
 
@@ -174,12 +182,21 @@ def test_a_masked_run_stops_when_fewer_than_three_sites_are_left(tmp_path):
     assert not any(kind in ("updates", "score sums") and at > 1 for at, kind in sites.kinds["a"])
 
 
-def test_parties_that_are_named_by_rank_keep_their_ids_under_ulfm(tmp_path):
-    def own_data():
-        x = np.random.default_rng(int(threading.current_thread().name[-1])).normal(size=(40, 3))
-        return from_arrays("ward", x[:30].astype("f"), (x[:30, 0] > 0) * 1, x[30:].astype("f"), (x[30:, 0] > 0) * 1)
+def test_a_joiner_must_name_its_own_folder(tmp_path):
+    Ticket("127.0.0.1", 1, "secret").write(tmp_path / "elastic.json")
+    with pytest.raises(ConfigError, match="--run-dir"):
+        train(Sites(tmp_path, {}).config("a"), join=tmp_path)
 
-    config = make_config({**PLAIN, "rounds": 3, "data": {"local": True}})
-    run = train_with_deaths(3, config, tmp_path, {0: Death(1)}, dataset=own_data)
-    assert [len(one["by_party"]) for one in run.records] == [3, 2, 2]
-    assert [name[-6:] for name in run.records[-1]["by_party"]] == ["rank 1", "rank 2"]
+
+def test_notes_stay_at_a_remote_site_that_has_become_rank_0():
+    gated = with_gate(solo())
+    gated.gate.worker = SiteWorker("worker2@c", 3, is_forwarded=True)
+    assert not prints_at_site(gated)
+
+
+@pytest.mark.parametrize(
+    ("setting", "reason"), [("data.online=2", "data.online"), ("exchange.topology=ring", "the mode gossip")]
+)
+def test_settings_that_cannot_do_without_a_site_are_rejected(setting, reason):
+    with pytest.raises(ConfigError, match=f"--elastic: .*{reason}"):
+        require_recoverable(load_config(None, ["data.local=true", setting]), ulfm=False)
