@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntFlag
-from itertools import zip_longest
 from typing import Any, Self
 
 from torch import Tensor
@@ -158,9 +157,10 @@ def _is_lacking(
 ) -> bool:
     """Return whether a rank of a commit's session has not prepared it, so that nobody has committed it."""
     session = commit["id"].rpartition("-")[0]
-    for name, summaries in zip_longest(present[: len(held)], held):
-        ids = [one["id"] for one in summaries or ()]
-        took_part = name in commit["workers"] or any(one.startswith(f"{session}-") for one in ids)
+    members = {rank for rank, name in enumerate(present) if name in commit["workers"]}
+    for rank, summaries in enumerate(held):
+        ids = [one["id"] for one in summaries]
+        took_part = rank in members or any(one.startswith(f"{session}-") for one in ids)
         if took_part and commit["id"] not in ids:
             return True
     return False
