@@ -1,9 +1,11 @@
 """Run an action that may fail on one rank, and share the outcome so that no rank waits forever."""
 
+import errno
 import json
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.gate.failures import for_others
@@ -11,6 +13,8 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError
 
 T = TypeVar("T")
+NO_SPACE: Final = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
+"""The texts by which an error shows that a disk is full."""
 Turn = Callable[[], AbstractContextManager[object]]
 """Makes a context that every rank must enter exactly once, such as ``RemoteTensors.turn``."""
 
@@ -57,7 +61,9 @@ def _attempt(transport: Transport, action: Callable[[], object]) -> tuple[bytes,
     try:
         return json.dumps({"value": action(), "error": None}).encode(), None
     except Exception as error:  # the other ranks wait for the outcome, so every error must reach them
-        text = for_others(transport, _describe(error), type(error).__name__)
+        # An elastic run waits for space, whichever rank reports the failure first.
+        summary = ": ".join([type(error).__name__, *(one for one in NO_SPACE if one in str(error))])
+        text = for_others(transport, _describe(error), summary)
         return json.dumps({"value": None, "error": text}).encode(), error
 
 

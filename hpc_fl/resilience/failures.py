@@ -6,9 +6,7 @@ and take the same decision.
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -21,9 +19,9 @@ from hpc_fl.comm.guard import exit_code_of, report_error
 from hpc_fl.comm.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME, DeadRanksError, listed
+from hpc_fl.resilience.agreement import NO_SPACE
 from hpc_fl.telemetry.log import print_and_log
 
-_NO_SPACE: Final = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT)))
 _RETRY_SECONDS: Final = 0.5
 
 
@@ -108,7 +106,7 @@ class Failures:
         error, full_for = self._error, -1.0
         if error is None:
             return _Report(self._generation, 0, full_for, self.tried, "")
-        if any(text in str(cause) for cause in _causes(error) for text in _NO_SPACE):
+        if any(text in str(cause) for cause in _causes(error) for text in NO_SPACE):
             full_for = 0.0 if self._full_since is None else time.monotonic() - self._full_since
             self._full_since = self._full_since or time.monotonic()
         text = str(error).partition("\n")[0] if gate_of(transport) is None else ""

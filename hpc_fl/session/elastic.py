@@ -175,9 +175,8 @@ class _Worker:
             prepare_ranks(request.config, transport)
             if attempt.generation.number > 1:  # An earlier generation may have written to the folder.
                 mine = self._folder is not None, attempt.failures.tried
-                has_folder, repeated = map(
-                    bool, allgather_integers(declare(transport, COMMITS), *mine).any(0)
-                )
+                table = allgather_integers(declare(transport, COMMITS), *mine)
+                has_folder, repeated = (bool(column.any()) for column in table.T)
             return run_sessions(make, self._signals)
 
     def _rescue(self, reason: str) -> None:

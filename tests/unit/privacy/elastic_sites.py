@@ -201,6 +201,12 @@ class Sites:
         if fault.message >= 0:
             return
         fault.happened = True
+        if fault.kind in ("updates", "commits"):  # All sites send these, and shall have got as far.
+            others = [one.name[-1] for one in self.members if one is not member]
+            with self.changed:
+                assert self.changed.wait_for(
+                    lambda: all(self.kinds[other][-1][1] == fault.kind for other in others), LIMIT
+                )
         if not fault.freezes:
             raise Killed
         self.frozen[site] = woken = threading.Event()
@@ -219,7 +225,9 @@ class Sites:
 
         def admitting(gate, kind, protection, nbytes):
             self._before_message(kind)
-            self.kinds[local.site].append((local.member.generation.number, kind.name))
+            with self.changed:
+                self.kinds[local.site].append((local.member.generation.number, kind.name))
+                self.changed.notify_all()
             admit(gate, kind, protection, nbytes)
 
         def posting(hub, key, rank, message):

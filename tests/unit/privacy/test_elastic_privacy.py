@@ -13,14 +13,17 @@ from elastic_sites import MASKED, Fault, Sites
 from site_runs import SECURE, flat
 
 import hpc_fl
-from hpc_fl.comm.gate import with_gate
+from hpc_fl.comm.gate import declare, with_gate
+from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.errors import CheckpointError
 from hpc_fl.policy import Policy
 from hpc_fl.privacy.account import Account, decode_calls
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.opened import OpenedSums, RepeatedSumError
 from hpc_fl.privacy.record import Event, PrivacyRecord
 from hpc_fl.privacy.secure_sum import SecureSum
+from hpc_fl.resilience.agreement import on_every
 from hpc_fl.rounds.callbacks import privacy_store
 from hpc_fl.rounds.callbacks.privacy_store import AccountStore
 from hpc_fl.rundir import RunDir
@@ -126,6 +129,21 @@ def test_the_sites_that_remain_add_all_of_the_distributed_noise(tmp_path, monkey
     sites = Sites(tmp_path, settings).run(faults={"d": Fault(1)})
     assert shares == pytest.approx([1 / 4] * 4 + [1 / 3] * 3)
     assert [one["world_size"] for one in sites.records("a")] == [4, 3]
+
+
+def test_the_other_sites_learn_that_a_disk_is_full_but_not_its_path():
+    def write(rank):
+        if rank:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), "/ward-b/privacy.json")
+
+    def message(transport):
+        with pytest.raises(CheckpointError) as raised:
+            on_every(declare(with_gate(transport), PRIVACY_ACCOUNT), lambda: write(transport.rank))
+        return str(raised.value)
+
+    other, _ = run_ranks(2, message)
+    assert os.strerror(errno.ENOSPC) in other
+    assert "ward-b" not in other
 
 
 def test_a_suspended_worker_cannot_put_an_old_account_back(tmp_path):
@@ -270,7 +288,7 @@ def test_rounds_that_are_repeated_from_the_disk_are_charged_again(tmp_path, made
         "checkpoint": {"every": 2},
         "telemetry": SECURE["telemetry"],
     }
-    run = train_with_deaths(4, hpc_fl.make_config(tree), tmp_path, {0: Death(3), 1: Death(3)})
+    run = train_with_deaths(4, hpc_fl.make_config(tree), tmp_path, {0: Death(3, 2), 1: Death(3, 2)})
     assert [(one["source"], one["lost_rounds"]) for one in run.recoveries] == [("disk", 1)]
     account = Account.from_json(json.loads((tmp_path / "privacy.json").read_text())["content"]["account"])
     assert account.releases >= 5

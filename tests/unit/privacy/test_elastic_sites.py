@@ -19,6 +19,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.policy import Policy
 from hpc_fl.report.sites import lines
 from hpc_fl.resilience.checkpoint import read_manifest
+from hpc_fl.resilience.commit import Commit, Part, choose
 from hpc_fl.telemetry import read_jsonl
 
 pytestmark = pytest.mark.slow
@@ -200,3 +201,13 @@ def test_notes_stay_at_a_remote_site_that_has_become_rank_0():
 def test_settings_that_cannot_do_without_a_site_are_rejected(setting, reason):
     with pytest.raises(ConfigError, match=f"--elastic: .*{reason}"):
         require_recoverable(load_config(None, ["data.local=true", setting]), ulfm=False)
+
+
+def test_a_round_that_a_present_site_has_not_prepared_is_not_rolled_forward():
+    def commit(round_, rank, contents):
+        parts = {rank: Part({}, 0, original=True)}
+        return Commit(f"s-{round_}", (1, 0, round_), "ab", {}, {}, parts, contents).summary()
+
+    ahead, behind = [commit(4, 0, [0, 0]), commit(5, 0, None)], [commit(4, 1, [0, 0])]
+    assert choose([ahead, behind], whole=False)[0].round == 4
+    assert choose([ahead, [*behind, commit(5, 1, None)], []], whole=False)[0].round == 5

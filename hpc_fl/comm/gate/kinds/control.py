@@ -101,7 +101,8 @@ STALLS: Final = MessageKind(
 )
 FAILURE: Final = MessageKind(
     "failure",
-    "whether a step has failed at the site, the class of the error and the exit code, but not its text",
+    "whether a step has failed at the site, the class of the error, whether the disk is full, and the exit "
+    "code, but not the error's text",
     "which site failed, and the class of the error",
 )
 UNDECLARED: Final = MessageKind(
