@@ -208,6 +208,7 @@ def test_a_masked_round_is_computed_again_or_replayed(tmp_path, fault, parties):
     records = sites.records("a")
     assert [one["world_size"] for one in records] == [4, 3, 3]
     assert (records[1]["weight"] == records[0]["weight"]) == (parties == 4)
+    assert (records[1].get("loss") is None) == (parties == 4)  # An interrupted evaluation is given up.
     assert torch.equal(flat(sites.result("a")), flat(sites.result("c")))
 
 
@@ -245,7 +246,8 @@ def test_a_lost_sum_with_noise_is_charged_and_skipped(tmp_path):
     assert not torch.equal(models[1], models[2])
     assert sites.records("a")[-1]["releases"] == 4
     # The unchanged model has been scored with site d, so scoring it without would show that site's scores.
-    assert (2, "score sums") not in groups
+    first, skipped, _ = sites.records("a")
+    assert skipped["loss"] == first["loss"]
 
 
 @slow
