@@ -187,14 +187,22 @@ def give_placeholders(optimizer: Optimizer) -> None:
     for parameter in bare:
         parameter.grad = torch.zeros_like(parameter)
         parameter.grad.is_placeholder = True
+    hooks = (one for one in optimizer._optimizer_step_pre_hooks.values() if isinstance(one, _Placeholders))
+    if (hook := next(hooks, None)) is None:
+        optimizer.register_step_pre_hook(hook := _Placeholders())
+    hook.parameters += bare
 
-    def forget(*_: object) -> None:
-        hook.remove()
-        for parameter in bare:
-            if not has_gradient(parameter):
+
+class _Placeholders:
+    """The step pre-hook that resets placeholders. It stays, because torch iterates over the hooks then."""
+
+    def __init__(self) -> None:
+        self.parameters: list[Tensor] = []
+
+    def __call__(self, *_: object) -> None:
+        while self.parameters:
+            if not has_gradient(parameter := self.parameters.pop()):
                 parameter.grad = None
-
-    hook = optimizer.register_step_pre_hook(forget)
 
 
 def _storage_uses(tensor: Tensor) -> int:

@@ -113,7 +113,8 @@ class Buckets(BucketQueue):
         self.parameters, self.passes = tuple(parameters), passes
         self._early, self._finish = early, finish
         self._order: dict[nn.Parameter, None] = {}
-        self._passed = self._task = 0
+        self._passed = 0
+        self._task: int | None = None  # The first backward pass of a process has the id 0.
         self._seen_this_pass: set[nn.Parameter] = set()
         self._repeated: set[nn.Parameter] = set()
         self._reduced_grads: dict[nn.Parameter, Tensor | None] = {}
@@ -169,7 +170,7 @@ class Buckets(BucketQueue):
 
     def _on_backward_end(self) -> None:
         """Count a finished backward pass, unless it is the nested pass of a reentrant checkpoint."""
-        self._task = 0
+        self._task = None
         if self._seen_this_pass and (
             len(self._seen_this_pass) == len(self.parameters) or not in_nested_backward()
         ):
