@@ -100,14 +100,16 @@ class Survived:
         return sum(record["world_size"] == size for record in self.records)
 
 
-def train_with_deaths(size, config, folder, deaths, **options):
-    """Call ``hpc_fl.train(elastic=True)`` on ``size`` ranks. ``deaths`` maps ranks to their Death."""
-    ranks, by_number = {}, {}
+def on_dying_ranks(size, work, deaths, commits=None):
+    """Return each rank's ``work(transport)``, DEAD or exit code. ``commits`` gets its commits by rank."""
+    ranks = {}
 
     def program(transport):
-        ranks[threading.get_ident()] = by_number[transport.rank] = Rank(transport, deaths.get(transport.rank))
+        ranks[threading.get_ident()] = rank = Rank(transport, deaths.get(transport.rank))
+        if commits is not None:
+            commits[transport.rank] = rank.commits
         try:
-            return hpc_fl.train(config, transport=transport, run_dir=folder, elastic=True, **options)
+            return work(transport)
         except Killed:
             return DEAD
         except SystemExit as ended:
@@ -116,6 +118,16 @@ def train_with_deaths(size, config, folder, deaths, **options):
             del ranks[threading.get_ident()]
 
     with _dying(ranks):
-        results = run_ranks(size, program, 120)
+        return run_ranks(size, program, 120)
+
+
+def train_with_deaths(size, config, folder, deaths, **options):
+    """Call ``hpc_fl.train(elastic=True)`` on ``size`` ranks. ``deaths`` maps ranks to their Death."""
+
+    def work(transport):
+        return hpc_fl.train(config, transport=transport, run_dir=folder, elastic=True, **options)
+
+    commits = {}
+    results = on_dying_ranks(size, work, deaths, commits)
     records = read_jsonl(folder / "metrics.jsonl") if (folder / "metrics.jsonl").exists() else []
-    return Survived(results, [by_number[rank].commits for rank in range(size)], records)
+    return Survived(results, [commits[rank] for rank in range(size)], records)

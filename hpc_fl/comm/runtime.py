@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeGuard, cast
 
 from hpc_fl.comm.guard import StopSignals, guard
 from hpc_fl.comm.launchers import Launch, as_srun_tasks, launched
+from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
 from hpc_fl.errors import ConfigError, TransportError
 from hpc_fl.launch.liveness import sign_in
 from hpc_fl.launch.mpirun import available_cores
@@ -109,7 +110,7 @@ def start(
 
     Raises:
         ConfigError: If the transport is not installed or cannot connect the ranks, for example because the
-            launcher belongs to another MPI library.
+            launcher belongs to another MPI library, or is that of an elastic job on the store backend.
         TransportError: If this rank is not a member of the ProcessGroup.
 
     Example:
@@ -120,6 +121,11 @@ def start(
         ```
     """
     require_member(comm)
+    if comm is None and os.environ.get(TICKET_VARIABLE):
+        raise ConfigError(
+            "hpc-fl run --elastic started this process, so its ranks can change and have no fixed transport. "
+            "Use ElasticDiLoCo, hvd.elastic.run or train(elastic=True), or start it without --elastic."
+        )
     keep_freed_memory()
     launch = launched()
     if comm is None and launch is None:

@@ -1,24 +1,27 @@
-"""Elastic training, which continues without the ranks that die.
+"""Elastic training, which continues without the ranks that are lost and takes in new ones.
 
-The surviving processes agree on who is left, roll back to the last commit, and call the training function
-again. This needs ULFM: start the job with ``hpc-fl run --elastic``. Ranks cannot join a running job.
+After a fault the survivors regroup, roll back to the last commit, and call the training function again. Start
+the job with ``hpc-fl run --elastic``. Workers can join only on the store backend.
 """
 
 import copy
-import logging
 import random
 from collections.abc import Callable, Iterator, Sized
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import torch
 from torch import nn
 
-from hpc_fl.horovod.objects import broadcast_object, broadcast_optimizer_state, broadcast_parameters
+from hpc_fl.horovod.encoding import Encoder
+from hpc_fl.horovod.objects import broadcast_optimizer_state, broadcast_parameters, broadcast_state
 from hpc_fl.horovod.places import rank, size
-from hpc_fl.horovod.request import HorovodInternalError, HostsUpdatedInterrupt
-from hpc_fl.horovod.world import restart
-from hpc_fl.telemetry.log import print_and_log
+from hpc_fl.horovod.recovery import ElasticCall
+from hpc_fl.horovod.request import HorovodInternalError as HorovodInternalError  # noqa: PLC0414
+from hpc_fl.horovod.request import HostsUpdatedInterrupt as HostsUpdatedInterrupt  # noqa: PLC0414
+from hpc_fl.horovod.world import is_initialized, uses_store, world
+from hpc_fl.resilience.scripts import RunStopped as RunStopped  # noqa: PLC0414
+from hpc_fl.resilience.scripts import describe_tensors
 
 T = TypeVar("T")
 
@@ -93,7 +96,7 @@ class StateHandler:
 
     def sync(self) -> None:
         """Load rank 0's state. Every rank must call this."""
-        self.value.load_state_dict(broadcast_object(self.value.state_dict()))
+        self.value.load_state_dict(broadcast_state(self.value.state_dict(), "a state_dict()"))
 
     def set_value(self, value: Any) -> None:
         """Track another object, and take a snapshot of it."""
@@ -156,6 +159,8 @@ class ObjectState:
         found = {name: handler_of(value) for name, value in objects.items() if value is not None}
         self._handlers = {name: handler for name, handler in found.items() if handler is not None}
         self._copied = [name for name, handler in found.items() if handler is None]
+        if uses_store():  # A newcomer needs such a value too, once it is set.
+            self._copied += [name for name in objects if name not in (*found, "model", "optimizer")]
         self._reset_callbacks: list[Callable[[], None]] = []
         for name, value in objects.items():
             object.__setattr__(self, name, value)
@@ -194,11 +199,49 @@ class ObjectState:
         return copy.deepcopy(objects, {id(value): value for value in self._shared().values()})
 
     def commit(self) -> None:
-        """Save the state. After a rank dies, training repeats from the last commit."""
+        """Save the state. After a fault, training repeats from the last commit.
+
+        On the store backend every rank must call this at the same point.
+
+        Raises:
+            HostsUpdatedInterrupt: If workers wait to join. :func:`run` catches it.
+            ConfigError: On the store backend, if an attribute now has a type that would need pickle.
+        """
+        if uses_store():
+            self._check_copied()
         self.save()
+        if is_initialized() and (call := world().call) is not None:
+            call.commit()
 
     def check_host_updates(self) -> None:
-        """Do nothing, because ranks cannot join a running job."""
+        """Call :meth:`commit` if workers wait to join. Every rank must call this at the same point."""
+        if is_initialized() and (call := world().call) is not None and call.wants_commit():
+            self.commit()
+
+    def _check_copied(self) -> None:
+        encoder = Encoder(self._shared())
+        for name in self._copied:
+            encoder.encode(getattr(self, name), f"state.{name}")
+
+    def _describe(self) -> dict[str, str]:
+        """Return the properties that all workers must share. Raises ConfigError if sync would need pickle."""
+        self._check_copied()
+        facts = {"list of state attributes": ", ".join(sorted([*self._handlers, *self._copied]))}
+        for name, handler in self._handlers.items():
+            value = handler.value
+            if type(handler).sync in (StateHandler.sync, OptimizerStateHandler.sync):
+                Encoder({}).encode(value.state_dict(), f"state.{name}.state_dict()")
+            if isinstance(value, nn.Module):
+                facts[f"state.{name}"] = describe_tensors(value.state_dict())
+            elif hasattr(value, "_given"):
+                facts[f"state.{name}"] = value._describe()
+        return facts
+
+    def _reconnect(self) -> None:
+        """Attach the distributed optimisers to the current ranks."""
+        for handler in self._handlers.values():
+            if isinstance(handler, OptimizerStateHandler) and hasattr(handler.value, "_reconnect"):
+                handler.value._reconnect()
 
     def restore(self) -> None:
         """Roll all objects back to the last snapshot."""
@@ -211,7 +254,7 @@ class ObjectState:
         for handler in self._handlers.values():
             handler.sync()
         copied = {name: getattr(self, name) for name in self._copied}
-        vars(self).update(broadcast_object(copied, own=self._shared()))
+        vars(self).update(broadcast_state(copied, "the elastic state", own=self._shared()))
         self.save()
 
     def on_reset(self) -> None:
@@ -233,39 +276,22 @@ class TorchState(ObjectState):
 
 
 def run(func: Callable[..., T]) -> Callable[..., T]:
-    """Decorate a training function so that it restarts from the last commit when a collective fails.
+    """Decorate a training function so that it restarts from the last commit when the ranks change.
 
-    Every rank must call the decorated function. The state is first broadcast from rank 0.
+    Every rank must call the decorated function. The state is first broadcast from rank 0, and after a fault
+    from a survivor with the newest commit. The call returns once all ranks have returned from ``func``. A
+    spare that is never needed exits from it with code 0.
 
     Args:
         func: The training function. Its first argument is an :class:`ObjectState`.
 
     Returns:
-        A function with the same arguments and result.
+        A function with the same arguments and result. It passes on the exceptions of ``func``, and raises
+        :class:`RunStopped` if the launcher or too many workers are lost.
     """
 
     @wraps(func)
     def wrapper(state: Any, *args: Any, **kwargs: Any) -> T:
-        skip_sync = False
-        while True:
-            try:
-                if not skip_sync:
-                    state.sync()
-                return func(state, *args, **kwargs)
-            except HostsUpdatedInterrupt as interrupt:  # raised by the script on all ranks
-                skip_sync = interrupt.skip_sync
-                restart()
-                state.on_reset()
-            except HorovodInternalError as error:
-                skip_sync = False
-                restart()
-                if rank() == 0:
-                    print_and_log(
-                        __name__,
-                        logging.WARNING,
-                        f"{error}; continuing from the last commit with {size()} ranks",
-                    )
-                state.restore()
-                state.on_reset()
+        return ElasticCall(state, partial(func, state, *args, **kwargs)).run()
 
     return wrapper

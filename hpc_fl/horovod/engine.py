@@ -72,7 +72,7 @@ class Engine:
         """The number of threads that wait for a request to complete."""
         self._executor_lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._state, self._closed = 0, False
+        self._state, self._closed, self._refusal = 0, False, _SHUT_DOWN
         self.joinable, self.lost = True, False
         """Whether join() is allowed, and whether a rank has died."""
         vote = np.zeros(2, np.int64)
@@ -148,7 +148,7 @@ class Engine:
 
     def _add(self, request: CollectiveRequest) -> None:
         if self._closed:
-            raise HorovodInternalError(_SHUT_DOWN)
+            raise HorovodInternalError(self._refusal)
         if self._pending.setdefault(request.name, request) is not request:
             raise ValueError(
                 f"{request.name}: a collective of that name is in flight on this rank; wait for it with "
@@ -296,10 +296,10 @@ class Engine:
             finally:
                 self._state = 0
 
-    def abandon(self) -> None:
-        """Stop the background thread without waiting for other ranks, as needed after a failure."""
+    def abandon(self, refusal: str = _SHUT_DOWN) -> None:
+        """Stop the background thread without waiting for other ranks. Later requests get ``refusal``."""
         with self._changed:
-            self._closed = True
+            self._closed, self._refusal = True, refusal
             self._changed.notify_all()
         if self._thread is not None:
             self._thread.join()

@@ -55,7 +55,8 @@ class GradientReducer:
         overlap: bool = True,
     ) -> None:
         self._compression, self._options, self._groups = compression, options, groups
-        self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
+        self._overlap = self._wants_overlap = overlap
+        self._sparse_as_dense = sparse_as_dense
         self.weight: float | None = None
         self.buckets = Buckets(parameters, self._send, passes, self._may_overlap, self.exchange)
         self._attach(engine_of(options.members))
@@ -103,12 +104,21 @@ class GradientReducer:
         engine.for_absent[f"gradients {self._number}"] = self._contribute_zeros
         engine.for_absent[f"loss {self._number}"] = lambda _: engine.transport.allreduce(np.zeros(2))
 
+    def reconnect(self) -> None:
+        """Drop the interrupted step after a change of ranks, so that the next is like a newcomer's first."""
+        self._follow_engine()
+        self.buckets.lay_out([])
+        self.buckets.forget()
+
+    def _follow_engine(self) -> None:
+        if (engine := engine_of(self._options.members)) is not self._engine:
+            self._overlap = self._wants_overlap
+            self._attach(engine)
+
     def _agree_on_layout(self) -> None:
         """Agree on the bucket layout with all ranks, unless that was done since the last restart."""
         options = self._options
-        engine = engine_of(options.members)
-        if engine is not self._engine:
-            self._attach(engine)
+        self._follow_engine()
         if not self._laid_out:
             chosen = self._compression
             how = str(chosen) if isinstance(chosen, Encoding) else chosen.__name__

@@ -1,6 +1,7 @@
 """Broadcast and allgather of model parameters, optimiser state and pickled Python objects."""
 
 import io
+import json
 import pickle
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -12,10 +13,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from hpc_fl.horovod.encoding import Decoder, Encoder
 from hpc_fl.horovod.gather import allgather, broadcast_, broadcast_async_
 from hpc_fl.horovod.places import rank
-from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
+from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set, is_waiting, uses_store
 from hpc_fl.optimizers.bucket import give_placeholders
+from hpc_fl.slots import as_bytes
 
 
 def broadcast_parameters(
@@ -34,6 +37,8 @@ def broadcast_parameters(
     """
     if not isinstance(params, Mapping | Iterable) or isinstance(params, str | Tensor):
         raise ValueError(f"invalid params of type: {type(params)}")
+    if is_waiting():  # The elastic state brings the values.
+        return
     pairs = sorted(params.items()) if isinstance(params, Mapping) else list(params)
     tensors = [pair[1] if isinstance(pair, tuple) else pair for pair in pairs]
     in_flight = []
@@ -55,8 +60,9 @@ def broadcast_optimizer_state(
 ) -> None:
     """Copy the root's optimiser state and options to all ranks. Every rank must call this.
 
-    No previous step is needed. The options and the state's structure are pickled. As in Horovod, dense
-    parameters without a gradient get one of zeros, which a step does not mistake for a computed gradient.
+    No previous step is needed. The options and the state's structure are pickled, except on the store backend
+    of an elastic job. As in Horovod, dense parameters without a gradient get one of zeros, which a step does
+    not mistake for a computed gradient.
 
     Args:
         optimizer: The optimiser to update.
@@ -70,9 +76,11 @@ def broadcast_optimizer_state(
         raise ValueError(
             "cannot broadcast torch.optim.LBFGS state: its history differs in shape from rank to rank"
         )
+    if is_waiting():  # The elastic state brings the values.
+        return
     state = optimizer.state_dict() if rank() == root_rank else {"state": {}}
     skeleton = {**state, "state": tree_map_only(Tensor, lambda one: one.to("meta"), state["state"])}
-    root_state = broadcast_object(skeleton, root_rank)
+    root_state = broadcast_state(skeleton, "the optimiser's state_dict()", root_rank)
     if rank() != root_rank:
         zeros = tree_map_only(Tensor, lambda one: torch.zeros_like(one, device="cpu"), root_state["state"])
         optimizer.load_state_dict({**root_state, "state": zeros})
@@ -146,12 +154,36 @@ def broadcast_object(
         ``obj`` itself on the root, and a copy elsewhere.
     """
     own = own or {}
-    data = _pickled(obj, own) if rank() == root_rank else bytearray()
+    data = _broadcast_bytes(
+        _pickled(obj, own) if rank() == root_rank else bytearray(), root_rank, process_set
+    )
+    return obj if rank() == root_rank else _Unpickler(bytes(data), own).load()
+
+
+def _broadcast_bytes(data: bytearray, root_rank: int, process_set: ProcessSet) -> bytearray:
+    """Return the root's ``data``, which is not empty. That of the other ranks must be."""
     length = torch.tensor([len(data)])
     broadcast_(length, root_rank, None, process_set)
-    content = torch.frombuffer(data or bytearray(int(length)), dtype=torch.uint8)
-    broadcast_(content, root_rank, None, process_set)
-    return obj if rank() == root_rank else _Unpickler(content.numpy().tobytes(), own).load()
+    data = data or bytearray(int(length))
+    broadcast_(torch.frombuffer(data, dtype=torch.uint8), root_rank, None, process_set)
+    return data
+
+
+def broadcast_state(
+    value: Any, where: str, root_rank: int = 0, own: Mapping[str, object] | None = None
+) -> Any:
+    """Like :func:`broadcast_object`, but without pickle on the store backend. ``where`` names the value."""
+    if not uses_store():
+        return broadcast_object(value, root_rank, own=own)
+    if rank() != root_rank:
+        tree = json.loads(_broadcast_bytes(bytearray(), root_rank, global_process_set))
+        return Decoder(own or {}, lambda data: broadcast_(data, root_rank)).decode(tree)
+    encoder = Encoder(own or {})
+    text = json.dumps(encoder.encode(value, where))
+    _broadcast_bytes(bytearray(text.encode()), root_rank, global_process_set)
+    for tensor in encoder.tensors:
+        broadcast_(as_bytes(tensor).cpu(), root_rank)
+    return value
 
 
 def allgather_object(

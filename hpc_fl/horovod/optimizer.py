@@ -69,6 +69,11 @@ class _Distributed(Optimizer):
         self._reset_buckets()
         return loss if self._gradients is None else self._gradients.loss(loss)
 
+    def _reconnect(self) -> None:
+        """Attach to the current ranks. Only the global process set outlives a change of ranks."""
+        if self._wrapper_args[1].members is global_process_set and self._gradients is not None:
+            self._gradients.reconnect()
+
     def _reset_buckets(self) -> None:
         """Mark the next gradients as belonging to a new step."""
         if self._exchanged is not None:
@@ -175,6 +180,19 @@ class _Wrapper(Optimizer):
     _given: Any
     _mixin: type[Optimizer]
     _wrapper_args: tuple[Any, ...]
+
+    def _describe(self) -> str:
+        """Return the options that all ranks must share, as text that is equal in all processes."""
+
+        def text(option: object) -> object:
+            if isinstance(option, ReduceOptions):
+                return option.op.name
+            return (
+                repr(option) if isinstance(option, Encoding | str | int) else getattr(option, "__name__", "")
+            )
+
+        options = filter(None, map(text, self._wrapper_args))
+        return f"{self._mixin.__name__.lstrip('_')} {type(self).__name__}({', '.join(map(str, options))})"
 
     def __reduce_ex__(self, _: object) -> tuple[Any, ...]:
         """Pickle or copy as the unwrapped optimiser, with the mixin and arguments to wrap it again."""

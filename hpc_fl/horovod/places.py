@@ -4,22 +4,23 @@ The rank and size queries raise ValueError before ``init``.
 """
 
 from hpc_fl.comm import runtime
-from hpc_fl.horovod.world import is_initialized, world
+from hpc_fl.comm.launchers import device_rank
+from hpc_fl.horovod.world import is_initialized, is_waiting, world
 
 
 def rank() -> int:
     """Return this process's rank in the job."""
-    return world().transport.rank
+    return size() - 1 if is_waiting() else world().transport.rank
 
 
 def size() -> int:
     """Return the number of ranks in the job."""
-    return world().transport.size
+    return world().expected_size or world().transport.size
 
 
 def local_rank() -> int:
     """Return this process's rank on its machine, which is usually the index of its GPU."""
-    return world().transport.local_rank
+    return device_rank(0) if is_waiting() else world().transport.local_rank
 
 
 def local_size() -> int:
@@ -61,7 +62,7 @@ def gloo_built(verbose: bool = False) -> bool:  # noqa: ARG001 - Horovod's signa
 
 def gloo_enabled(verbose: bool = False) -> bool:  # noqa: ARG001 - as in earlier releases
     """Return whether ``init`` has connected the ranks over torch.distributed, as it does under torchrun."""
-    return is_initialized() and runtime.is_torch(world().transport)
+    return is_initialized() and (is_waiting() or runtime.is_torch(world().transport))
 
 
 def mpi_enabled(verbose: bool = False) -> bool:

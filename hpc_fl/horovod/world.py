@@ -2,23 +2,33 @@
 
 import atexit
 import os
+import sys
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.membership.base import RunEndedError
+from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import TransportError
+from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.horovod.engine import Engine
+from hpc_fl.horovod.group import ScriptMembership
 from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError
+from hpc_fl.resilience.scripts import admit, exit_for
 from hpc_fl.telemetry.spans import Trace
 
 _GENERATIONS: Final = count()
+_NOT_YET_JOINED: Final = (
+    "this worker joins a running job, so it cannot take part in collectives before the function that "
+    "hvd.elastic.run decorates. Move this call into that function, or keep its result in the elastic state"
+)
 
 
 class ProcessSet:
@@ -87,11 +97,29 @@ global_process_set: Final = ProcessSet([])
 global_process_set.process_set_id = 0
 
 
+class Commits(Protocol):
+    """The running call of an elastic function; see :class:`hpc_fl.horovod.recovery.ElasticCall`."""
+
+    def commit(self) -> None: ...
+
+    def wants_commit(self) -> bool: ...
+
+
 @dataclass(eq=False)
 class HorovodWorld:
-    """The state between ``init`` and ``shutdown``: the transport of all ranks, process sets and engines."""
+    """The state between ``init`` and ``shutdown``: the transport of all ranks, process sets and engines.
+
+    Attributes:
+        group: The membership of a worker on the store backend.
+        call: The elastic function that is running, if any.
+        expected_size: In a joiner or spare that has not entered the job yet, the size that it reports. It is
+            the last of these ranks. Otherwise 0.
+    """
 
     transport: Transport
+    group: ScriptMembership | None = None
+    call: Commits | None = None
+    expected_size: int = 0
     number: int = field(default_factory=lambda: next(_GENERATIONS))
     engines: dict[int, Engine] = field(default_factory=dict)
     sets: dict[tuple[int, ...], ProcessSet] = field(default_factory=dict)
@@ -118,6 +146,14 @@ class HorovodWorld:
             self.engines[number] = Engine(group, f"process set {self.number}.{number}")
         else:
             group.close()
+
+    def abandon(self, *, free: bool = False) -> None:
+        """Stop the engines without waiting for other ranks, and with ``free`` release their resources."""
+        for engine in self.engines.values():
+            engine.abandon()
+            with suppress(TransportError):
+                if free:
+                    engine.held.close()
 
 
 class _Current:
@@ -157,6 +193,9 @@ def init(
     ``HOROVOD_TIMELINE`` names a file for :func:`start_timeline`. A call that has waited for
     ``HOROVOD_STALL_SHUTDOWN_TIME_SECONDS`` fails.
 
+    In a joiner or spare of an elastic job, this returns without the other ranks. The worker meets them when
+    it calls its elastic function, and reports a provisional rank other than 0 until then.
+
     Args:
         comm: The ranks that take part, or their mpi4py communicator or ProcessGroup. None means all ranks
             of the launcher: mpirun, srun or torchrun.
@@ -167,15 +206,42 @@ def init(
         return
     hook = threading.excepthook
     patience = float(os.environ.get("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", "0"))
+    if (ticket := Ticket.from_environment()) is not None and not comm:
+        group = ScriptMembership(admit(ticket, timeout=patience or None), shutdown)
+        try:
+            _init_worker(group, process_sets or ())
+        except RunEndedError as ended:
+            group.close()
+            raise exit_for(ended, has_state=False) from None
+        return
     transport = _start(comm, patience or None)
     threading.excepthook = hook  # a failure in one of the script's threads must not end the job
     begin(transport, process_sets or ())
 
 
-def begin(transport: Transport, process_sets: Sequence[ProcessSet] | str = ()) -> None:
+def _init_worker(group: ScriptMembership, process_sets: Sequence[ProcessSet] | str) -> None:
+    """Initialise a worker of the store backend: a founder with its peers, and a newcomer alone."""
+    ticket = group.store.ticket
+    while ticket.slot is not None and not ticket.spare:
+        group.form()
+        if group.starting is None:
+            break
+        with suppress(DeadRanksError):
+            begin(group.starting, process_sets, group)
+            return
+    size = max(2, group.store.wait_for_start() + (ticket.slot is None and not ticket.spare))
+    _Current.world = HorovodWorld(solo(), group, expected_size=size)
+    global_process_set.ranks = [0]
+    _Current.world.add(global_process_set)
+    engine_of(global_process_set).abandon(_NOT_YET_JOINED)
+
+
+def begin(
+    transport: Transport, process_sets: Sequence[ProcessSet] | str = (), group: ScriptMembership | None = None
+) -> None:
     """Initialise the Horovod API over ``transport``, which ``shutdown`` will close (collective)."""
     runtime.set_threads(transport, None)
-    _Current.world = HorovodWorld(transport)
+    _Current.world = HorovodWorld(transport, group)
     global_process_set.ranks = list(range(transport.size))
     _Current.world.add(global_process_set)
     for members in () if isinstance(process_sets, str) else process_sets:
@@ -215,31 +281,29 @@ def shutdown() -> None:
         return
     _Current.world = None
     _write_timeline(ending)
+    group, failed = ending.group, hasattr(sys, "last_value")  # Python sets it for an uncaught exception.
     with suppress(HorovodInternalError, TransportError):  # a rank has died: there is nobody to wait for
-        for engine in ending.engines.values():
+        for engine in ending.engines.values() if group is None or not (failed or group.broken) else ():
             engine.close()
-        ending.transport.close()
+        if group is None:
+            ending.transport.close()
+    if group is not None:
+        group.end(failed=failed)
+        ending.abandon()
     for members in ending.sets.values():
         if members is not global_process_set:
             members.process_set_id = None
 
 
-def restart() -> None:
-    """Reinitialise with the surviving ranks after a collective has failed. Every survivor must call this.
-
-    All process sets but the global one are removed. Raises TransportError if a rank died without ULFM.
-    """
-    failed, _Current.world = world(), None
-    lost = any(engine.lost for engine in failed.engines.values())
-    if lost:
-        failed.transport.revoke()  # others may still wait in a collective
-    transport = failed.transport.shrink() if lost else failed.transport.dup()
-    for engine in failed.engines.values():
-        engine.abandon()
-    for members in failed.sets.values():
+def restart(transport: Transport) -> None:
+    """Reinitialise over the ranks of ``transport`` (collective). All process sets but the global one end."""
+    before = world()
+    before.abandon()
+    for members in before.sets.values():
         if members is not global_process_set:
             members.process_set_id = None
-    begin(transport)
+    begin(transport, (), before.group)
+    world().call = before.call
 
 
 atexit.register(shutdown)
@@ -248,6 +312,16 @@ atexit.register(shutdown)
 def is_initialized() -> bool:
     """Return whether ``init`` has been called, and ``shutdown`` has not been called since."""
     return _Current.world is not None
+
+
+def is_waiting() -> bool:
+    """Return whether this is a joiner or spare that has not entered its elastic function yet."""
+    return _Current.world is not None and _Current.world.expected_size > 0
+
+
+def uses_store() -> bool:
+    """Return whether this is a worker of an elastic job on the store backend."""
+    return _Current.world is not None and _Current.world.group is not None
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
@@ -313,6 +387,8 @@ def _write_timeline(here: HorovodWorld) -> None:
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
     """Block until every rank of the process set has called this."""
+    if is_waiting():
+        return
     engine = engine_of(process_set)
     engine.run(CollectiveRequest(engine.named("barrier", None), (("operation", "barrier"),), lambda: None))
 

@@ -3,11 +3,13 @@
 from hpc_fl.optimizers.asynchronous import AsynchronousOptimizer
 from hpc_fl.optimizers.decentralised import DecentralisedOptimizer
 from hpc_fl.optimizers.diloco import DiLoCo
+from hpc_fl.optimizers.elastic_diloco import ElasticDiLoCo
 from hpc_fl.optimizers.moments import Moments
 from hpc_fl.optimizers.onebit_adam import OneBitAdam
 from hpc_fl.optimizers.onebit_lamb import OneBitLamb
 from hpc_fl.optimizers.synchronous import SynchronousOptimizer
 from hpc_fl.optimizers.zero_one_adam import ZeroOneAdam
+from hpc_fl.resilience.scripts import RunStopped
 from hpc_fl.training.optim import Combined
 
 __all__ = [
@@ -15,9 +17,11 @@ __all__ = [
     "Combined",
     "DecentralisedOptimizer",
     "DiLoCo",
+    "ElasticDiLoCo",
     "Moments",
     "OneBitAdam",
     "OneBitLamb",
+    "RunStopped",
     "SynchronousOptimizer",
     "ZeroOneAdam",
 ]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from itertools import accumulate, pairwise
-from typing import Final
+from typing import Final, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +20,7 @@ from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
 from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
-from hpc_fl.optimizers.island import island_of
+from hpc_fl.optimizers.island import Island, island_of
 from hpc_fl.optimizers.island_streams import IslandStreams
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
 from hpc_fl.robust import SendersMean
@@ -28,6 +28,8 @@ from hpc_fl.state import substate
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
 from hpc_fl.telemetry.ledger import Ledger
+
+S = TypeVar("S", bound=IslandStreams)
 
 _STEPS: Final = "steps"
 _SHARD: Final = "shard"
@@ -107,18 +109,26 @@ class DiLoCo:
 
     def __post_init__(self) -> None:
         self._check_options()
-        options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
-        strategy = OuterStep(**options)
-        self._shard = shard = LocalShard(self.model)
-        island, description = island_of(shard.module), self._describe()
-        self._across = AcrossIslands(self._connect(), island, description)
+        self._shard = LocalShard(self.model)
+        island, description = island_of(self._shard.module), self._describe(resumed=self.state is not None)
+        self._streams = self._make_streams(IslandStreams, self._connect(), island, description)
+        if self.state is not None:
+            self.load_state_dict(self.state)
+            self.state = None  # frees the tensors
+
+    def _make_streams(
+        self, make: Callable[..., S], ranks: Transport, island: Island, description: Description
+    ) -> S:
+        """Connect the islands of ``ranks``, and return streams whose global model is this rank's model."""
+        shard = self._shard
+        self._across = AcrossIslands(ranks, island, description)
         self._transport = self._across.transport
         self._identity = digest((description.shapes, description.sharding, island.shard))
         names = shard.fragments(self.fragments)
         bounds = pairwise(accumulate((shard.numel(part) if island.leads else 0 for part in names), initial=0))
         fragments = [Fragment(slice(start, stop), self._exchange(stop - start)) for start, stop in bounds]
-        self._streams = IslandStreams(
-            strategy,
+        return make(
+            self._strategy,
             self.every,
             shard.read(shard.parameters if island.leads else ()),
             fragments,
@@ -127,9 +137,6 @@ class DiLoCo:
             across=self._across,
             names=dict(zip(fragments, names, strict=True)),
         )
-        if self.state is not None:
-            self.load_state_dict(self.state)
-            self.state = None  # frees the tensors
 
     def _connect(self) -> Transport:
         if self.comm is None:
@@ -143,8 +150,8 @@ class DiLoCo:
             )
         return transport_of(self.comm.get_group())
 
-    def _describe(self) -> Description:
-        shard, resumed = self._shard, self.state is not None
+    def _describe(self, *, resumed: bool) -> Description:
+        shard = self._shard
         options = self.every, self.fragments, self.delay, self.local, self.lr, self.momentum, self.nesterov
         return Description(
             shapes=digest(shard.whole_shapes()),
@@ -168,6 +175,8 @@ class DiLoCo:
             raise ConfigError(
                 "DiLoCo: local: got True without a codec that chooses elements, such as Chunks()"
             )
+        options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
+        self._strategy = OuterStep(**options)
 
     def _exchange(self, n: int) -> Exchange:
         lengths, device = {"update": n}, self._shard.device
@@ -203,6 +212,9 @@ class DiLoCo:
         Returns:
             A float32 vector (n,). Under FSDP2 it holds only this rank's shard of each parameter.
         """
+        return self._mean_model()
+
+    def _mean_model(self) -> Tensor:
         statistics = self._across.mean(self._shard.read(self._shard.statistics))
         return torch.cat([self._streams.global_params(), statistics])
 
@@ -213,10 +225,13 @@ class DiLoCo:
         Running statistics, and other saved floating-point buffers that training has changed, are averaged.
         Every rank must call this at the end of training.
         """
-        self._streams.finish(self.steps, {}, self.steps + 1, self._transport.size)
+        self._merge()
         self.steps = 0
+
+    def _merge(self) -> None:
+        self._streams.finish(self.steps, {}, self.steps + 1, self._transport.size)
         if isinstance(self.model, FlatModel):
-            self.model.load(self.consensus())
+            self.model.load(self._mean_model())
             return
         shard = self._shard
         shard.write(shard.parameters, self._streams.global_params())
@@ -235,8 +250,12 @@ class DiLoCo:
         """
         shared, kept = self._streams.state()
         own = {f"{_KEPT}.{name}": tensor for name, tensor in kept.get(self._transport.rank, {}).items()}
+        return self._copies(shared | own)
+
+    def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return copies of the streams' ``state``, the global model and the position."""
         numbers = {_STEPS: torch.tensor(self.steps), _SHARD: torch.tensor(self._identity)}
-        found = {**numbers, "params": self._streams.agreed, **shared, **own}
+        found = {**numbers, "params": self._streams.agreed, **state}
         return {name: tensor.detach().clone() for name, tensor in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -279,5 +298,9 @@ class DiLoCo:
         """Wait for fragments in flight and free the communication resources. Every rank must call this."""
         for fragment in self._streams.fragments:
             fragment.wait()
-            if isinstance(fragment.exchange, ReducedExchange):
-                fragment.exchange.reductions["update"].close()
+            self._close_exchange(fragment)
+
+    @staticmethod
+    def _close_exchange(fragment: Fragment) -> None:
+        if isinstance(fragment.exchange, ReducedExchange):
+            fragment.exchange.reductions["update"].close()

@@ -122,7 +122,7 @@ def test_custom_state_handlers_are_used() -> None:
         found: list[int] = state.counts
         return found
 
-    before = elastic.get_handler_registry()
+    before = list(elastic.get_handler_registry())
     elastic.set_handler_registry([(list, Doubling), *before])
     try:
         assert on_ranks(2, work) == [[0, 0]] * 2

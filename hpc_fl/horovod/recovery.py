@@ -1,0 +1,223 @@
+"""One call of an elastic function, as the attempts of :func:`hpc_fl.resilience.elastic.run_elastic`.
+
+The state's handlers keep the saved objects, because scripts may bring handlers of their own. The replicas
+record which commit each rank has saved, and so decide from which rank the others load their state.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+from hpc_fl.comm import runtime
+from hpc_fl.comm.control import allgather_integers, allgather_json
+from hpc_fl.comm.membership.base import Membership, RunEndedError
+from hpc_fl.comm.membership.ulfm import UlfmMembership
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.comm.transport import Transport
+from hpc_fl.errors import ConfigError, DeadRanksError
+from hpc_fl.horovod.group import FixedMembership, ScriptMembership
+from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError, HostsUpdatedInterrupt
+from hpc_fl.horovod.world import engine_of, global_process_set, restart, world
+from hpc_fl.resilience.checkpoint import Snapshot
+from hpc_fl.resilience.elastic import Attempt, NewcomersWaitError, Verdict, run_elastic
+from hpc_fl.resilience.replicas import Replicas
+from hpc_fl.resilience.scripts import exit_for, stop_together
+from hpc_fl.telemetry.log import print_and_log
+
+T = TypeVar("T")
+
+_MOST_REPEATS: Final = 3
+"""On the store backend, a collective that fails this often without a fault or a commit ends the call."""
+
+
+class _Escape(BaseException):
+    """Carries an exception out of the recovery loop, so that the script can catch it."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+
+class ElasticCall(Generic[T]):
+    """Runs ``function`` until all ranks of one generation have returned from it. Every rank must do so.
+
+    Args:
+        state: The elastic state, normally an :class:`hpc_fl.horovod.elastic.ObjectState`.
+        function: The script's function, with its arguments bound.
+    """
+
+    def __init__(self, state: Any, function: Callable[[], T]) -> None:
+        self._state, self._function, self._group = state, function, world().group
+        self._thread_hook = threading.excepthook
+        self._commits = self._repeats = 0
+        self._verdict = Verdict()
+        self._error: Exception | None = None
+        self._is_first, self._has_state = True, False
+
+    def run(self) -> T:
+        """Return the function's result. See :func:`hpc_fl.horovod.elastic.run` for the exceptions."""
+        group, outer = self._group, world().call
+        self._ask_state("save")
+        try:
+            return run_elastic(self._membership(), self._attempt, Replicas(private=True))
+        except _Escape as escape:
+            error = escape.error
+        except RunEndedError as ended:
+            error = ended
+        except BaseException:
+            if group is not None:
+                group.close()
+            raise
+        finally:
+            world().call = outer
+            if group is not None:
+                group.store.idle = True
+        if group is not None:
+            group.interrupted = True
+            if isinstance(error, RunEndedError):
+                group.close()
+                self._ask_state("_reconnect")
+                self._state.restore()
+                error = exit_for(error, has_state=self._has_state)
+        raise error
+
+    def _membership(self) -> Membership:
+        transport, group = world().transport, self._group
+        if group is None:
+            survives = runtime.ulfm() or runtime.is_torch(transport)
+            return UlfmMembership(transport) if survives else FixedMembership(transport)
+        if group.closed:
+            raise RunEndedError("the elastic run has already ended", 1, finished=True)
+        try:
+            if group.is_current(transport):
+                _together("start of the elastic function")
+        except HorovodInternalError:
+            group.leave()
+        group.begin_call()
+        return group
+
+    def _ask_state(self, method: str) -> Any:
+        """Call a method that a state of the script's own class need not have."""
+        return getattr(self._state, method, lambda: None)()
+
+    def _attempt(self, attempt: Attempt) -> T:
+        threading.excepthook = self._thread_hook  # A failure in one of the script's threads is no fault.
+        self._turn, self._verdict = attempt, Verdict()
+        attempt.cleanup.callback(lambda: world().abandon(free=self._group is not None))
+        if self._group is not None:
+            self._check_ranks(attempt, self._group)
+        try:
+            self._resume(attempt)
+            result = self._call()
+            if self._group is not None:
+                _together("end of the elastic function")
+        except NewcomersWaitError:
+            raise
+        except (HorovodInternalError, DeadRanksError) as error:
+            self._error = error
+            is_fault = attempt.membership.broken or any(one.lost for one in world().engines.values())
+            self._repeats += not (is_fault or isinstance(error, DeadRanksError))
+            if self._group is not None and self._repeats >= _MOST_REPEATS:
+                raise _Escape(error) from None
+            raise DeadRanksError(str(error), ()) from error
+        except BaseException as error:
+            raise error if isinstance(error, _Escape) else _Escape(error) from None
+        return result
+
+    def _check_ranks(self, attempt: Attempt, group: ScriptMembership) -> None:
+        """Raise ConfigError if this rank's state cannot be sent, or does not fit that of the survivors."""
+        attempt.failures.tried = self._has_state or group.calls > 1
+        mine = {"number of calls of elastic functions": group.calls} | (self._ask_state("_describe") or {})
+        everyone = allgather_json(attempt.transport, [group.calls, self._has_state, mine])
+        expected: Mapping[str, object] = max(everyone, key=lambda one: one[:2])[2]
+        for name in expected | mine:
+            if mine.get(name) != expected.get(name):
+                attempt.failures.tried = False
+                raise ConfigError(
+                    f"this worker's {name} is {mine.get(name, 'missing')}, but the run has "
+                    f"{expected.get(name, 'none')}. Workers need the same script, model and options, and can "
+                    "join only during the first call of an elastic function."
+                )
+        attempt.transport.barrier()
+
+    def _resume(self, attempt: Attempt) -> None:
+        """Give every rank the state of the newest commit, or at the start that of rank 0."""
+        transport, is_first, self._is_first = attempt.transport, self._is_first, False
+        choice = attempt.replicas.locate(transport, attempt.generation).choice
+        if not is_first or transport is not world().transport:
+            source = 0 if choice is None else choice.holders[0]
+            # Handlers load from rank 0, so the source is rank 0 of a temporary world.
+            self._restart(transport.split(0, int(transport.rank != source)) if source else transport)
+            if not is_first:
+                self._state.restore()
+            if source:
+                self._state.sync()
+                self._restart(transport)
+            self._report(transport)
+            self._state.on_reset()
+        world().call = self
+        self._state.sync()
+        self._commits = 0 if choice is None else choice.round
+        self._verdict, self._has_state = self._record(), True
+
+    def _restart(self, transport: Transport) -> None:
+        restart(transport)
+        self._ask_state("_reconnect")
+
+    def _report(self, transport: Transport) -> None:
+        error, self._error = self._error, None
+        if error is not None and transport.rank == 0:
+            text = f"{error}; continuing from the last commit with {transport.size} ranks"
+            print_and_log(__name__, logging.WARNING, text)
+
+    def _call(self) -> T:
+        """Call the function, and again whenever the script itself raises HostsUpdatedInterrupt."""
+        while True:
+            try:
+                self._obey()
+                return self._function()
+            except HostsUpdatedInterrupt as interrupt:
+                if self._verdict.newcomers:
+                    raise NewcomersWaitError from None
+                skip_sync = interrupt.skip_sync
+            self._restart(self._turn.transport)
+            self._state.on_reset()
+            if not skip_sync:
+                self._state.sync()
+
+    def _record(self) -> Verdict:
+        """Record that the state has been saved. It is collective only where workers can join."""
+        snapshot = Snapshot(self._commits)
+        if self._group is None:
+            return replace(self._turn, transport=solo()).commit(snapshot)
+        verdict: Verdict = _together("commit", partial(self._turn.commit, snapshot))
+        return verdict
+
+    def _obey(self) -> None:
+        if self._verdict.stop is not None:
+            raise _Escape(stop_together(self._turn.membership, self._verdict.stop))
+        if self._verdict.newcomers:
+            raise HostsUpdatedInterrupt(skip_sync=False)
+
+    def commit(self) -> None:
+        """Commit the state that has just been saved. Raises HostsUpdatedInterrupt if newcomers wait."""
+        self._commits += 1
+        self._verdict, self._repeats = self._record(), 0
+        self._obey()
+
+    def wants_commit(self) -> bool:
+        """Return whether newcomers wait or the run must stop. It is collective where workers can join."""
+        if (group := self._group) is None:
+            return False
+        flags = group.joining, group.stop is not None, group.store_lost
+        table = _together("check_host_updates", partial(allgather_integers, self._turn.transport, *flags))
+        return bool(table[:, :2].any() or table[:, 2].all())
+
+
+def _together(name: str, carry: Callable[[], Any] = lambda: None) -> Any:
+    """Run ``carry`` as a Horovod collective, which fails instead of waiting for a rank that has shut down."""
+    return engine_of(global_process_set).run(CollectiveRequest(name, (("operation", name),), carry))

@@ -1,0 +1,326 @@
+"""DiLoCo for custom training loops whose islands can be lost and can join.
+
+::
+
+    step()     exchange --> outer step --> commit --> return
+                  |              |            |
+                  +--- fault ----+------------+--> regroup --> restore the last commit --> repeat
+
+Only the outer state is rolled back. Each survivor keeps its own model, and sends its pseudo-gradient again.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NoReturn, TypeVar
+
+import torch
+from torch import Tensor
+
+from hpc_fl.comm import runtime
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.membership.base import Membership, RunEndedError
+from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.comm.membership.ulfm import UlfmMembership
+from hpc_fl.errors import ConfigError, DeadRanksError, TransportError, listed
+from hpc_fl.optimizers.across_islands import digest
+from hpc_fl.optimizers.diloco import DiLoCo
+from hpc_fl.optimizers.island import Island, island_of
+from hpc_fl.optimizers.journal import Journal, JournaledStreams, RevertibleShard
+from hpc_fl.resilience.checkpoint import Snapshot
+from hpc_fl.resilience.elastic import Attempt, run_elastic
+from hpc_fl.resilience.replicas import Found, Replicas
+from hpc_fl.resilience.scripts import admit, describe_tensors, exit_for, stop_together
+from hpc_fl.state import party_substates
+from hpc_fl.telemetry.log import print_and_log
+
+T = TypeVar("T")
+
+_OPTIONS: Final = ("every", "lr", "momentum", "nesterov", "local", "fragments", "delay", "blend")
+
+
+class _FinishedError(Exception):
+    """Ends a recovery that is not needed: an island was lost only after all had the final model."""
+
+
+@dataclass(eq=False)
+class ElasticDiLoCo(DiLoCo):
+    """A :class:`DiLoCo` that continues when islands are lost, and takes in new ones.
+
+    It takes the options of :class:`DiLoCo`. Start the script with ``hpc-fl run --elastic``.
+
+    Each island is one process. Recovery happens inside :meth:`step` and :meth:`finish`: an interrupted outer
+    step is repeated with the survivors, whose models, inner optimisers and data positions stay as they are. A
+    lost island's error-feedback residual is dropped.
+
+    In a joiner or spare, the constructor returns once the worker has entered the group, with the global
+    model, the outer momentum and ``steps`` of the others. **The loop must therefore run on** ``steps``, and
+    it must use no collectives of its own. A spare that is never needed exits there with code 0.
+
+    Raises:
+        ConfigError: If the model is distributed by DDP or FSDP2, the launcher ends all ranks when one dies,
+            or the run refuses a joiner's model or options. See also :class:`DiLoCo`.
+        RunStopped: From any method, if the launcher or too many islands are lost. The model is then the last
+            committed global model, and :meth:`state_dict` returns the matching state.
+
+    Example:
+        ```python
+        outer = ElasticDiLoCo(model, every=30)
+        while outer.steps < 3000:
+            loss(model, next(batches)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            outer.step()
+        outer.finish()
+        ```
+    """
+
+    def __post_init__(self) -> None:
+        self._check_options()
+        self._shard = self._revertible = RevertibleShard(self.model)
+        island = island_of(self._shard.module)
+        if any(group.size() > 1 for group in (*island.replica_groups, *island.shard_groups)):
+            raise ConfigError(
+                "ElasticDiLoCo: the model is distributed by DDP or FSDP2, whose process group cannot outlive "
+                "a rank. Make each island one process, or use DiLoCo and resume from checkpoints."
+            )
+        self._replicas, self._journal = Replicas(0), Journal()
+        self._attempt: Attempt | None = None
+        self._unfinished = False
+        """Whether the current step has yet to exchange its fragments."""
+        self._merged = self._ended = False
+        """Whether this island has the generation's final model, and whether it has left the run."""
+        self._membership = self._enter()
+        self._recover()
+
+    def _enter(self) -> Membership:
+        if (ticket := Ticket.from_environment()) is None:
+            ranks = self._connect()
+            if ranks.size > 1 and runtime.launched() is not None and not runtime.ulfm():
+                raise ConfigError(
+                    "ElasticDiLoCo: this launcher ends all ranks when one dies. Start the script with hpc-fl "
+                    "run --elastic, or use DiLoCo."
+                )
+            return UlfmMembership(ranks)
+        if self.comm is not None:
+            raise ConfigError("ElasticDiLoCo: comm: the islands are the workers of the job. Leave comm out.")
+        facts: dict[str, object] = {f"option {name}": float(getattr(self, name)) for name in _OPTIONS}
+        facts["codec"] = repr(self.codec)
+        facts["model's layout"] = describe_tensors(self._shard.module.state_dict())
+        facts["number of trainable parameters"] = self._shard.numel(self._shard.parameters)
+        return admit(ticket, facts)
+
+    @property
+    def rank(self) -> int:
+        """This island's number among the current ones. It can change in any :meth:`step`."""
+        return self._transport.rank
+
+    @property
+    def islands(self) -> list[str]:
+        """The lasting names of the current islands, by rank, such as ``worker2@node7``."""
+        return list(self._islands)
+
+    @torch.no_grad()
+    def step(self) -> bool:
+        """Count one inner step and exchange the fragments that are due, after recovering from any fault.
+
+        Returns:
+            Whether an outer update was applied in this step.
+        """
+        if self._ended:
+            raise ConfigError("ElasticDiLoCo: step() was called after the run's end. Call finish() last.")
+        self._unfinished = True
+        if self._membership.broken:
+            self._recover()
+        return self._repeated(self._meet)
+
+    def _meet(self) -> bool:
+        if (
+            not self._unfinished
+        ):  # The recovery has found this step committed, or has moved on to a later one.
+            return True
+        step = self.steps + 1
+        applied = self._streams.meet(step, {}, step, self._transport.size)
+        newcomers = applied and self._commit(self._snapshot(step))
+        self._revertible.accept()
+        self.steps, self._unfinished = step, False
+        if newcomers:
+            self._recover()
+        return applied
+
+    def _repeated(self, operation: Callable[[], T]) -> T:
+        """Return the result of an operation, which is repeated with the next group after each fault."""
+        while True:
+            try:
+                return operation()
+            except DeadRanksError:
+                self._recover()
+            except RunEndedError as ended:
+                self._stop(ended)
+
+    def _snapshot(self, step: int) -> Snapshot:
+        shared, residuals = self._journaled.committable()
+        shared["buffers"] = self._shard.read(self._revertible.buffers)
+        meta = {"islands": self.islands, "schedule": self._journaled.schedule()}
+        return Snapshot(step, shared, {digest(self._islands[self.rank]): residuals}, meta)
+
+    def _commit(self, snapshot: Snapshot) -> bool:
+        """Commit, and return whether newcomers wait. Raises RunEndedError if the run must stop."""
+        assert self._attempt is not None
+        verdict = self._attempt.commit(snapshot, droppable=lambda _: True)
+        for kind, sent in self._replicas.ledger.take().items():
+            self.ledger.add(kind, sent)
+        if verdict.stop is not None:
+            raise stop_together(self._membership, verdict.stop)
+        return verdict.newcomers
+
+    def _recover(self) -> None:
+        """Enter the next generation, and restore the last commit if there is one."""
+        try:
+            ended = run_elastic(self._membership, self._resume, self._replicas, keep_open=True)
+        except RunEndedError as error:
+            ended = error
+        except BaseException:
+            self._leave()
+            raise
+        if ended is not None:
+            self._stop(ended)
+        atexit.unregister(self._leave)
+        atexit.register(self._leave)  # It must run before the new generation's own exit handler.
+
+    @torch.no_grad()
+    def _resume(self, attempt: Attempt) -> RunEndedError | None:
+        """Rebuild the streams for a generation and commit them. Return any reason to stop."""
+        self._free()
+        self._merged = False
+        found = self._replicas.locate(attempt.transport, attempt.generation)
+        description = self._describe(resumed=found.choice is not None or self.state is not None)
+        make = partial(JournaledStreams, journal=self._journal)
+        self._streams = self._journaled = self._make_streams(make, attempt.transport, Island(), description)
+        self._attempt, self._islands = attempt, attempt.generation.workers
+        if found.choice is None and self.state is not None:
+            super().load_state_dict(self.state)
+        snapshot = self._snapshot(self.steps) if found.choice is None else self._restore(attempt, found)
+        try:
+            self._commit(snapshot)
+        except RunEndedError as ended:
+            return ended
+        self.state = None  # frees the tensors
+        self._journaled.resend(snapshot.round, self.steps)
+        return None
+
+    def _restore(self, attempt: Attempt, found: Found) -> Snapshot:
+        """Load the commit, and return it as the state of the new group."""
+        party, streams = digest(self._islands[self.rank]), self._journaled
+        snapshot = self._replicas.fetch(attempt.transport, found, [party])
+        streams.load(snapshot.tensors, found.meta["schedule"])
+        residuals = {self.rank: snapshot.parties.get(party, {})}
+        for number, fragment in enumerate(streams.fragments):
+            fragment.exchange.restore(party_substates(residuals, f"{number}"))
+        is_new = self._islands[self.rank] not in found.meta["islands"]
+        if is_new or snapshot.round > self.steps:
+            self._revertible.accept()
+            self.steps, self._unfinished = snapshot.round, False
+        self._revertible.revert()
+        ahead = int(allgather_integers(attempt.transport, self.steps).max())
+        if is_new:
+            self._load_global(snapshot.tensors)
+            self._journal.sent.clear()
+            self.steps, self._journal.absent_until = ahead, ahead + 1
+        self._report(found)
+        snapshot.meta = found.meta | {"islands": self.islands}
+        return snapshot
+
+    def _load_global(self, shared: Mapping[str, Tensor]) -> None:
+        shard = self._revertible
+        shard.write(shard.parameters, shared["params"])
+        shard.write(shard.buffers, shared["buffers"])
+        shard.accept()
+
+    def _report(self, found: Found) -> None:
+        assert found.choice is not None
+        lost = [name for name in found.meta["islands"] if name not in self._islands]
+        if lost and self.rank == 0:
+            text = f"DiLoCo: continuing without {listed(lost)} from the commit of step {found.choice.round}"
+            if found.choice.dropped:
+                text += f"; the error-feedback residuals of {listed(found.choice.dropped)} are dropped"
+            print_and_log(__name__, logging.WARNING, text)
+
+    def _stop(self, ended: RunEndedError) -> NoReturn:
+        """Leave the run, roll back to the last commit, and end the script."""
+        self._leave()
+        if ended.finished and self._merged:
+            raise _FinishedError
+        commits = [commit for commit in self._replicas.held if commit.contents is not None]
+        if commits and self._attempt is not None:
+            last = max(commits, key=lambda commit: commit.order)
+            self._journaled.load(last.shared, [(0, 0.0)] * self.fragments)
+            self._load_global(last.shared)
+            self.steps = last.round
+        raise exit_for(ended, has_state=bool(commits)) from None
+
+    def _free(self) -> None:
+        """Free the exchanges of the last generation, whose calls in flight have finished or failed."""
+        if self._attempt is not None:
+            for fragment in self._streams.fragments:
+                with suppress(TransportError):
+                    self._close_exchange(fragment)
+                fragment.under_way = None
+
+    def _leave(self) -> None:
+        atexit.unregister(self._leave)
+        if not self._ended:
+            self._ended = True
+            self._membership.close()
+
+    @torch.no_grad()
+    def consensus(self) -> Tensor:
+        """Return the global parameters and this island's running statistics as one float32 vector."""
+        return torch.cat([self._streams.agreed, self._shard.read(self._shard.statistics)])
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Synchronise the remaining changes, load the global model and end the run.
+
+        Every island must call this. Afterwards ``rank`` 0 is a survivor, and spares exit.
+        """
+        if self._ended:
+            raise ConfigError("ElasticDiLoCo: finish() was called after the run's end. Call it once.")
+        with suppress(_FinishedError):
+            self._repeated(partial(self._finish, self.steps))
+        self._leave()
+
+    def _finish(self, steps: int) -> None:
+        if self.steps != steps:  # This island was frozen, and has woken up in an earlier step of the others.
+            raise RunEndedError("the other islands finish without this one", 0, finished=True)
+        self._revertible.remember([*self._shard.parameters, *self._revertible.buffers])
+        self._merge()
+        self._merged = True
+        self._membership.finish()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return copies of the outer state, with which any number of islands can resume through ``state``.
+
+        Any island may call this alone. It waits for the fragments in flight, and leaves out the residuals.
+        """
+        return self._copies(self._repeated(self._shared_state))
+
+    def _shared_state(self) -> dict[str, Tensor]:
+        return self._streams.shared_state()  # A recovery replaces the streams.
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Raise ConfigError, because a joiner could not take part. Pass ``state`` to the constructor."""
+        raise ConfigError("ElasticDiLoCo: load the model first, and pass the saved state as `state`.")
+
+    def close(self) -> None:
+        """Free all resources. Before :meth:`finish`, this island leaves and the others continue."""
+        if not self._ended:
+            self._membership.leave()
+        self._leave()
+        self._free()
+        self._attempt = None

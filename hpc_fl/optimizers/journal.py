@@ -1,0 +1,160 @@
+"""The record from which an island repeats its uncommitted outer steps with other islands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from torch import Tensor, nn
+
+from hpc_fl.exchange import Updates
+from hpc_fl.flat import FlatModel
+from hpc_fl.optimizers.island_streams import IslandStreams
+from hpc_fl.optimizers.local_shard import LocalShard
+from hpc_fl.state import flatten_state
+from hpc_fl.strategies.streams import Fragment, PartyModel
+
+
+class RevertibleShard(LocalShard):
+    """A shard that can take back its writes, so that a failed outer step costs no inner steps."""
+
+    def __init__(self, model: FlatModel | nn.Module) -> None:
+        super().__init__(model)
+        self._overwritten: list[tuple[Sequence[str], Tensor]] = []
+
+    @property
+    def buffers(self) -> list[str]:
+        """The names of the buffers that the islands average at the end."""
+        return [*self.statistics, *self._checksums]
+
+    def remember(self, names: Sequence[str]) -> None:
+        """Copy the named tensors for :meth:`revert`."""
+        self._overwritten.append((names, self.read(names)))
+
+    def write(self, names: Sequence[str], vector: Tensor) -> None:
+        self.remember(names)
+        super().write(names, vector)
+
+    def accept(self) -> None:
+        """Make the writes so far permanent."""
+        self._overwritten.clear()
+
+    def revert(self) -> None:
+        """Take back the writes since :meth:`accept`."""
+        while self._overwritten:
+            super().write(*self._overwritten.pop())
+
+
+@dataclass
+class Sent:
+    """An island's part in an exchange that is in flight.
+
+    Attributes:
+        updates: Its pseudo-gradient, or nothing if it has not contributed.
+        residuals: The state of the fragment's codec before the exchange.
+    """
+
+    updates: list[Updates]
+    residuals: dict[str, Tensor]
+
+
+@dataclass
+class Journal:
+    """The state of an island that outlives each group of islands.
+
+    Attributes:
+        sent: The last delayed exchange of each fragment, by the fragment's number.
+        absent_until: The island joined too late to contribute to the exchanges up to this step.
+    """
+
+    sent: dict[int, Sent] = field(default_factory=dict)
+    absent_until: int = -1
+
+
+@dataclass(eq=False, kw_only=True)
+class JournaledStreams(IslandStreams):
+    """Streams that can be committed while fragments are in flight, which a recovery sends again.
+
+    Attributes:
+        journal: This island's contributions to those fragments.
+        in_flight: The fragments that have had a delayed exchange. It is in flight while the fragment is due.
+    """
+
+    journal: Journal
+    in_flight: set[int] = field(default_factory=set)
+    _absent = False
+
+    def meet(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> bool:
+        self._absent = steps <= self.journal.absent_until
+        return super().meet(steps, parties, round_, total)
+
+    def finish(
+        self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
+    ) -> None:
+        self._absent = steps < self.journal.absent_until
+        super().finish(steps, parties, round_, total)
+
+    def _send(
+        self, fragment: Fragment, parties: Mapping[int, PartyModel], round_: int, total: float, *, wait: bool
+    ) -> None:
+        if wait:
+            super()._send(fragment, parties, round_, total, wait=True)
+            return
+        number = self.fragments.index(fragment)
+        self.journal.sent[number] = Sent(list(self._updates(fragment, parties)), {})
+        self._send_recorded(number, round_, total)
+
+    def _send_recorded(self, number: int, step: int, total: float) -> None:
+        sent, fragment = self.journal.sent.setdefault(number, Sent([], {})), self.fragments[number]
+        sent.residuals = {name: tensor.clone() for name, tensor in self._residuals(fragment).items()}
+        copies = (replace(one, buffers={"update": one.buffers["update"].clone()}) for one in sent.updates)
+        fragment.under_way = fragment.exchange.start(copies, step, total=total)
+        self.in_flight.add(number)
+
+    def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
+        return iter(()) if self._absent else super()._updates(fragment, parties)
+
+    def _warn_if_identical(self, change: Tensor) -> None:
+        """Do nothing: the check is collective, and an island that has just joined has no change."""
+
+    def _residuals(self, fragment: Fragment) -> dict[str, Tensor]:
+        return fragment.exchange.state().get(self.across.transport.rank, {})
+
+    def committable(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return the shared state and this island's residuals, without the effects of exchanges in flight."""
+        shared, residuals = {"params": self.agreed, "momentum": self.momentum}, {}
+        for number, fragment in enumerate(self.fragments):
+            if fragment.due and number in self.in_flight:
+                residuals[f"{number}"] = self.journal.sent[number].residuals
+                continue
+            residuals[f"{number}"] = self._residuals(fragment)
+            if fragment.due:  # The result has come from a checkpoint.
+                shared[f"update.{number}"] = fragment.update
+        return shared, flatten_state(residuals)
+
+    def schedule(self) -> list[tuple[int, float]]:
+        """Return the step at which each fragment is applied, or 0, and the weight of its last result."""
+        return [(fragment.due, float(fragment.weight)) for fragment in self.fragments]
+
+    def load(self, shared: Mapping[str, Tensor], schedule: Sequence[Sequence[float]]) -> None:
+        """Continue from the shared state of :meth:`committable` and from its :meth:`schedule`."""
+        self.agreed.copy_(shared["params"])
+        self.momentum.copy_(shared["momentum"])
+        for number, (fragment, (due, weight)) in enumerate(zip(self.fragments, schedule, strict=True)):
+            fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
+            if (update := shared.get(f"update.{number}")) is not None:
+                fragment.update = update.to(self.agreed.device)
+            elif due:
+                self.in_flight.add(number)
+
+    def resend(self, committed: int, done: int) -> None:
+        """Repeat the exchanges in flight at step ``committed``, and those that began up to step ``done``."""
+        delay = self.strategy.delay
+        for step in range(committed + 1, done + 1):
+            for fragment in self._due_to_send(step):
+                fragment.due = step + delay
+                self.in_flight.add(self.fragments.index(fragment))
+        for number in sorted(self.in_flight, key=lambda number: self.fragments[number].due):
+            self._send_recorded(number, self.fragments[number].due - delay, self.across.transport.size)

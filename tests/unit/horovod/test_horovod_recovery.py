@@ -1,0 +1,150 @@
+"""Horovod's elastic state when thread ranks die, and its encoding without pickle."""
+
+import json
+import threading
+from collections import Counter, OrderedDict, deque, namedtuple
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from dying_ranks import DEAD, Death, Killed, on_dying_ranks
+from laws.horovod_ranks import on_ranks
+from torch import nn
+
+from hpc_fl import horovod as hvd
+from hpc_fl.comm import runtime
+from hpc_fl.errors import ConfigError, WireError
+from hpc_fl.horovod import world
+from hpc_fl.horovod.encoding import Decoder, Encoder
+from hpc_fl.slots import as_bytes
+
+
+def round_trip(value, own=None):
+    encoder = Encoder(own or {})
+    tree, tensors = json.loads(json.dumps(encoder.encode(value, "state.x"))), iter(encoder.tensors)
+    return Decoder(own or {}, lambda data: data.copy_(as_bytes(next(tensors)))).decode(tree)
+
+
+def test_supported_values_arrive_with_their_types():
+    values = [
+        *(None, True, 2**70, float("-inf"), "own", b"\0a", 1 + 2j, Path("a/b"), range(1, 9, 2)),
+        *(["own", "model"], (1, [2]), {3}, frozenset("a"), deque([1], 4), Counter({30: 2})),
+        *(OrderedDict(b=1, a=2), {(1, 2): None, 0: {}}, torch.Size([2]), torch.bfloat16, torch.device("cpu")),
+        *(np.float32(0.1), np.arange(6).reshape(2, 3).T, np.zeros((0, 2)), np.array(["ab"])),
+        *(np.random.RandomState(0).get_state(), torch.tensor(1.5).bfloat16(), torch.arange(6).view(2, 3).T),
+        *(torch.empty(0), torch.empty(2, device="meta")),
+        *(nn.Parameter(torch.ones(2)), torch.ones(1, requires_grad=True), torch.tensor([True])),
+    ]  # fmt: skip
+    for value, received in zip(values, round_trip(values), strict=True):
+        assert (type(received), repr(received)) == (type(value), repr(value))
+
+
+def test_an_object_that_every_rank_has_is_sent_by_name():
+    model = nn.Linear(1, 1)
+    assert round_trip({"best": [model]}, {"model": model})["best"][0] is model
+
+
+@pytest.mark.parametrize(
+    "value",
+    [object(), namedtuple("Pair", "a b")(1, 2), np.array([None]), torch.ones(1).to_sparse()],
+)
+def test_a_value_that_needs_pickle_is_refused_by_name(value):
+    with pytest.raises(ConfigError, match=rf"^state\.x\['a'\]\[0\] is a {type(value).__name__}"):
+        round_trip({"a": [value]})
+
+
+def test_a_cycle_is_refused():
+    cycle = []
+    cycle.append(cycle)
+    with pytest.raises(ConfigError, match=r"state\.x contains itself"):
+        round_trip(cycle)
+
+
+@pytest.mark.parametrize("tree", [["eval", "1"], ["own", "absent"], ["array", 0, "|O", [1], True], {}])
+def test_a_tree_of_another_kind_is_refused(tree):
+    with pytest.raises(WireError):
+        Decoder({}, lambda _: None).decode(tree)
+
+
+@pytest.fixture
+def survive(monkeypatch):
+    class PerThread(threading.local):
+        world = None
+
+    def run(size, work, deaths):
+        def rank(transport):
+            world.begin(transport)
+            return work(transport)
+
+        return on_dying_ranks(size, rank, deaths)
+
+    monkeypatch.setattr(world, "_Current", PerThread())
+    monkeypatch.setattr(runtime, "set_threads", lambda *_: None)
+    return run
+
+
+@pytest.mark.slow
+def test_a_death_at_any_message_leaves_the_survivors_with_one_state(survive):
+    @hvd.elastic.run
+    def train(state, steps):
+        while len(state.sums) < steps:
+            state.sums.append(int(hvd.allreduce(torch.ones(1), op=hvd.Sum)))
+            state.commit()
+        return state.sums
+
+    def work(_):
+        state = hvd.elastic.ObjectState(sums=[])
+        train(state, 2)
+        return train(state, 4)
+
+    for message in range(0, 200, 3):
+        victim, first, second = survive(3, work, {0: Death(1, message)})
+        assert first == second == sorted(first, reverse=True)
+        assert (len(first), first[0]) == (4, 3)
+        if victim != DEAD:
+            break
+    assert 10 < message < 199
+
+
+def test_survivors_continue_from_the_newest_commit_even_if_rank_0_lacks_it(survive):
+    def work(transport):
+        @hvd.elastic.run
+        def train(state):
+            if hvd.size() == 3:
+                if transport.rank == 1:
+                    state.step = 7
+                    state.commit()
+                hvd.barrier()
+                if transport.rank == 2:
+                    transport.leave()
+                    raise Killed
+                hvd.barrier()
+            state.commit()
+            return hvd.rank(), int(hvd.allreduce(torch.tensor(state.step), op=hvd.Min))
+
+        return train(hvd.elastic.ObjectState(step=0))
+
+    assert survive(3, work, {}) == [(0, 7), (1, 7), DEAD]
+
+
+def test_the_script_can_catch_its_own_exception_and_continue():
+    def work():
+        with pytest.raises(KeyError, match="early stop"):
+            hvd.elastic.run(lambda _: {}["early stop"])(hvd.elastic.ObjectState())
+        return int(hvd.allreduce(torch.ones(1), op=hvd.Sum))
+
+    assert on_ranks(2, work) == [2, 2]
+
+
+def test_an_optimiser_steps_after_two_broadcasts_of_its_state():
+    def work():
+        model = nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=1.0)
+        before = model.weight.clone()
+        for _ in range(2):
+            hvd.broadcast_optimizer_state(optimizer, 0)
+        optimizer.step()
+        return torch.equal(model.weight, before)
+
+    assert on_ranks(2, work) == [True, True]
