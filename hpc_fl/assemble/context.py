@@ -20,6 +20,7 @@ from hpc_fl.assemble.exchange_context import ExchangeContext
 from hpc_fl.assemble.executor import ExecutorContext, choose_executor, make_executor
 from hpc_fl.assemble.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.assemble.footprint import RunBuffers
+from hpc_fl.assemble.kept_module import KeptModule
 from hpc_fl.assemble.model import BuiltModule, flatten_whole
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.parties import Parties, require_known_shapes
@@ -151,6 +152,7 @@ def make_context(
     before: ResumeInfo = NEW_RUN,
     open_data: Callable[[Callable[[], _Opened]], _Opened] = lambda read: read(),
     min_sites: int = 0,
+    kept: KeptModule | None = None,
 ) -> RunContext:
     """Build the data, the model and the executor of a run on this rank. Every rank must call this.
 
@@ -165,6 +167,7 @@ def make_context(
         before: The preprocessing, parties and split with which a resumed run began.
         open_data: Calls the function that reads this rank's data, within the limits of the sites' policies.
         min_sites: The fewest contributing ranks that a site's policy demands.
+        kept: Has the module of an earlier session, which is used again unless the model is split.
 
     Returns:
         The context, with the resolved configuration.
@@ -182,7 +185,7 @@ def make_context(
 
     parties = make_parties(asked, read(0), transport, main_device(asked, world.local_rank), placement, before)
     try:
-        placed = _place_model(asked, model, parties, world, transport, party)
+        placed = _place_model(asked, model, parties, world, transport, party, kept)
         context = _with_training(placed, read, world, transport, party, spans, own_model=model is not None)
         context.parties.start()
     except BaseException:
@@ -227,12 +230,14 @@ def _place_model(
     world: Transport,
     transport: Transport,
     party: Transport | None,
+    kept: KeptModule | None,
 ) -> _PlacedModel:
     """Build the model, check that it fits, and put it whole or split on this rank's devices."""
     workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
     if model is None:
         require_known_shapes(asked, parties.dataset)
-    built = build_within_memory(
+    build = partial(
+        build_within_memory,
         asked,
         parties.dataset,
         device,
@@ -240,6 +245,9 @@ def _place_model(
         deferred=is_distributed(asked, workers),
         sharded=workers is not None and workers.sharded,
         local_ranks=world.local_size,
+    )
+    built = (
+        build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
     )
     config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
     footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()

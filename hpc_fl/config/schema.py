@@ -154,6 +154,11 @@ class Parallel(Section):
         devices = self.party_ranks * max(1, len(self.devices or "1") // self.shards)
         return self.stages or (len(self.cuts) + 1 if self.cuts else devices)
 
+    @property
+    def splits(self) -> bool:
+        """Whether the model is divided into stages or shards."""
+        return self.total > 1 or self.shards > 1
+
 
 class RunSchema(Section):
     """The keys of a run with their defaults, and the values derived from them.

@@ -18,7 +18,7 @@ from hpc_fl.comm.gate.kinds.control import FAILURE
 from hpc_fl.comm.guard import exit_code_of, report_error
 from hpc_fl.comm.membership.base import Generation, Membership, RunEndedError
 from hpc_fl.comm.transport import Transport
-from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME, DeadRanksError, listed
+from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME, ConfigError, DeadRanksError, listed
 from hpc_fl.resilience.agreement import NO_SPACE
 from hpc_fl.telemetry.log import print_and_log
 
@@ -62,7 +62,8 @@ class Failures:
         """Note the exception that has ended a generation here. Call this before leaving the generation."""
         is_fault = any(isinstance(cause, DeadRanksError) for cause in _causes(error))
         # Whatever fails while the group falls apart will fail again, if it is a fault of its own.
-        if self._error is None and not (is_fault or self.membership.broken):
+        is_fault = is_fault or (self.membership.broken and not isinstance(error, ConfigError))
+        if self._error is None and not is_fault:
             self._error = error
         self._generation = generation
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from itertools import count
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
 from torch import Tensor, nn
@@ -64,30 +63,40 @@ def repeatable(factory: Factory | None) -> Factory | None:
     return make
 
 
-def with_initial_values(factory: Factory | None) -> Factory | None:
-    """Wrap a model function so that layers that it returns again have their first values again.
+class InitialValues:
+    """Host copies of the tensors of a module that training can change.
 
-    A recovery restores the global model, but takes the rest from the function's module: the buffers of
-    parties that have not trained yet, for example. The copies are dropped once a second call shares no layer.
+    A recovery restores the global model, but takes the rest from the module as it was built: the buffers of
+    parties that have not trained yet, for example.
     """
-    if factory is None or isinstance(factory, nn.Module):
-        return factory
-    kept, calls = WeakKeyDictionary[nn.Module, dict[str, Tensor]](), count()
 
-    def make() -> nn.Module:
-        module, is_first = factory(), next(calls) == 0
-        if not isinstance(module, nn.Module):
-            return module
-        layers = list(module.modules())
-        if is_first:
-            kept.update({one: {k: v.to("cpu", copy=True) for k, v in _own(one).items()} for one in layers})
-            return module
-        for layer in set(kept).difference(layers):
-            del kept[layer]
-        for layer, values in kept.items():
+    def __init__(self, module: nn.Module) -> None:
+        self._by_layer = WeakKeyDictionary[nn.Module, dict[str, Tensor]]()
+        for layer in module.modules():
+            self._by_layer[layer] = {name: one.to("cpu", copy=True) for name, one in _own(layer).items()}
+
+    def restore(self, module: nn.Module) -> None:
+        """Copy the values into the layers that ``module`` shares with the first one; forget the rest."""
+        for layer in set(self._by_layer).difference(module.modules()):
+            del self._by_layer[layer]
+        for layer, values in self._by_layer.items():
             for name, tensor in _own(layer).items():
                 if name in values and values[name].shape == tensor.shape:
                     tensor.copy_(values[name])
+
+
+def with_initial_values(factory: Factory | None) -> Factory | None:
+    """Wrap a model function so that layers that it returns again have their first values again."""
+    if factory is None or isinstance(factory, nn.Module):
+        return factory
+    first: list[InitialValues] = []
+
+    def make() -> nn.Module:
+        module = factory()
+        if isinstance(module, nn.Module) and first:
+            first[0].restore(module)
+        elif isinstance(module, nn.Module):
+            first.append(InitialValues(module))
         return module
 
     return make

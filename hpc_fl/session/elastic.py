@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from hpc_fl.assemble.kept_module import KeptModule
 from hpc_fl.assemble.parts import make_decentralised
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
@@ -73,7 +74,7 @@ def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | N
     # The first session meets a founder's error too, and reports it once for all ranks.
     with ExitStack() if ticket.slot is None else suppress(Exception):
         worker.opened = open_lasting_data(config, request.dataset)
-        facts |= model_facts(config, worker.opened, worker.model)
+        facts |= model_facts(config, worker.opened, request.model)
     import_for_rank_zero(config)
     # Other sites get copies of the ticket, so it must not hold this site's paths.
     worker.ticket = replace(ticket, config=None if config.data.local else config.model_dump(mode="json"))
@@ -96,7 +97,6 @@ class _Worker:
     """The state of one worker that outlives its generations.
 
     Attributes:
-        model: The user's model function, made safe to call again.
         opened: The data set, if it can be used again.
         ticket: The ticket for joiners, which is kept in every folder of the run.
         name: The worker's name in its rescue file.
@@ -105,7 +105,8 @@ class _Worker:
     def __init__(self, request: Request, signals: StopSignals) -> None:
         config = request.config
         model = repeatable(request.model) if config.parallel.party_ranks > 1 else request.model
-        self.model = model = with_initial_values(model)
+        model = with_initial_values(model) if config.parallel.splits else model
+        self._module = KeptModule()
         self._request, self._signals = replace(request, model=model), signals
         self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
         self._folder = None if request.run_dir is None else Path(request.run_dir)
@@ -162,7 +163,7 @@ class _Worker:
             self._gate.worker = self._identity(attempt)
 
         def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
-            elastic = ElasticSession(attempt, self.opened, repeated, self._resolved)
+            elastic = ElasticSession(attempt, self.opened, self._module, repeated, self._resolved)
             resume, self._job = request.resume or has_folder, elastic.job
             session = request.session(transport, self._folder, resume, placement, held, elastic)
             self._folder = session.folder

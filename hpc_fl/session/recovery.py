@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from hpc_fl.assemble import RunContext
+from hpc_fl.assemble.kept_module import KeptModule
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import CHECKPOINTS, COMMITS
@@ -38,12 +39,14 @@ class ElasticSession:
     Attributes:
         attempt: The generation and its replicas.
         opened: The data set, if this worker has opened it already.
+        module: The module of this worker's last session.
         repeated: Whether an earlier generation has begun to train.
         resolved: The configuration of this worker's last session, if it has had one.
     """
 
     attempt: Attempt
     opened: Dataset | None
+    module: KeptModule
     repeated: bool
     resolved: Config | None
 

@@ -105,8 +105,7 @@ class Session:
         self._originals, self._recorder = OriginalParameters(), Recorder()
         self._is_first = elastic is None or elastic.resolved is None
         self._running, self._closed, self._notes = False, False, list[str]()
-        split = agreed.parallel.total > 1 or agreed.parallel.shards > 1
-        model = self._originals.watch(model) if split else model
+        model = self._originals.watch(model) if agreed.parallel.splits else model
         with logged_on_error(transport), ExitStack() as on_failure:
             folders = (first.path, local_path) if resume else None
             self._recovery = Recovery(transport, elastic, folders, private=agreed.data.local, note=self.note)
@@ -124,6 +123,7 @@ class Session:
                 before=before,
                 open_data=agreement.open_data,
                 min_sites=agreement.min_sites,
+                kept=None if elastic is None else elastic.module,
             )
             on_failure.callback(self.parties.close)
             self._build(metrics, given, elastic, resume=resume)
@@ -159,6 +159,8 @@ class Session:
         """Free the threads and files of a session whose generation has ended."""
         self.parties.close()
         self._recorder.close()
+        if self.site.stages is None:  # The next session uses the module, but not its flat buffer.
+            self.site.model.release()
         # MPI could wait for a dead rank while it frees a shared-memory window.
         if not self._closed and is_torch(self.site.world):
             rounds.close()

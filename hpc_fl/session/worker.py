@@ -58,7 +58,7 @@ def model_facts(
     config: Config, opened: Dataset | None, model: Callable[[], nn.Module] | None
 ) -> dict[str, str]:
     """Build the model once and describe its tensors, unless it is split or its data are not known yet."""
-    if opened is None or config.parallel.total > 1 or config.parallel.shards > 1:
+    if opened is None or config.parallel.splits:
         return {}
     device = main_device(config, 0)
     state = make_module(config, opened, device, model).module.state_dict()

@@ -10,7 +10,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import lru_cache, partial
-from importlib import metadata
 from typing import Final
 
 import numpy as np
@@ -28,6 +27,7 @@ from hpc_fl.comm.gate.kinds.control import SPEED
 from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.versions import version_of
 
 SIZES: Final = (1 << 10, 1 << 15, 1 << 18, 1 << 20, 1 << 23)
 """The buffer sizes that are measured, in elements: 4 KB, 128 KB, 1 MB, 4 MB and 32 MB."""
@@ -211,7 +211,7 @@ class Choices:
             "hosts": list(hosts),
             "transport": transport.name,
             "settings": sorted(kv for kv in os.environ.items() if kv[0].startswith(_SETTINGS)),
-            "version": metadata.version("hpc_fl"),
+            "version": version_of("hpc_fl"),
         }
         self._kept = CachedMeasurement(transport, "allreduce", facts)
         self._known = [DenseChoice(**choice) for choice in self._kept.known or ()]

@@ -3,6 +3,7 @@
 import errno
 import os
 from copy import deepcopy
+from functools import partial
 from threading import get_ident
 from unittest import mock
 
@@ -154,6 +155,16 @@ def test_a_module_that_is_returned_again_starts_from_its_first_values(tmp_path):
     objects = OBJECTS | {"model": lambda: deepcopy(initial)}
     expected = hpc_fl.train(config(training=training), run_dir=tmp_path / "whole", **objects)
     torch.testing.assert_close(weights(run.results[0]), weights(expected))
+
+
+def test_a_recovery_neither_builds_the_model_nor_opens_the_data_again(tmp_path):
+    objects = {
+        "model": mock.Mock(wraps=OBJECTS["model"]),
+        "dataset": partial(next, iter([OBJECTS["dataset"]] * 2)),
+    }
+    run = train_with_deaths(2, config(), tmp_path, {0: Death(1)}, **objects)
+    assert_no_round_lost(run)
+    assert objects["model"].call_count == 2
 
 
 def test_a_residual_that_belongs_to_the_servers_state_is_never_dropped(tmp_path):
