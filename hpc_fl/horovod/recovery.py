@@ -22,7 +22,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, DeadRanksError
 from hpc_fl.horovod.group import FixedMembership, ScriptMembership
 from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError, HostsUpdatedInterrupt
-from hpc_fl.horovod.world import engine_of, global_process_set, restart, world
+from hpc_fl.horovod.world import engine_of, global_process_set, is_initialized, restart, world
 from hpc_fl.resilience.checkpoint import Snapshot
 from hpc_fl.resilience.elastic import Attempt, NewcomersWaitError, Verdict, run_elastic
 from hpc_fl.resilience.replicas import Replicas
@@ -36,9 +36,9 @@ _MOST_REPEATS: Final = 3
 
 
 class _Escape(BaseException):
-    """Carries an exception out of the recovery loop, so that the script can catch it."""
+    """Carries an exception out of the recovery loop, so that the script can catch it. None just ends it."""
 
-    def __init__(self, error: BaseException) -> None:
+    def __init__(self, error: BaseException | None) -> None:
         self.error = error
 
 
@@ -73,9 +73,12 @@ class ElasticCall(Generic[T]):
                 group.close()
             raise
         finally:
-            world().call = outer
+            if is_initialized():
+                world().call = outer
             if group is not None:
                 group.store.idle = True
+        if error is None:
+            return self._result
         if group is not None:
             group.interrupted = True
             if isinstance(error, RunEndedError):
@@ -112,7 +115,9 @@ class ElasticCall(Generic[T]):
             self._check_ranks(attempt, self._group)
         try:
             self._resume(attempt)
-            result = self._call()
+            self._result = self._call()
+            if not is_initialized():  # The function has called shutdown(), which has waited for all ranks.
+                raise _Escape(None)
             if self._group is not None:
                 _together("end of the elastic function")
         except NewcomersWaitError:
@@ -126,7 +131,7 @@ class ElasticCall(Generic[T]):
             raise DeadRanksError(str(error), ()) from error
         except BaseException as error:
             raise error if isinstance(error, _Escape) else _Escape(error) from None
-        return result
+        return self._result
 
     def _check_ranks(self, attempt: Attempt, group: ScriptMembership) -> None:
         """Raise ConfigError if this rank's state cannot be sent, or does not fit that of the survivors."""

@@ -15,7 +15,7 @@ from hpc_fl.comm import runtime
 from hpc_fl.comm.membership.base import Membership, RunEndedError
 from hpc_fl.comm.membership.protocol import Ticket
 from hpc_fl.comm.membership.worker import StoreMembership
-from hpc_fl.errors import EXIT_RESUME, ConfigError, DeadRanksError
+from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, DeadRanksError
 from hpc_fl.telemetry.log import print_and_log
 
 _admitted: Final[set[int]] = set()
@@ -44,6 +44,7 @@ def admit(
 
     Raises:
         ConfigError: If the run refuses this process, or the process has been a worker before.
+        SystemExit: With code 0, in a spare of the launcher that has started only after the run's end.
     """
     if os.getpid() in _admitted:
         raise ConfigError(
@@ -51,7 +52,13 @@ def admit(
             "ElasticDiLoCo only once in each worker."
         )
     runtime.keep_freed_memory()
-    membership = StoreMembership(ticket, facts, timeout=timeout)
+    try:
+        membership = StoreMembership(ticket, facts, timeout=timeout)
+    except ConfigError as error:
+        if ticket.spare and ticket.slot is not None and isinstance(error.__context__, ConnectionError):
+            print_and_log(__name__, logging.WARNING, f"this spare exits: {error}")
+            raise SystemExit(EXIT_OK) from None
+        raise
     _admitted.add(os.getpid())
     return membership
 

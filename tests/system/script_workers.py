@@ -6,6 +6,7 @@ A fork saves the import of torch. Each worker ends as a script does, with Python
 import gc
 import json
 import os
+import runpy
 import signal
 import sys
 import time
@@ -143,6 +144,10 @@ def diloco(slot, every=4, steps=40, resume=None):
     note(slot, weights=flat(model), rank=outer.rank)
 
 
+def example(_, name):
+    runpy.run_path(str(Path(__file__).parents[2] / "docs" / "examples" / name), run_name="__main__")
+
+
 def fixed_transport(slot):
     note(slot, size=runtime.start().size)
 
@@ -173,3 +178,4 @@ if __name__ == "__main__":
     os.dup2(output, 1)
     os.dup2(output, 2)
     globals()[job["script"]](job["slot"], **job["options"])
+    gc.freeze()  # This shortens the exit.

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import sys
 from contextlib import ExitStack, suppress
@@ -208,17 +209,17 @@ def test_a_frozen_horovod_rank_0_returns_as_a_newcomer(launch):
 def test_no_ending_of_a_horovod_script_leaves_a_worker_waiting(launch, ending, codes, said):
     job = launch("horovod_ending", 2, spares=1, ending=ending)
     assert (job.codes(0, 1), job.code()) == (codes[:2], codes[0]), job.output()
-    is_late = job.codes(2) != codes[2:]  # On a busy machine, the spare can find that the run has ended.
-    assert not is_late or "no elastic run answers" in job.output()
+    assert job.codes(2) in ([0], codes[2:])  # On a busy machine, the spare can find that the run has ended.
     assert said in job.output()
     assert not codes[0] or job.output().count(said) == 1
     assert job.values(0, "sizes") == ([[2, 2, 2]] if ending.startswith("dies") else [])
-    assert ending == "dies in the function" or not job.values(2, "sizes")
+    assert ending.startswith("dies") or not job.values(2, "sizes")
 
 
 def test_diloco_matches_a_recomputation_after_a_kill_a_spare_and_a_joiner(launch):
     job = launch("diloco", 3, spares=2)
     job.until(lambda: all(job.values(slot, "waits") for slot in range(3)))
+    job.until(lambda: len(job.coordinator._published.roster) == 5)
     job.signal(0)
     job.start(5, every=6)
     assert job.codes(5) == [1]
@@ -238,7 +239,7 @@ def test_diloco_matches_a_recomputation_after_a_kill_a_spare_and_a_joiner(launch
 
 
 def test_diloco_without_a_majority_saves_its_last_commit_from_which_a_job_resumes(launch):
-    job = launch("diloco", 3, rules={"wait": 60.0, "min_ranks": 3})
+    job = launch("diloco", 3)
     job.touch("pass 4")
     job.until(lambda: all(24 in job.values(slot, "waits") for slot in range(3)))
     job.signal(0)
@@ -261,3 +262,12 @@ def test_a_worker_with_a_ticket_gets_no_fixed_transport(launch):
     job = launch("fixed_transport", 1)
     assert job.codes(0) == [1]
     assert "ConfigError: hpc-fl run --elastic started this process" in job.output()
+
+
+def test_the_diloco_example_trains_and_a_spare_that_starts_too_late_exits_normally(launch):
+    job = launch("example", 2, name="elastic_diloco.py")
+    assert (job.codes(0, 1), job.code()) == ([0, 0], 0), job.output()
+    assert re.search(r"accuracy (0\.9\d\d|1\.000) after 300 steps, at the end on 2 islands", job.output())
+    job.start(2, job.coordinator.ticket.environment(2, spare=True))
+    assert job.codes(2) == [0]
+    assert "this spare exits: no elastic run answers" in job.output()

@@ -137,6 +137,16 @@ def test_the_script_can_catch_its_own_exception_and_continue():
     assert on_ranks(2, work) == [2, 2]
 
 
+def test_the_function_may_shut_down_itself(survive):
+    @hvd.elastic.run
+    def train(_):
+        rank = hvd.rank()
+        hvd.shutdown()
+        return rank
+
+    assert survive(2, lambda _: train(hvd.elastic.ObjectState()), {}) == [0, 1]
+
+
 def test_an_optimiser_steps_after_two_broadcasts_of_its_state():
     def work():
         model = nn.Linear(2, 1)
