@@ -318,9 +318,7 @@ class ElasticDiLoCo(DiLoCo):
         raise ConfigError("ElasticDiLoCo: load the model first, and pass the saved state as `state`.")
 
     def close(self) -> None:
-        """Free all resources. Before :meth:`finish`, this island leaves and the others continue."""
-        if not self._ended:
-            self._membership.leave()
+        """Free all resources. On the store backend, an island that has not finished then counts as lost."""
         self._leave()
         self._free()
         self._attempt = None

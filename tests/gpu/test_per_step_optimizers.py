@@ -25,10 +25,13 @@ def train(kind, options, devices, transport):
         module = make_module().to(device)
         if saved is not None and kind is optimizers.AsynchronousOptimizer:
             module.load_state_dict(saved[0])  # Its only state is the consensus model that it starts from.
+        if saved is not None and kind is optimizers.ElasticDiLoCo:  # It takes its state when it is created.
+            module.load_state_dict(saved[0])
+            options = options | {"state": saved.pop()}
         local, optimizer = build(kind, options, module, transport)
         stateful = [module, local] if kind is optimizers.AsynchronousOptimizer else [module, local, optimizer]
         if saved is not None:
-            for part, state in zip(stateful, saved, strict=True):
+            for part, state in zip(stateful[: len(saved)], saved, strict=True):
                 part.load_state_dict(state)
         for step in range(leg * steps, (leg + 1) * steps):
             backward(module, step, transport.rank)
@@ -57,7 +60,8 @@ def test_optimizer_resumed_across_devices_matches_cpu(kind, options):
 def test_optimizer_rejects_a_model_on_several_devices(kind, options):
     module = make_module()
     module[0].cuda()
-    with pytest.raises(ModelError, match=f"{kind.__name__}: the model is on several devices"):
+    name = kind.__name__.removeprefix("Elastic")
+    with pytest.raises(ModelError, match=f"{name}: the model is on several devices"):
         build(kind, options, module, solo())
 
 

@@ -19,6 +19,7 @@ OPTIONS = {
     "ZeroOneAdam": [{"kappa": 1, "freeze": 3, "doubling": 1, "longest": 3}],
     "SynchronousOptimizer": [{}, {"codec": TopK(ratio=0.2)}, {"codec": RandomK(ratio=0.2)}],
     "DecentralisedOptimizer": [{"strategy": GradientTracking()}, {"codec": OneBit()}],
+    "ElasticDiLoCo": [{"every": 2, "fragments": 2, "delay": 1}],
     "DiLoCo": [
         {"every": 3},
         {"every": 2, "fragments": 2, "delay": 1, "codec": OneBit()},
@@ -28,7 +29,7 @@ OPTIONS = {
 CASES = [
     pytest.param(kind, options, id=f"{name}-{number}")
     for name, kind in inspect.getmembers(optimizers, inspect.isclass)
-    if not issubclass(kind, torch.optim.Optimizer) and kind is not optimizers.Moments
+    if not issubclass(kind, torch.optim.Optimizer | BaseException) and kind is not optimizers.Moments
     for number, options in enumerate(OPTIONS.get(name, [{}]))
 ]
 
