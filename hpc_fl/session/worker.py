@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from hashlib import blake2b
 from importlib import import_module
 from typing import Any, Final
 
-import torch
 from torch import nn
 
 from hpc_fl.assemble.context import data_reader
@@ -17,6 +15,7 @@ from hpc_fl.assemble.resume import NEW_RUN
 from hpc_fl.config import Config
 from hpc_fl.data import DataLike, Dataset
 from hpc_fl.policy.withheld import own_keys
+from hpc_fl.resilience.scripts import describe_tensors
 from hpc_fl.session.files import is_enabled
 
 _OF_THE_HOST: Final = frozenset(
@@ -60,12 +59,8 @@ def model_facts(
     """Build the model once and describe its tensors, unless it is split or its data are not known yet."""
     if opened is None or config.parallel.splits:
         return {}
-    device = main_device(config, 0)
-    state = make_module(config, opened, device, model).module.state_dict()
-    tensors = {name: one for name, one in state.items() if isinstance(one, torch.Tensor)}
-    layout = repr([(name, tuple(tensor.shape), tensor.dtype) for name, tensor in tensors.items()])
-    size = sum(tensor.numel() for tensor in tensors.values())
-    return {"model's layout": f"{blake2b(layout.encode(), digest_size=4).hexdigest()} ({size:,} numbers)"}
+    module = make_module(config, opened, main_device(config, 0), model).module
+    return {"model's layout": describe_tensors(module.state_dict())}
 
 
 def import_for_rank_zero(config: Config) -> None:
