@@ -14,7 +14,7 @@ import gc
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
@@ -85,9 +85,8 @@ class Attempt:
         membership, last = self.membership, max((one.round for one in self.replicas.held), default=None)
         leaves = membership.leaving() is not None
         flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
-        joining, stop, store_lost, leaving = self.replicas.commit(
-            self.transport, snapshot, droppable, flags
-        ).T
+        table = self.replicas.commit(self.transport, snapshot, droppable, flags)
+        joining, stop, store_lost, leaving = table.T
         advanced = last is not None and last != snapshot.round
         membership.committed(advanced=advanced)
         self.failures.tried = True
@@ -161,7 +160,7 @@ def run_elastic(
         try:
             transport = wrap(generation.transport)
             failures.settle(transport, generation)
-        except DeadRanksError:
+        except TransportError:
             continue
         try:
             if (active := _active_ranks(transport, replicas, multiple)) is not None:
@@ -179,8 +178,12 @@ def run_elastic(
             if results:
                 return results[0]
             raise RunEndedError("this worker was not needed", 0, finished=True)
-        with suppress(TransportError):
+        try:
             cleanup.close()
+        except Exception:  # A cause that lasts, such as a full disk, shows again in the next attempt.
+            logger.debug(
+                "the resources of generation %d were not all freed", generation.number, exc_info=True
+            )
         gc.collect()  # The next attempt needs the memory of this one's model.
 
 
