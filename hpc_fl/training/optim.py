@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -18,6 +19,9 @@ from torch.optim.sgd import sgd
 
 from hpc_fl.errors import ModelError
 from hpc_fl.multidevice import concatenate
+
+_EXTENDING: Final = threading.Lock()
+"""Held while a table of an :class:`OptimizerSpec` grows. A background trainer shares the spec."""
 
 
 @dataclass(eq=False)
@@ -208,11 +212,12 @@ class OptimizerSpec:
         if step is None:
             return fmean(self.learning_rate(round_, one) for one in range(self.steps))
         place = round_ * self.steps + min(step, self.steps - 1)
-        while len(self._rates) <= place:
-            optimizer, scheduler = self._schedule_replay
-            self._rates.append(float(optimizer.param_groups[0]["lr"]))
-            optimizer.step()
-            scheduler.step()
+        with _EXTENDING:
+            while len(self._rates) <= place:
+                optimizer, scheduler = self._schedule_replay
+                self._rates.append(float(optimizer.param_groups[0]["lr"]))
+                optimizer.step()
+                scheduler.step()
         return self._rates[place]
 
     def scheduled(self, lr: float, round_: int) -> float:
@@ -243,11 +248,12 @@ class OptimizerSpec:
         """
         options = self.options if self.name == "SGD" else {}
         momentum = options.get("momentum", 0.0)
-        while len(self._distances) <= steps:
-            velocity = self._velocity[-1]  # 1 at first, because torch does not dampen the first gradient
-            step = 1 + momentum * velocity if options.get("nesterov") else velocity
-            self._distances.append(self._distances[-1] + (step if momentum else 1.0))
-            self._velocity.append(velocity * momentum + 1 - options.get("dampening", 0.0))
+        with _EXTENDING:
+            while len(self._distances) <= steps:
+                velocity = self._velocity[-1]  # 1 at first, because torch does not dampen the first gradient
+                step = 1 + momentum * velocity if options.get("nesterov") else velocity
+                self._distances.append(self._distances[-1] + (step if momentum else 1.0))
+                self._velocity.append(velocity * momentum + 1 - options.get("dampening", 0.0))
         if self.steps == 1 or not self.learning_rate(round_):
             return self._distances[steps]
         lengths = (after - before for before, after in pairwise(self._distances[: steps + 1]))
