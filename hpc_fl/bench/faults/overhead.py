@@ -1,7 +1,6 @@
 """Times long rounds with and without ``--elastic``, both over the torch transport."""
 
 import math
-import os
 import tempfile
 from functools import partial
 from itertools import pairwise
@@ -9,11 +8,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from torch._C._distributed_c10d import FileStore
+
 from hpc_fl.bench.faults.elastic_run import ElasticRun, exit_code, warm_up
 from hpc_fl.bench.faults.forks import Forks
 from hpc_fl.bench.faults.timeline import LIMIT
 from hpc_fl.bench.faults.workloads import HOSTS, long_rounds, merged
 from hpc_fl.bench.record import interleave
+from hpc_fl.comm.runtime import keep_freed_memory
+from hpc_fl.comm.torch.transport import connect
 from hpc_fl.config import make_config
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.rundir import RunDir
@@ -69,8 +72,9 @@ def _plain(lab: NetLab, settings: dict[str, Any]) -> Records:
     with tempfile.TemporaryDirectory() as name, Forks(lab, Path(name, "output"), print) as forks:
 
         def work(rank: int) -> int:
-            os.environ.update(RANK=str(rank), WORLD_SIZE=str(HOSTS), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
-            return exit_code(partial(train, config, run_dir=Path(name, "run")))
+            keep_freed_memory()  # as every launched rank does
+            transport = connect(FileStore(str(Path(name, "store")), HOSTS), rank, HOSTS, LIMIT)
+            return exit_code(partial(train, config, transport=transport, run_dir=Path(name, "run")))
 
         ranks = [forks.start(rank + 1, partial(work, rank)) for rank in range(HOSTS)]
         forks.wait(lambda: all(rank.code is not None for rank in ranks), LIMIT)
