@@ -355,7 +355,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "times": ("7", "recovery: timed faults of each kind."),
         "calm": ("15", "recovery: seconds without faults for which a timeout of torchft must be stable."),
         "torchft": (None, "recovery: torchft's environment (default: that of scripts/install_torchft.sh)."),
-        "turns": ("7", "overhead: runs of each side, with three timed rounds each."),
+        "turns": ("6", "overhead: runs of each side, with five timed rounds each."),
         "rate": _RATE,
     }),
     "scaling": Benchmark("Time and memory as ranks, parties and models grow.", 12, "case=parties rounds=5", {

@@ -1,83 +1,101 @@
-"""Times long rounds with and without ``--elastic``, both over the torch transport."""
+"""Times long rounds with and without ``--elastic``, both over the torch transport.
+
+A machine's speed drifts by more than the cost that is measured. The two runs therefore take turns round by
+round: the processes of one are suspended while the other trains.
+"""
 
 import math
+import signal
 import tempfile
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
-from statistics import median
-from typing import Any, Final
+from statistics import fmean
+from typing import Final
 
 from torch._C._distributed_c10d import FileStore
 
 from hpc_fl.bench.faults.elastic_run import ElasticRun, exit_code, warm_up
-from hpc_fl.bench.faults.forks import Forks
+from hpc_fl.bench.faults.forks import Forks, Process
 from hpc_fl.bench.faults.timeline import LIMIT
-from hpc_fl.bench.faults.workloads import HOSTS, long_rounds, merged
-from hpc_fl.bench.record import interleave
+from hpc_fl.bench.faults.workloads import ENDLESS, HOSTS, long_rounds
 from hpc_fl.comm.runtime import keep_freed_memory
 from hpc_fl.comm.torch.transport import connect
-from hpc_fl.config import make_config
+from hpc_fl.config import Config, make_config
 from hpc_fl.netlab.lab import NetLab
 from hpc_fl.rundir import RunDir
 from hpc_fl.session.entry import train
 from hpc_fl.telemetry.jsonl import read_jsonl
 
 _ROUNDS: Final = 5
-"""The rounds of each run. The first is a warm-up and the last is evaluated, so neither is timed."""
+"""The timed rounds of each run. Two earlier ones are a warm-up."""
 _TRIAL_STEPS: Final = 8
 _WANTED_SECONDS: Final = 1.1
 
-Records = list[dict[str, Any]]
-
 
 def time_rounds(lab_name: str, strategy: str, turns: int) -> dict[str, float]:
-    """Alternate ``turns`` short runs of each kind, with enough local steps for rounds of a second.
+    """Time ``turns`` pairs of runs, with enough local steps for rounds of a second.
 
     Returns:
-        The median seconds of an ``elastic`` and of a ``plain`` round, and the most bytes of ``replication``
+        The mean seconds of an ``elastic`` and of a ``plain`` round, and the most bytes of ``replication``
         that a rank sent in a round.
     """
-    lab, steps, replication = NetLab.attach(lab_name), _TRIAL_STEPS, [0]
+    lab, steps = NetLab.attach(lab_name), _TRIAL_STEPS
     with tempfile.TemporaryDirectory() as name:
         warm_up(long_rounds(strategy, 1, 1), Path(name))
-    while (seconds := _round_seconds(_plain(lab, long_rounds(strategy, steps, _ROUNDS)))) < _WANTED_SECONDS:
+    while (seconds := _time_pair(lab, strategy, steps, 1)["plain"]) < _WANTED_SECONDS:
         steps = math.ceil(1.1 * steps * _WANTED_SECONDS / seconds)
-    settings = long_rounds(strategy, steps, _ROUNDS)
-
-    def elastic() -> float:
-        records = _elastic(lab, settings)
-        replication.extend(records[-1]["bytes_sent"].get("replication", ()))
-        return _round_seconds(records)
-
-    ours, plain = interleave(elastic, lambda: _round_seconds(_plain(lab, settings)), times=turns, warmup=0)
-    return {"elastic": ours, "plain": plain, "replication": max(replication)}
+    pairs = [_time_pair(lab, strategy, steps, _ROUNDS) for _ in range(turns)]
+    means = {key: fmean(pair[key] for pair in pairs) for key in ("elastic", "plain")}
+    return means | {"replication": max(pair["replication"] for pair in pairs)}
 
 
-def _round_seconds(records: Records) -> float:
-    """Return the median time from one record to the next, which includes the commit between them."""
-    return float(median(after["time"] - before["time"] for before, after in pairwise(records[:-1])))
+@dataclass(frozen=True)
+class _Side:
+    """One of the two runs."""
+
+    forks: Forks
+    processes: Sequence[Process]
+    metrics: Path
+
+    def time_round(self) -> float:
+        """Let the run continue until its next record, suspend it, and return the seconds in between."""
+        size, began = self._size(), time.monotonic()
+        for process in self.processes:
+            process.send(signal.SIGCONT)
+        if not self.forks.wait(lambda: self._size() > size, LIMIT):
+            raise self.forks.stalled(f"{self.metrics} got no record within {LIMIT:g} s")
+        for process in self.processes:
+            process.send(signal.SIGSTOP)
+        return time.monotonic() - began
+
+    def _size(self) -> int:
+        return self.metrics.stat().st_size if self.metrics.exists() else 0
 
 
-def _elastic(lab: NetLab, settings: dict[str, Any]) -> Records:
-    with tempfile.TemporaryDirectory() as name:
-        with ElasticRun(lab, make_config(settings), Path(name, "run"), Path(name)) as run:
-            run.start()
-            run.await_exits(0)
-        return read_jsonl(RunDir(run.folder).metrics)
+def _time_pair(lab: NetLab, strategy: str, steps: int, rounds: int) -> dict[str, float]:
+    config = make_config(long_rounds(strategy, steps, ENDLESS))
+    with (
+        tempfile.TemporaryDirectory() as name,
+        ElasticRun(lab, config, Path(name, "elastic"), Path(name)) as run,
+    ):
+        run.start()
+        elastic = _Side(run.forks, [*run.workers.values(), run.coordinator], RunDir(run.folder).metrics)
+        elastic.time_round()
+        ranks = [
+            run.forks.start(rank + 1, partial(_plain_rank, config, Path(name), rank)) for rank in range(HOSTS)
+        ]
+        plain = _Side(run.forks, ranks, RunDir(Path(name, "plain")).metrics)
+        plain.time_round()
+        _, *seconds = [(elastic.time_round(), plain.time_round()) for _ in range(1 + rounds)]
+        replication = max(read_jsonl(elastic.metrics)[-1]["bytes_sent"]["replication"])
+    ours, theirs = map(fmean, zip(*seconds, strict=True))
+    return {"elastic": ours, "plain": theirs, "replication": replication}
 
 
-def _plain(lab: NetLab, settings: dict[str, Any]) -> Records:
-    config = make_config(merged(settings, {"comm": {"transport": "torch"}}))
-    with tempfile.TemporaryDirectory() as name, Forks(lab, Path(name, "output"), print) as forks:
-
-        def work(rank: int) -> int:
-            keep_freed_memory()  # as every launched rank does
-            transport = connect(FileStore(str(Path(name, "store")), HOSTS), rank, HOSTS, LIMIT)
-            return exit_code(partial(train, config, transport=transport, run_dir=Path(name, "run")))
-
-        ranks = [forks.start(rank + 1, partial(work, rank)) for rank in range(HOSTS)]
-        forks.wait(lambda: all(rank.code is not None for rank in ranks), LIMIT)
-        if (codes := {rank.code for rank in ranks}) != {0}:
-            raise forks.stalled(f"the run without --elastic ended with the exit codes {codes}")
-        return read_jsonl(RunDir(Path(name, "run")).metrics)
+def _plain_rank(config: Config, folder: Path, rank: int) -> int:
+    keep_freed_memory()  # as every launched rank does
+    transport = connect(FileStore(str(folder / "store"), HOSTS), rank, HOSTS)
+    return exit_code(partial(train, config, transport=transport, run_dir=folder / "plain"))
