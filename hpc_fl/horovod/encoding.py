@@ -25,7 +25,9 @@ _TEXTS: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]]] = {
 }
 """The types that are sent as text, each with the functions that write and read it."""
 _READERS: Final = {kind.__name__: read for kind, (_, read) in _TEXTS.items()}
-_DTYPES: Final = {str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
+_DTYPES: Final[dict[str, torch.dtype]] = {
+    str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)
+}
 
 
 class Encoder:

@@ -139,7 +139,7 @@ class ElasticCall(Generic[T]):
         mine = {"number of calls of elastic functions": group.calls} | (self._ask_state("_describe") or {})
         everyone = allgather_json(attempt.transport, [group.calls, self._has_state, mine])
         expected: Mapping[str, object] = max(everyone, key=lambda one: one[:2])[2]
-        for name in expected | mine:
+        for name in {**expected, **mine}:
             if mine.get(name) != expected.get(name):
                 attempt.failures.tried = False
                 raise ConfigError(
