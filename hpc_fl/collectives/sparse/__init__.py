@@ -30,7 +30,6 @@ from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
-from hpc_fl.comm.control import allgather_json
 from hpc_fl.compression.arrays import HOST, as_array
 from hpc_fl.compression.codec import Inputs
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
@@ -85,7 +84,7 @@ class SparseSum(Compressed):
         super().__post_init__()
         options = ("scheme", "global_k", "refresh", "link")
         handshake(self._transport, {option: getattr(self, option) for option in options})
-        self._growth, self._is_restored = 1.0, False
+        self._growth = 1.0
         self._peers = Peers(self._transport, self.ledger)
         split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
         makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
@@ -94,8 +93,6 @@ class SparseSum(Compressed):
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank, output = self._transport.rank, output_for(x)
-        if self._is_restored:
-            self._reset_unless_agreed()
         selected, code = self._selected(x, call)
         counts = self._peers.allgather(code)[:, 0].tolist()
         if _TOO_LARGE in counts:
@@ -158,29 +155,18 @@ class SparseSum(Compressed):
         return super().state() | {_AGREED: torch.tensor(self._agreed(), dtype=torch.float64)}
 
     def restore(self, *states: Mapping[str, Tensor]) -> None:
-        """Load one or several ranks' :meth:`state`. Every rank must call this, if need be with no state.
-
-        Bounds and threshold are reset unless every rank gets one state from a job of the same size.
-        """
+        """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
         super().restore(*states)
-        self._is_restored = True
         self._set_agreed(states[0][_AGREED].tolist() if len(states) == 1 and _AGREED in states[0] else [1.0])
 
     def savepoint(self) -> Callable[[], None]:
-        roll_back_residual, agreed, is_restored = super().savepoint(), self._agreed(), self._is_restored
+        roll_back_residual, agreed = super().savepoint(), self._agreed()
 
         def roll_back() -> None:
             roll_back_residual()
             self._set_agreed(agreed)
-            self._is_restored = is_restored
 
         return roll_back
-
-    def _reset_unless_agreed(self) -> None:
-        """Reset the choices if the ranks have restored different ones, with which they would not match."""
-        self._is_restored = False
-        if any(theirs != self._agreed() for theirs in allgather_json(self._transport, self._agreed())):
-            self._set_agreed([1.0])
 
     def _agreed(self) -> list[float]:
         split = [one for one in self._schemes.values() if isinstance(one, SplitScheme)]

@@ -33,7 +33,7 @@ from hpc_fl.comm.torch.mailbox import Scope
 from hpc_fl.comm.torch.mesh import Mesh, first_line
 from hpc_fl.comm.torch.nccl import nccl_is_usable
 from hpc_fl.comm.torch.transport import TorchTransport
-from hpc_fl.errors import EXIT_RESUME, TransportError
+from hpc_fl.errors import EXIT_RESUME, DeadRanksError, TransportError
 from hpc_fl.telemetry.log import print_and_log
 from hpc_fl.versions import release
 
@@ -190,7 +190,12 @@ class StoreMembership(Membership):
 
     def finish(self, code: int = 0) -> None:
         assert self._transport is not None
-        self._line.report_finished(int(allgather_integers(self._transport, code).max()))
+        try:
+            self._line.report_finished(int(allgather_integers(self._transport, code).max()))
+        except DeadRanksError:
+            # The news that a faster worker has finished can overtake that worker's own message.
+            if self._line.end is None or not self._line.end.finished:
+                raise
         with self._changed:
             self._ended.set()
             mesh, self._mesh = self._mesh, None

@@ -5,7 +5,7 @@ import socket
 import stat
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import numpy as np
@@ -70,7 +70,12 @@ def test_the_largest_exit_code_ends_the_run_also_for_a_spare(stack):
     coordinator, workers, each = start(stack, 2)
     spare = stack.enter_context(closing(StoreMembership(replace(coordinator.ticket, spare=True))))
     each(StoreMembership.form, workers)
-    each(lambda rank: workers[rank].finish(75 * rank), range(2))
+
+    def finish(rank):
+        with suppress(DeadRanksError):  # The other worker may have finished and left a moment earlier.
+            workers[rank].finish(75 * rank)
+
+    each(finish, range(2))
     with pytest.raises(RunEndedError) as ended:
         spare.form()
     assert (ended.value.code, ended.value.finished) == (75, True)
