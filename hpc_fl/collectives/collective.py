@@ -202,6 +202,9 @@ class Reduction(ABC):
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load the :meth:`state` of one or several ranks, which may come from a job of another size."""
 
+    def agree_on_state(self) -> None:  # noqa: B027 - most reductions keep nothing that must be equal
+        """Make the restored state consistent if the ranks have changed. Every rank must call this."""
+
     @abstractmethod
     def close(self) -> None:
         """Wait for the calls in flight and free all resources. Every rank must call this."""

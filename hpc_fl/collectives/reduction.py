@@ -224,6 +224,9 @@ class DenseFirst(Reduction):
         self._dense.restore(*(substate(state, "dense") for state in states))
         self._compressed.restore(*states)
 
+    def agree_on_state(self) -> None:
+        self._compressed.agree_on_state()
+
     def close(self) -> None:
         self._dense.close()
         self._compressed.close()

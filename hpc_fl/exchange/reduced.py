@@ -149,5 +149,7 @@ class ReducedExchange(Exchange):
         return {} if self._home is None or not kept else {self._home: kept}
 
     def restore(self, state: PartyStates) -> None:
+        """See :meth:`Exchange.restore`. Every rank must call this."""
         for name, reduction in self.reductions.items():
             reduction.restore(*party_substates(state, name).values())
+            reduction.agree_on_state()

@@ -30,6 +30,7 @@ from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
+from hpc_fl.comm.control import allgather_json
 from hpc_fl.compression.arrays import HOST, as_array
 from hpc_fl.compression.codec import Inputs
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
@@ -158,6 +159,11 @@ class SparseSum(Compressed):
         """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
         super().restore(*states)
         self._set_agreed(states[0][_AGREED].tolist() if len(states) == 1 and _AGREED in states[0] else [1.0])
+
+    def agree_on_state(self) -> None:
+        """Reset the choices unless all ranks have restored the same ones, as their schemes must match."""
+        if any(theirs != self._agreed() for theirs in allgather_json(self._transport, self._agreed())):
+            self._set_agreed([1.0])
 
     def savepoint(self) -> Callable[[], None]:
         roll_back_residual, agreed = super().savepoint(), self._agreed()
