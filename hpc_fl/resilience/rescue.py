@@ -37,8 +37,7 @@ def write_rescue(run: Path, worker: str, held: Sequence[Commit]) -> int | None:
     Raises:
         OSError: If the file cannot be written.
     """
-    rounds = [commit.round for commit in held if commit.contents is not None]
-    if not rounds:
+    if not held:
         return None
     text = json.dumps({"format": FORMAT, "commits": [commit.describe() for commit in held]}).encode()
     tensors = {key: tensor for at, commit in enumerate(held) for key, tensor in commit.flat(at).items()}
@@ -50,7 +49,7 @@ def write_rescue(run: Path, worker: str, held: Sequence[Commit]) -> int | None:
         draft.rename(draft.with_name(f"{worker}-{record.sha256}.safetensors"))
     finally:
         draft.unlink(missing_ok=True)
-    return max(rounds)
+    return max((commit.round for commit in held if commit.contents is not None), default=None)
 
 
 def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> list[Commit]:

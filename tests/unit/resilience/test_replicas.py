@@ -14,6 +14,7 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.resilience import Snapshot, layout, lock
 from hpc_fl.resilience.commit import Commit, Content, Part, buddies, choose
 from hpc_fl.resilience.replicas import Replicas
+from hpc_fl.resilience.rescue import read_rescues, write_rescue
 from hpc_fl.resilience.tensor_messages import TensorMessage, exchange_tensors
 from hpc_fl.telemetry.jsonl import JsonlSink, read_jsonl
 
@@ -156,3 +157,9 @@ def test_a_lock_outlasts_a_fault_and_only_its_own_or_a_later_generation_releases
     for job, stays in [(("other", 2), True), (("run", 1), True), (("run", 2), False)]:
         lock.release(tmp_path, job)
         assert (tmp_path / lock.LOCK).exists() == stays
+
+
+def test_a_round_that_is_only_prepared_is_rescued_too(tmp_path):
+    prepared = Commit("a-5", (1, 0, 5), ["w0"], {}, {"params": torch.ones(2)})
+    assert write_rescue(tmp_path, "w0", [prepared]) is None
+    assert [commit.round for commit in read_rescues(tmp_path, 4, print)] == [5]
