@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from unittest import mock
@@ -32,20 +33,31 @@ class Rank:
     death: Death | None
     countdown: int | None = None
     commits: list = field(default_factory=list)
+    awaited: tuple = ()
+    """The commit that has started the countdown, and the number of its ranks."""
 
 
 class _Commits(logging.Handler):
     def __init__(self, ranks):
         super().__init__()
-        self.ranks = ranks
+        self.ranks, self.counts, self.changed = ranks, Counter(), threading.Condition()
+
+    def wait_for_all(self, commit, size):
+        """Wait until every rank has completed a commit, so that their speed does not matter."""
+        with self.changed:
+            self.changed.wait_for(lambda: self.counts[commit] >= size, 5)
 
     def emit(self, record):
         if (rank := self.ranks.get(threading.get_ident())) and hasattr(record, "commit"):
             generation, _, round_ = record.commit.order
             rank.commits.append((generation, round_))
+            with self.changed:
+                self.counts[generation, round_] += 1
+                self.changed.notify_all()
             death = rank.death
             if death and rank.countdown is None and round_ >= death.round and generation >= death.generation:
                 rank.countdown = death.message
+                rank.awaited = (generation, round_), len(record.commit.workers)
 
 
 @contextmanager
@@ -56,6 +68,8 @@ def _dying(ranks):
             if rank is not None and rank.countdown is not None:
                 rank.countdown -= 1
                 if rank.countdown < 0:
+                    if rank.awaited:
+                        handler.wait_for_all(*rank.awaited)
                     rank.transport.leave()
                     raise Killed
             return method(self, *args, **kwargs)
