@@ -1,4 +1,4 @@
-"""What one rank holds of a round's state in memory, and the choice among what all ranks hold."""
+"""One rank's copy of a round's state in memory, and the choice of the commit to recover from."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class NewcomersWaitError(DeadRanksError):
 
 @dataclass(frozen=True)
 class Verdict:
-    """What all ranks have learned in a commit.
+    """The decision of all ranks in a commit: to continue, to regroup or to stop.
 
     Attributes:
         newcomers: Whether workers wait to join or to leave. The caller should then raise

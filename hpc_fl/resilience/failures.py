@@ -26,7 +26,7 @@ _RETRY_SECONDS: Final = 0.5
 
 
 class _Report(NamedTuple):
-    """What a worker tells the others about its last generation.
+    """A worker's report to the others about its last generation.
 
     Attributes:
         generation: The number of that generation, or 0.

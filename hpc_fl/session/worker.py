@@ -26,7 +26,7 @@ _OF_THE_HOST: Final = frozenset(
 
 
 def open_lasting_data(config: Config, dataset: DataLike | None) -> Dataset | None:
-    """Open a data set that every generation can use again. Return None for data that each must read anew."""
+    """Open a data set that every generation can use again. Return None for data that each must read again."""
     if config.data.local or config.data.online or (dataset is None and config.data.name == "files"):
         return None
     opened = data_reader(config, dataset, NEW_RUN)(0)

@@ -155,7 +155,7 @@ class Group:
             self._wait_for_workers(len(side.intersection(committed)), len(members))
 
     def _could_not_connect(self, previous: Sequence[int], committed: Sequence[int]) -> bool:
-        """Handle a generation whose workers all live but could not connect. Return True to decide anew."""
+        """Handle a generation whose workers all live but could not connect. Return True to decide again."""
         problem = next(filter(None, (self.peers[id_].status.problem for id_ in previous)), "")
         newcomers = [id_ for id_ in previous if id_ not in committed]
         if problem and newcomers:
