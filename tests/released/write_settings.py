@@ -5,6 +5,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Iterator
+from enum import Enum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -93,6 +94,11 @@ def configurations() -> Iterator[Tree]:
             yield fitting
 
 
+def value_for(option: Any) -> str:
+    """A value that the option accepts."""
+    return str(option.default.value) if isinstance(option.default, Enum) else "1"
+
+
 def commands() -> Iterator[str]:
     """A command line for each option of each command."""
     group: Any = typer.main.get_command(app)
@@ -104,7 +110,7 @@ def commands() -> Iterator[str]:
         yield shlex.join(words)
         for option in command.params:
             if option.param_type_name == "option":
-                value = [] if option.is_flag else ["1"]
+                value = [] if option.is_flag else [value_for(option)]
                 yield from (shlex.join([name, form, *value, *words[1:]]) for form in option.opts)
 
 

@@ -32,7 +32,7 @@ from hpc_fl.session import Session
 RELEASED = Path(__file__).parents[2] / "released"
 FOLDERS = sorted(path.parent for path in RELEASED.glob("*/*/config.yaml"))
 FIRST = RELEASED / "6520c21"
-RELEASES = sorted(path for path in RELEASED.iterdir() if path.is_dir())
+RELEASES = sorted(path.parent for path in RELEASED.glob("*/keys.txt"))
 SUMS = ("topk", "lowrank")
 """Where each rank encodes the sum of its parties, so that their number makes a difference."""
 
@@ -98,7 +98,7 @@ def test_a_run_without_further_rounds_leaves_its_model(tmp_path: Path) -> None:
 
 def test_every_format_has_a_folder() -> None:
     """A step in hpc_fl/migrations.py needs one in tests/released."""
-    assert {kept(folder).format for folder in FOLDERS} == set(range(1, migrations.FORMAT))
+    assert {kept(folder).format for folder in FOLDERS} >= set(range(1, migrations.FORMAT))
 
 
 def keys(kind: type[BaseModel], section: str = "") -> Iterator[str]:

@@ -19,7 +19,7 @@ from hpc_fl.cli import app
 from hpc_fl.config import make_config
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-RELEASES: Final = [ROOT / "tests" / "released" / commit for commit in ("6520c21", "8d30dc4", "f7b0551")]
+RELEASES: Final = sorted(file.parent for file in ROOT.glob("tests/released/*/interface.pyi"))
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 
 ACCEPTED: Final = {
