@@ -62,6 +62,10 @@ class Replica:
         buckets: list[Any] = ddp.reducer._get_zeros_like_grad_buckets()
         self._layout: Layout = [bucket.parameters() for bucket in buckets]
         self._rebuilds = (ddp.static_graph or not ddp.find_unused_parameters) and not ddp._has_rebuilt_buckets
+        if ddp.find_unused_parameters:
+            # DDP leaves this count of each parameter's users uninitialised until the first backward pass. A
+            # rank that joins without a batch sends it, and a stray -1 would cancel another rank's gradient.
+            self._ddp.reducer._get_local_used_map().zero_()
         reduced = {parameter for bucket in self._layout for parameter in bucket}
         self.names = {
             parameter: name.replace("_orig_mod.", "")

@@ -69,6 +69,9 @@ class Rank:
         self.rank, self.module, self.twin = group.rank(), copy.deepcopy(module), copy.deepcopy(module)
         options = {"bucket_cap_mb": SMALL_BUCKETS} | options
         self.ddp = DistributedDataParallel(self.module, process_group=group, **options)
+        if self.ddp.find_unused_parameters:
+            # torch leaves these counts uninitialised. The baseline gets zeros, and compress the worst value.
+            self.ddp.reducer._get_local_used_map().fill_(0 if codec == "plain DDP" else -1)
         self.state = None if codec == "plain DDP" else compress(self.ddp, codec)
         self.optimizer = torch.optim.SGD(self.module.parameters(), lr=0.05)
         self.true, self.applied = defaultdict(float), defaultdict(float)
