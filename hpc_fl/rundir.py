@@ -36,6 +36,8 @@ _CHANGEABLE_ON_RESUME: Final = (
 )  # fmt: skip
 """Keys that a resumed run may change; the others decide what is computed."""
 
+_MODEL_GUARD: Final = "model_guard"
+
 GIVEN: Final = "given"
 """The key in versions.json that lists the objects ("model", "data") passed to the run from Python."""
 DATA: Final = "data"
@@ -150,6 +152,10 @@ class RunDir:
         """Return whether the folder holds a run that was begun by a release without privacy.json."""
         return self.config.exists() and "format" not in self.facts()
 
+    def predates_model_guard(self) -> bool:
+        """Return whether the run was begun by a release that did not keep private rows out of the model."""
+        return self.config.exists() and _MODEL_GUARD not in self.facts()
+
     def missing_noise(self) -> str | None:
         """Describe the privacy noise that the release which began this run omitted, or return None.
 
@@ -177,7 +183,7 @@ class RunDir:
         """
         from hpc_fl.resilience.files import replace_durably  # imports torch, which the launcher avoids
 
-        found = versions() | facts | {"format": FORMAT}
+        found = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
         if self.versions.exists():
             first = self.facts()
             _require_same_data(self.versions, first.get(DATA), facts[DATA])

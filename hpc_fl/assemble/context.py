@@ -6,6 +6,7 @@ Every setting that the configuration leaves open, such as ``auto``, is resolved 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
@@ -14,6 +15,7 @@ from torch import nn
 
 from hpc_fl import data
 from hpc_fl.assemble.aggregation import make_local_buffers
+from hpc_fl.assemble.data_privacy import guards_model
 from hpc_fl.assemble.devices import main_device, make_workers
 from hpc_fl.assemble.dp_sgd import with_calibrated_noise
 from hpc_fl.assemble.exchange_context import ExchangeContext
@@ -21,12 +23,12 @@ from hpc_fl.assemble.executor import ExecutorContext, choose_executor, make_exec
 from hpc_fl.assemble.fit import build_within_memory, materialized, require_whole_fit
 from hpc_fl.assemble.footprint import RunBuffers
 from hpc_fl.assemble.kept_module import KeptModule
-from hpc_fl.assemble.model import BuiltModule, flatten_whole
+from hpc_fl.assemble.model import BuiltModule, flatten_whole, undone_before_placement
 from hpc_fl.assemble.online import Online
 from hpc_fl.assemble.parties import Parties, require_known_shapes
 from hpc_fl.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
 from hpc_fl.assemble.party_data import make_parties
-from hpc_fl.assemble.privacy import make_secret_cohort
+from hpc_fl.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
 from hpc_fl.assemble.resume import NEW_RUN, ResumeInfo
 from hpc_fl.assemble.scheduler import in_virtual_time
 from hpc_fl.assemble.stages import (
@@ -92,6 +94,7 @@ class RunContext:
         counts: Counts events in transforms, such as clipped updates.
         build_fallback: Why a split model was first built whole in host memory, or None.
         min_sites: The fewest contributing ranks that a site's policy demands.
+        model_notices: Warnings from the model's trial passes.
     """
 
     config: Config
@@ -117,6 +120,7 @@ class RunContext:
     counts: Ledger = field(default_factory=Ledger)
     build_fallback: str | None = None
     min_sites: int = 0
+    model_notices: tuple[str, ...] = ()
 
     @property
     def record(self) -> PrivacyRecord:
@@ -185,7 +189,9 @@ def make_context(
 
     parties = make_parties(asked, read(0), transport, main_device(asked, world.local_rank), placement, before)
     try:
-        placed = _place_model(asked, model, parties, world, transport, party, kept)
+        placed = _place_model(
+            asked, model, parties, world, transport, party, kept, unguarded=before.unguarded
+        )
         context = _with_training(placed, read, world, transport, party, spans, own_model=model is not None)
         context.parties.start()
     except BaseException:
@@ -221,6 +227,7 @@ class _PlacedModel:
     built: BuiltModule
     flat: FlatModel
     stages: Split | None
+    unguarded: bool
 
 
 def _place_model(
@@ -231,6 +238,8 @@ def _place_model(
     transport: Transport,
     party: Transport | None,
     kept: KeptModule | None,
+    *,
+    unguarded: bool,
 ) -> _PlacedModel:
     """Build the model, check that it fits, and put it whole or split on this rank's devices."""
     workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
@@ -245,6 +254,7 @@ def _place_model(
         deferred=is_distributed(asked, workers),
         sharded=workers is not None and workers.sharded,
         local_ranks=world.local_size,
+        unguarded=unguarded,
     )
     built = (
         build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
@@ -256,19 +266,20 @@ def _place_model(
         built = materialized(built)
         flat, stages = flatten_whole(config, built, world), None
     else:
-        flat, stages = make_stages(
-            config,
-            built,
-            parties,
-            workers,
-            footprint,
-            world=declare(world, MACHINE),
-            peers=transport,
-            party=party,
-        )
+        with undone_before_placement(built) if guards_model(config) else nullcontext():
+            flat, stages = make_stages(
+                config,
+                built,
+                parties,
+                workers,
+                footprint,
+                world=declare(world, MACHINE),
+                peers=transport,
+                party=party,
+            )
         parties = data_on(parties, flat.device)
     require_writable(flat.state_dict())
-    return _PlacedModel(config, why_codec, parties, built, flat, stages)
+    return _PlacedModel(config, why_codec, parties, built, flat, stages, unguarded)
 
 
 def _with_training(
@@ -289,7 +300,9 @@ def _with_training(
     drawn = secret or make_cohort(placed.config, parties.sizes)
     cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
     buffers, ledger = make_local_buffers(placed.config, flat), Ledger()
-    config, work, choice = _plan_training(placed, cohort, record, transport)
+    guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.unguarded)
+    with as_trial(guard):
+        config, work, choice = _plan_training(placed, cohort, record, transport)
     executors = ExecutorContext(
         config=config,
         store=parties.store,
@@ -298,6 +311,7 @@ def _with_training(
         transport=transport,
         ledger=ledger,
         record=record,
+        guard=guard,
     )
 
     def after_reload(sizes: Int64Array) -> Cohort:
@@ -326,6 +340,7 @@ def _with_training(
         stages=placed.stages,
         spans=spans,
         build_fallback=placed.built.fallback,
+        model_notices=tuple(first_call_notices(placed.built)),
     )
 
 

@@ -26,6 +26,11 @@ def is_private(config: Config) -> bool:
     return config.training.dp is not None or config.exchange.noise is not None
 
 
+def guards_model(config: Config) -> bool:
+    """Return whether private rows must stay out of the model. A vertical run has no epsilon in any case."""
+    return is_private(config) and config.mode is not Mode.VERTICAL
+
+
 def split_rule(config: Config, *, legacy: bool = False) -> SplitRule:
     """Return the train/test split that suits the run's neighbouring relation.
 
@@ -50,7 +55,7 @@ def unbounded_steps(config: Config, provenance: Provenance, pooled: Source | Non
         Clauses that complete "no epsilon is reported because ...". Empty for a run without noise, and for a
         vertical run, which has no epsilon in any case.
     """
-    if not is_private(config) or config.mode is Mode.VERTICAL:
+    if not guards_model(config):
         return ()
     steps = [*provenance.across_parties]
     if config.training.balance_classes:

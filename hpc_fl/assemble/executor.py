@@ -22,6 +22,7 @@ from hpc_fl.flat import FlatModel
 from hpc_fl.models.checks import linear_layer
 from hpc_fl.parallel import Split
 from hpc_fl.privacy.dp_sgd import PrivateExecutor
+from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.telemetry.ledger import Ledger
@@ -50,6 +51,7 @@ class ExecutorContext:
         transport: The ranks among which updates are sent.
         ledger: Counts the bytes that are sent.
         record: Counts the noisy gradients of DP-SGD.
+        guard: Checks the main thread's model in a run with noise, and is None otherwise.
     """
 
     config: Config
@@ -59,6 +61,7 @@ class ExecutorContext:
     transport: Transport
     ledger: Ledger
     record: PrivacyRecord
+    guard: ModelGuard | None = None
 
     def forecast(self, work: LocalWork) -> None:
         """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
@@ -171,7 +174,8 @@ def make_executor(
     if training.dp is not None:
         require_packages()
         settings = dp_sgd_of(context.config, context.sizes)
-        return PrivateExecutor(model, store, work, buffers, settings, context.record)
+        guard = None if context.guard is None else context.guard.for_model(model)
+        return PrivateExecutor(model, store, work, buffers, settings, context.record, guard)
     if training.executor == VmapExecutor.name:
         return VmapExecutor(model, store, work)
     if training.executor == HogwildExecutor.name:

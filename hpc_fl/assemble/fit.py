@@ -31,6 +31,7 @@ def build_within_memory(
     deferred: bool,
     sharded: bool = False,
     local_ranks: int = 1,
+    unguarded: bool = False,
 ) -> BuiltModule:
     """Call :func:`make_module`, deferring a module that turns out too large so that it can be sized."""
     free = free_bytes(torch.device("cpu"))
@@ -39,12 +40,12 @@ def build_within_memory(
         budget = free / local_ranks / (3 if device.type == "cpu" else 1)
         with suppress(OverBudget), parameter_budget(budget, free):
             try:
-                return make_module(config, dataset, device, user)
+                return make_module(config, dataset, device, user, unguarded=unguarded)
             except (RuntimeError, ModelError) as error:
                 if _allocation_failure(error) is None:
                     raise
     with single_layers_fit(device), parameter_budget(inf, free):
-        return make_module(config, dataset, device, user, deferred=True, sharded=sharded)
+        return make_module(config, dataset, device, user, deferred=True, sharded=sharded, unguarded=unguarded)
 
 
 def materialized(built: BuiltModule) -> BuiltModule:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from inspect import signature
@@ -14,6 +15,7 @@ import torch
 from torch import nn
 
 from hpc_fl import data, models
+from hpc_fl.assemble.data_privacy import guards_model
 from hpc_fl.assemble.parts import component, empty_batch, personal_patterns
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.comm.gate import declare
@@ -29,7 +31,9 @@ from hpc_fl.forward import ModelCall
 from hpc_fl.models import hidden_matrices
 from hpc_fl.models.checks import TrialResult, trial_forward
 from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
+from hpc_fl.models.preserve import ModuleState
 from hpc_fl.parallel.profile import planning_device
+from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
 from hpc_fl.rng import GLOBAL_GENERATORS, key
 from hpc_fl.slots import ModelShare, as_bytes, named_tensors
 from hpc_fl.training.probe import find_call
@@ -43,6 +47,9 @@ CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {
 }
 """The cast for each ``training.dtype``. None of them changes complex or integer tensors."""
 
+_BEFORE_PLACEMENT: Final[dict[nn.Module, Callable[[], None]]] = {}
+"""For each module within :func:`undone_before_placement`, the function that undoes its trial passes."""
+
 
 @dataclass(frozen=True)
 class BuiltModule:
@@ -54,6 +61,7 @@ class BuiltModule:
         matrices: The names of the hidden matrices, if Muon is to update them.
         shared_shapes: The shapes of the parameters that parties exchange.
         fallback: Why a module that was to be deferred was built in host memory instead, or None.
+        findings: What the module wrote to itself in the trial of a run with noise.
     """
 
     module: nn.Module
@@ -61,6 +69,7 @@ class BuiltModule:
     matrices: frozenset[str]
     shared_shapes: tuple[tuple[int, ...], ...]
     fallback: str | None
+    findings: TrialFindings = field(default_factory=TrialFindings)
 
     def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
         """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
@@ -104,6 +113,7 @@ def make_module(
     *,
     deferred: bool = False,
     sharded: bool = False,
+    unguarded: bool = False,
 ) -> BuiltModule:
     """Build this rank's module from the seed, and check it with a trial forward pass.
 
@@ -115,6 +125,7 @@ def make_module(
         deferred: Whether the weights take no memory until they are placed on their devices.
         sharded: Whether deferred weights are for tensor parallelism. The module is then on its
             :func:`planning_device`.
+        unguarded: Whether the run began in a release whose trials could leave private rows in the model.
 
     Raises:
         ModelError: If the module cannot take the data, or has nothing to train or to share.
@@ -133,14 +144,16 @@ def make_module(
         else:
             module, fallback = CASTS[dtype](factory().to(device)), None
         batch, single = (example_of(dataset.train, count, device) for count in (2, 1))
-        call = find_call(module, batch)
-        trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+        trials = unguarded_trials if unguarded else private_trials
+        with trials(module, batch) if guards_model(config) else nullcontext(TrialFindings()) as findings:
+            call = find_call(module, batch)
+            trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+            matrices = (
+                frozenset[str]()
+                if config.training.rest is None
+                else _muon_parameters(config, module, batch, call)
+            )
         fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
-        matrices = (
-            frozenset[str]()
-            if config.training.rest is None
-            else _muon_parameters(config, module, batch, call)
-        )
     if config.training.rest is not None and not matrices:
         raise ModelError(
             f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
@@ -157,11 +170,38 @@ def make_module(
             f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
             "learn nothing from each other. Leave at least one parameter shared."
         )
-    return BuiltModule(module, trial, matrices, shapes, fallback)
+    return BuiltModule(module, trial, matrices, shapes, fallback, findings)
+
+
+@contextmanager
+def undone_before_placement(built: BuiltModule) -> Iterator[None]:
+    """Undo what the block writes to the module's tensors before it hands out rank 0's values.
+
+    A split is traced and timed on private rows, and its tensors then move to their devices.
+    :func:`flatten_whole` and :func:`initial_values` come between the two, and restore the values.
+    """
+
+    def undo() -> None:
+        state.restore_values()
+        built.findings.leaking |= state.changed().keys()
+
+    state = ModuleState(built.module)
+    _BEFORE_PLACEMENT[built.module] = undo
+    try:
+        yield
+        assert built.module not in _BEFORE_PLACEMENT, "a split takes its values from one of those functions"
+    finally:
+        _BEFORE_PLACEMENT.pop(built.module, None)
+
+
+def _undo_trials(module: nn.Module) -> None:
+    if (undo := _BEFORE_PLACEMENT.pop(module, None)) is not None:
+        undo()
 
 
 def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> FlatModel:
     """Flatten a module on one device and give it rank 0's values. Every rank must call this."""
+    _undo_trials(built.module)
     flat = built.flatten(config)
     tensors = [flat.values, *flat.frozen().values()]
     for tensor, value in zip(tensors, _values_of_rank_zero(tensors, transport), strict=True):
@@ -176,6 +216,7 @@ def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> F
 
 def initial_values(module: nn.Module, transport: Transport) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield rank 0's parameters and buffers by name, one at a time. Every rank must exhaust the iterator."""
+    _undo_trials(module)
     tensors = named_tensors(module)
     return zip(tensors, _values_of_rank_zero(list(tensors.values()), transport), strict=True)
 

@@ -1,19 +1,24 @@
-"""Builds the privacy accountant of a run, and the secret cohorts on which amplification relies."""
+"""Builds a run's privacy accountant, its model's guard, and the secret cohorts that amplification needs."""
 
 from __future__ import annotations
 
 import secrets
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
+from hpc_fl.assemble.data_privacy import guards_model
+from hpc_fl.assemble.model import BuiltModule
 from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT, SHARED_SETTINGS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.errors import CheckpointError, ConfigError
+from hpc_fl.errors import CheckpointError, ConfigError, few
+from hpc_fl.flat import FlatModel
 from hpc_fl.privacy.account import Account, scale_calls, without_sampling
+from hpc_fl.privacy.model_guard import EARLIER_EPSILONS, ModelGuard, OnLeak
 from hpc_fl.privacy.record import Calls, PrivacyRecord
 from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.resilience.agreement import on_root
@@ -40,6 +45,46 @@ def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | N
         return None
     key = broadcast_bytes(declare(transport, SHARED_SETTINGS), secrets.token_bytes(32))
     return SecretCohort(key, config.parties, options.get("rate"), options.get("size", 0))
+
+
+def make_model_guard(
+    config: Config, built: BuiltModule, model: FlatModel, record: PrivacyRecord, *, unguarded: bool
+) -> ModelGuard | None:
+    """Build the guard of a run with noise, and give it the findings of the trial passes.
+
+    Args:
+        config: The resolved configuration.
+        built: The module and its findings.
+        model: The flat model of that module.
+        record: This rank's record.
+        unguarded: Whether the run began in a release without a guard. Such a run always resumes.
+
+    Raises:
+        ModelError: If a new run with DP-SGD or a budget has a model that writes private rows into itself.
+    """
+    if not guards_model(config):
+        return None
+    strict = config.training.dp is not None or config.privacy.epsilon is not None
+    on_leak: OnLeak = "withdraw_earlier" if unguarded else "raise" if strict else "withdraw"
+    guard = ModelGuard(model, record, on_leak, built.findings.constants)
+    built.findings.constants = guard.constants
+    guard.report(built.findings.leaking)
+    return guard
+
+
+def as_trial(guard: ModelGuard | None) -> AbstractContextManager[None]:
+    """Return :meth:`ModelGuard.trial`, or a context that does nothing for a run without noise."""
+    return nullcontext() if guard is None else guard.trial()
+
+
+def first_call_notices(built: BuiltModule) -> Iterator[str]:
+    """Yield a warning if the model initialises itself from a batch, which a run with noise makes up."""
+    if names := built.findings.first_call:
+        yield (
+            f"warning: the model sets {few(sorted(names))} in its first call, which must not see private "
+            "rows. Existing tensors keep their initial values, and new ones come from made-up samples. To "
+            "initialise them from data, call the model on public data in the function that builds it."
+        )
 
 
 def make_privacy_callback(
@@ -137,6 +182,7 @@ def _earlier_account(
         account.renumber(names)
     account.calls += scale_calls(cost, rounds + (rounds > 0 and callback.background))
     account.releases += rounds
+    account.no_bound(one for one in callback.account.unbounded if one.startswith(EARLIER_EPSILONS))
     if missing_noise is not None:
         account.no_bound([f"in earlier rounds, {missing_noise}"])
         callback.warn(

@@ -29,6 +29,7 @@ class ResumeInfo:
         legacy_split: The run began before format 4, and keeps that release's reading of cells and its split,
             which was the same with and without differential privacy.
         resumed: The run has read its data before.
+        unguarded: The run began in a release that did not keep private rows out of the model.
     """
 
     recipe: Preprocessor | None = None
@@ -37,6 +38,7 @@ class ResumeInfo:
     classes: int = 0
     legacy_split: bool = False
     resumed: bool = False
+    unguarded: bool = False
 
 
 NEW_RUN: Final = ResumeInfo()
@@ -65,16 +67,16 @@ def read_resume_info(
             parties = parties_of(meta) if meta else parties_in(first.checkpoints)
         began = first.config.exists()
         legacy = began and first.facts().get("format", 3) < _PRIVATE_SPLITS_SINCE
-        return [first.recipe.read_text() if first.recipe.exists() else "", *parties, legacy, began]
+        recipe = first.recipe.read_text() if first.recipe.exists() else ""
+        return [recipe, *parties, legacy, began, first.predates_model_guard()]
 
     def own_recipe(party: str) -> Preprocessor | None:
         there = [path for folder in (first, own) if (path := folder.recipe_of(party)).exists()]
         return Preprocessor.loads(there[0].read_text()) if there else None
 
-    recipe, names, classes, legacy, began = on_root(declare(transport, RESUME_STATE), kept)
-    return ResumeInfo(
-        Preprocessor.loads(recipe) if recipe else None, own_recipe, tuple(names), classes, legacy, began
-    )
+    recipe, names, classes, legacy, began, unguarded = on_root(declare(transport, RESUME_STATE), kept)
+    shared = Preprocessor.loads(recipe) if recipe else None
+    return ResumeInfo(shared, own_recipe, tuple(names), classes, legacy, began, unguarded)
 
 
 def allows_absent_sites(config: Config) -> bool:

@@ -17,6 +17,7 @@ from hpc_fl.assemble.executor import make_executor
 from hpc_fl.assemble.gossip import make_gossip_exchange
 from hpc_fl.assemble.opened import make_opened_sums, present_parties, warn_of_few_sites
 from hpc_fl.assemble.parts import empty_batch, make_decentralised, make_strategy
+from hpc_fl.assemble.privacy import as_trial
 from hpc_fl.assemble.resume import allows_absent_sites
 from hpc_fl.assemble.scheduler import make_scheduler
 from hpc_fl.assemble.selection import make_selection
@@ -29,11 +30,13 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import PayloadExchange
 from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
 from hpc_fl.privacy.opened import OpenedSums
+from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.robust.consensus import RobustConsensusEvaluator
 from hpc_fl.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
 from hpc_fl.rounds.callbacks.base import Callback
 from hpc_fl.rounds.callbacks.duality_gap import DualityGap
 from hpc_fl.rounds.callbacks.group import CallbackGroup
+from hpc_fl.rounds.callbacks.model_checks import ModelChecks
 from hpc_fl.rounds.callbacks.opened_sums import OpenedRounds
 from hpc_fl.rounds.callbacks.state_restart import StateRestart
 from hpc_fl.strategies import DiLoCo, Distil, Strategy
@@ -64,6 +67,17 @@ def make_rounds(site: RunContext, metrics: Mapping[str, Metric] | None = None) -
     """
     rounds = _of_mode(site, make_metrics(site, metrics))
     site.parties.register_state(rounds.registry)
+    exchange = site.config.exchange
+    if site.config.keeps_optimizer:
+        rounds.registry.expect_party_state("optimizer")
+    if exchange.codec.name != "identity" and exchange.keeps is not False:
+        rounds.registry.expect_party_state("exchange")
+    if isinstance(site.drawn, SecretCohort) and site.drawn.rate is None:
+        site.record.party_state = rounds.registry.party_components
+    if (guard := site.executors.guard) is not None:
+        reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
+        checks = ModelChecks(guard, checks_updates=site.config.training.dp is None, reset_params=reset)
+        rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
     return rounds
 
 
@@ -115,13 +129,15 @@ def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics 
     measure = Measure(
         model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, fits
     )
+    with as_trial(context.executors.guard):  # An evaluator tries its metrics.
+        evaluator = make_global_evaluator(context, strategy, metrics)
     return GlobalModelRounds(
         samples=parties.sizes,
         work=context.work,
         deadline=RoundDeadline(context.transport, first=first, within=within, seed=config.seed),
         strategy=strategy,
         exchange=exchange,
-        evaluator=make_global_evaluator(context, strategy, metrics),
+        evaluator=evaluator,
         scheduler=scheduler,
         selection=make_selection(config, strategy, parties, model, context.buffers, measure),
         callbacks=CallbackGroup(_model_callbacks(context, strategy, opened)),
@@ -157,12 +173,14 @@ def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
     strategy, models = make_decentralised(context.config), declare(context.transport, PARTY_MODELS)
     exchange_context = replace(context.exchange_context(), transport=models)
     consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
+    with as_trial(context.executors.guard):
+        evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
     return GossipRounds(
         samples=context.parties.sizes,
         work=context.work,
         strategy=strategy,
         exchange=make_gossip_exchange(exchange_context, strategy, context.schedule),
-        evaluator=make_evaluator(consensus, context, metrics, parties=context.config.parties),
+        evaluator=evaluator,
         transforms=make_transforms(exchange_context, context.model.shared_segments),
         **_common_arguments(context, metrics),
     )
@@ -188,12 +206,14 @@ def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | Non
         for part in split_into_fragments(model.shared_segments, strategy.fragments)
     ]
     local = context.config.exchange.error_feedback.local
+    with as_trial(context.executors.guard):
+        evaluator = make_evaluator(Evaluator, context, metrics)
     return StreamingRounds(
         transport=context.transport,
         samples=context.parties.sizes,
         work=context.work,
         streams=Streams(strategy, steps, model.values.clone(), fragments, local=local),
-        evaluator=make_evaluator(Evaluator, context, metrics),
+        evaluator=evaluator,
         ledger=context.ledger,
         last=context.config.rounds,
         tokens=_tokens_per_sample(strategy, context.parties.dataset),

@@ -98,19 +98,16 @@ def _check_noise_covers_all(context: ExchangeContext) -> None:
 
 
 def _amplifying(context: ExchangeContext) -> SecretCohort | None:
-    """Return the rule for cohorts if the model reveals nothing else about its draws."""
+    """Return the rule for cohorts if the exchange and the mode reveal nothing about its draws.
+
+    The accountant also withdraws the amplification of a cohort of fixed size if parties carry state.
+    """
     cohort, config, noise = context.cohort, context.config, context.config.exchange.noise
     # Local noise shows the size of the cohort, and a codec's random choices can show its members.
     if not isinstance(cohort, SecretCohort) or noise is None or noise.where == "local":
         return None
     # The parties of a rank train in turn, so under a deadline one drawn party can make several others late.
-    if config.mode is Mode.DEADLINE:
-        return None
-    if cohort.rate is not None:
-        return cohort
-    # In a cohort of fixed size, one party's absence shows in the state that the others carry forward.
-    residuals = config.exchange.codec.name != "identity" and config.exchange.keeps is not False
-    return None if residuals or config.training.keep_optimizer else cohort
+    return None if config.mode is Mode.DEADLINE else cohort
 
 
 def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, deviation: float) -> float:

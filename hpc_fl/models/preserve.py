@@ -1,14 +1,21 @@
 """Undo what a trial pass does to a module's tensors, without keeping copies of them on a GPU."""
 
-from collections.abc import Iterator
+import zlib
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from hpc_fl.models.deferred import DeferredTensor, materialize
-from hpc_fl.slots import as_bytes
+from hpc_fl.multidevice import parts_of
+from hpc_fl.slots import as_bytes, named_tensors
+
+Digest = tuple[tuple[int, ...], torch.dtype, int]
+"""A tensor's shape, dtype and checksum."""
 
 
 @contextmanager
@@ -36,6 +43,115 @@ def preserved_buffers(module: nn.Module) -> Iterator[set[str]]:
         module.get_submodule(owner)._buffers[key] = buffer
 
 
+def state_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the module's parameters and buffers, and the tensors that its layers save as extra state."""
+    found = named_tensors(module)
+    for prefix, layer in module.named_modules():
+        if type(layer).get_extra_state is not nn.Module.get_extra_state:
+            extra = layer.get_extra_state()
+            found |= {f"{prefix}._extra_state".lstrip("."): extra} if isinstance(extra, Tensor) else {}
+    return found
+
+
+def digest(tensor: Tensor) -> Digest:
+    """Summarise a tensor's values. Unlike its version counter, this shows writes through ``.data`` too."""
+    checksum = 0
+    for part in parts_of(tensor) if _has_values(tensor) else ():
+        checksum = zlib.crc32(_bytes_on_host(part).numpy().data, checksum)
+    return tuple(tensor.shape), tensor.dtype, checksum
+
+
+class ModuleState:
+    """A record of a module's tensors and attributes, with a copy of their values in host memory."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module, self._tensors = module, state_tensors(module)
+        self._layers: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        self._shape_only: set[int] = set()
+        for layer in module.modules():
+            lazy = [one for one in (*layer._parameters.values(), *layer._buffers.values()) if is_lazy(one)]
+            if not lazy:  # A lazy layer cannot be taken back to before its first call.
+                self._layers += [(one, dict(one)) for one in (vars(layer), layer._parameters, layer._buffers)]
+            elif type(layer).__module__.startswith("torch.nn."):
+                self._shape_only.update(map(id, lazy))
+        self._attributes = _tensor_attributes(module)
+        plain = (one for one in filter(_has_values, self._attributes.values()) if one.is_leaf)
+        self._values = {
+            id(one): (one, None if isinstance(one, DeferredTensor) else one.data, _snapshot(one))
+            for one in (*self._tensors.values(), *plain)
+            if _has_values(one)
+        }
+
+    def changed(self) -> dict[str, Digest]:
+        """Return the digests of those :func:`state_tensors` that are new or have other values now."""
+        found = {}
+        for name, tensor in state_tensors(self._module).items():
+            before = id(self._tensors.get(name))
+            if before in self._shape_only or not _has_values(tensor):
+                continue
+            if before not in self._values or not _equal(tensor, self._values[before][2]):
+                found[name] = digest(tensor)
+        return found
+
+    def assigned_attributes(self) -> set[str]:
+        """Return the names of the plain attributes that hold another tensor now."""
+        now = _tensor_attributes(self._module)
+        return {name for name, tensor in now.items() if tensor is not self._attributes.get(name)}
+
+    def restore_values(self, keep: Collection[str] = ()) -> None:
+        """Give the recorded tensors their values again, except those named in ``keep``.
+
+        Tensors that were added since stay, and so do the attributes that were assigned.
+        """
+        kept = {id(self._tensors.get(name)) for name in keep}
+        for tensor, memory, saved in self._values.values():
+            if id(tensor) in kept or _equal(tensor, saved):
+                continue
+            if isinstance(tensor, DeferredTensor):
+                tensor.data = saved
+                continue
+            if memory is not None:  # An assignment to .data may have made the tensor a view of its inputs.
+                tensor.data = memory
+            tensor.data.copy_(materialize(saved))
+        for name, tensor in self._tensors.items():
+            owner, _, key = name.rpartition(".")
+            layer = self._module.get_submodule(owner)
+            registries: tuple[dict[str, Any], ...] = layer._parameters, layer._buffers
+            for registry in registries:
+                if key in registry and name not in keep:
+                    registry[key] = tensor
+
+    def restore(self) -> None:
+        """Restore the values and the attributes, and remove the tensors and attributes that were added."""
+        for live, saved in self._layers:
+            for key in live.keys() - saved.keys():
+                del live[key]
+            live.update(saved)
+        self.restore_values()
+
+
+def _tensor_attributes(module: nn.Module) -> dict[str, Tensor]:
+    return {
+        f"{prefix}.{key}".lstrip("."): value
+        for prefix, layer in module.named_modules()
+        for key, value in vars(layer).items()
+        if isinstance(value, Tensor)
+    }
+
+
+def _has_values(tensor: Tensor) -> bool:
+    # A tensor that a module has stored during a call under vmap cannot be read afterwards.
+    escaped = torch._C._functorch.is_functorch_wrapped_tensor(tensor)
+    return not (escaped or is_lazy(tensor) or tensor.is_meta)
+
+
+def _bytes_on_host(tensor: Tensor) -> Tensor:
+    tensor = materialize(tensor).cpu()
+    if tensor.layout != torch.strided:
+        tensor = tensor.to_sparse().coalesce().values()
+    return as_bytes(tensor.int_repr() if tensor.is_quantized else tensor)
+
+
 def _snapshot(buffer: Tensor) -> Tensor:
     if isinstance(buffer, DeferredTensor):
         return deepcopy(buffer.detach())
@@ -46,4 +162,4 @@ def _equal(tensor: Tensor, saved: Tensor) -> bool:
     values = [one.deferred_storage.snapshot() for one in (tensor, saved) if isinstance(one, DeferredTensor)]
     if len(values) == 2 and values[0] == values[1]:
         return True
-    return torch.equal(as_bytes(materialize(tensor).cpu()), as_bytes(materialize(saved)))
+    return tensor.shape == saved.shape and torch.equal(_bytes_on_host(tensor), _bytes_on_host(saved))

@@ -21,6 +21,7 @@ class Account:
         unbounded: The reasons why no epsilon holds. A reason is never removed.
         version: Increases whenever the account is stored, so that the newest of several copies is known.
         names: The names of the parties by id, if sites can be absent.
+        party_state: The state that parties carry between rounds, if they are drawn in cohorts of fixed size.
     """
 
     calls: Calls = field(default_factory=Counter)
@@ -28,10 +29,32 @@ class Account:
     unbounded: list[str] = field(default_factory=list)
     version: int = 0
     names: list[str] = field(default_factory=list)
+    party_state: list[str] = field(default_factory=list)
 
     def no_bound(self, reasons: Iterable[str]) -> None:
         """Add reasons why no epsilon holds."""
         self.unbounded = list(dict.fromkeys([*self.unbounded, *reasons]))
+
+    def carry_state(self, names: Iterable[str]) -> bool:
+        """Note state that parties carry, and return whether that has raised the charge for earlier calls."""
+        self.party_state = sorted({*self.party_state, *names})
+        before, self.calls = self.calls, self.as_charged(self.calls)
+        return self.calls != before
+
+    def as_charged(self, calls: Calls) -> Calls:
+        """Return the calls without amplification by cohorts of fixed size, if parties carry state.
+
+        One party's presence in such a cohort keeps another out, which shows in that party's later updates.
+        Poisson sampling draws each party independently, and keeps its amplification.
+        """
+        if not self.party_state:
+            return calls
+        charged: Calls = Counter()
+        for (group, event), count in calls.items():
+            charged[
+                group, replace(event, relation="add_or_remove", drawn=None) if event.drawn else event
+            ] += count
+        return charged
 
     def renumber(self, names: Sequence[str]) -> None:
         """Move each party's calls to its id in ``names``. Those of other parties are kept under their names.
@@ -54,7 +77,8 @@ class Account:
     def from_json(cls, tree: Mapping[str, Any]) -> Account:
         """Rebuild an account from :meth:`to_json`. Other input raises KeyError, TypeError or ValueError."""
         calls, names = decode_calls(tree["calls"]), list(tree.get("names", ()))
-        return cls(calls, int(tree["releases"]), list(tree["unbounded"]), int(tree["version"]), names)
+        state = list(tree.get("party_state", ()))
+        return cls(calls, int(tree["releases"]), list(tree["unbounded"]), int(tree["version"]), names, state)
 
 
 @dataclass(frozen=True)

@@ -20,15 +20,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.data.batch import Batch
 from hpc_fl.data.parties import PartyStore, Request
 from hpc_fl.flat import FlatModel
 from hpc_fl.privacy.batches import PoissonSampler, PrivateBatch, Sampler, ShuffleSampler
-from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.mechanism import ClippedSum, GaussianMechanism
+from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.per_sample import Chunk, PerSampleGradients
+from hpc_fl.privacy.public_batch import run_on_public_batch
 from hpc_fl.privacy.record import Event, Group, PrivacyRecord, SampleUses
+from hpc_fl.slots import as_bytes
 from hpc_fl.training.batches import BatchPlan
 from hpc_fl.training.determinism import seed_generators
-from hpc_fl.training.executor import LocalBuffers, LocalWork, step_count
+from hpc_fl.training.executor import LocalBuffers, LocalWork, StepHook, Trained, step_count
 from hpc_fl.training.feed import TensorFeed
 from hpc_fl.training.loop import LocalStepper, LoopExecutor, Step
 from hpc_fl.training.losses import Loss
@@ -114,6 +118,7 @@ class PrivateBackward:
         multiplier: The standard deviation of the noise divided by ``norm``.
         record: The record in which calls are counted. By default a new one.
         micro_batch: The most samples that pass through the model at once. None sets no limit.
+        guard: Responds if the forward pass writes to the model. By default that is an error.
 
     Raises:
         ModelError: If training changes a buffer of the model, as BatchNorm does.
@@ -127,12 +132,14 @@ class PrivateBackward:
         multiplier: float,
         record: PrivacyRecord | None = None,
         micro_batch: int | None = None,
+        guard: ModelGuard | None = None,
     ) -> None:
         self._model, self._micro_batch = model, micro_batch
         self._sizes = [parameter.numel() for parameter in model.parameters]
         self._gradients = PerSampleGradients(model, loss)
         event = Event("sample", multiplier, "replace_one")
         self._mechanism = GaussianMechanism(norm, event, record or PrivacyRecord())
+        self.guard = guard or ModelGuard(model, self._mechanism.record)
         self._group: Group = None
         self._warned: set[Group] = set()
 
@@ -145,8 +152,7 @@ class PrivateBackward:
     def on_batch(self, x: Tensor, y: Tensor, batch: PrivateBatch) -> Tensor:
         """Run the backward pass on a batch of the samples ``x`` and ``y``, with its divisor and its cost."""
         rows = upload(batch.rows, x.device)
-        chunks = self._chunks(x.index_select(0, rows), y.index_select(0, rows))
-        return self._release(chunks, batch.divisor, batch.cost)
+        return self._on_tensors(x.index_select(0, rows), y.index_select(0, rows), batch.divisor, batch.cost)
 
     def on_demand(self, store: PartyStore, party: int, batch: PrivateBatch) -> Tensor:
         """Like :meth:`on_batch`, for samples of ``party`` that are read now.
@@ -154,22 +160,43 @@ class PrivateBackward:
         Each sample is read and collated alone, with a secret seed. In a common batch, padding, mixup or a
         shared random stream would let one sample change the gradients of all others.
         """
-        requests = (Request(party, rows, secrets.randbits(64)) for rows in batch.rows.numpy()[:, None])
-        chunks = self._gradients.of_samples(store.batches(requests), self._micro_batch)
-        return self._release(chunks, batch.divisor, batch.cost)
+
+        def read(rows: Tensor) -> Iterator[Batch]:
+            return store.batches(Request(party, row, secrets.randbits(64)) for row in rows.numpy()[:, None])
+
+        return self._release(
+            lambda: self._gradients.of_samples(read(batch.rows), self._micro_batch),
+            lambda: next(read(batch.rows[:1])),
+            batch.divisor,
+            batch.cost,
+        )
 
     def __call__(self, x: Tensor, y: Tensor) -> Tensor:
         """Add the noisy gradient of a batch to ``.grad``, and return the mean loss, which has no noise."""
-        return self._release(self._chunks(x, y), len(x), 1)
+        loss = self._on_tensors(x, y, len(x), 1)
+        self.guard.check()
+        return loss
 
-    def _release(self, chunks: Iterable[Chunk], divisor: int, cost: int) -> Tensor:
-        total, loss = self._mechanism.sum_like([self._model.params]), 0.0
-        for grads, losses in chunks:
-            norms, chunk_loss = total.add([grads]), losses.sum().item()
-            if not isfinite(chunk_loss + norms.sum().item()):
-                self._warn_of_non_finite_sample()
-                chunk_loss = losses.double().nan_to_num(0.0, 0.0, 0.0).sum().item()
-            loss += chunk_loss
+    def _on_tensors(self, x: Tensor, y: Tensor, divisor: int, cost: int) -> Tensor:
+        return self._release(partial(self._chunks, x, y), lambda: Batch(x[:1], y[:1], 1), divisor, cost)
+
+    def _release(
+        self, chunks: Callable[[], Iterable[Chunk]], example: Callable[[], Batch], divisor: int, cost: int
+    ) -> Tensor:
+        before = _TrainedValues(self._model)
+        total, loss = self._clipped_sum(chunks())
+        if before.changed():
+            # A fixed mask or a clamp writes the same values for any input, which a made-up sample shows.
+            written = _TrainedValues(self._model)
+            before.restore()
+            run_on_public_batch(lambda batch: self._model.run(batch.inputs, batch.targets), example())
+            if not written.changed():  # This time, the first sample sees the same weights as the others.
+                total, loss = self._clipped_sum(chunks())
+            if leaking := written.changed():
+                self.guard.report(leaking)
+                written.restore()
+            else:
+                before.restore()  # Whether the write happened would show whether the batch was empty.
         (noisy,) = total.release(self._group, cost)
         parts = noisy.div_(divisor).split_with_sizes(self._sizes)
         for parameter, part in zip(self._model.parameters, parts, strict=True):
@@ -177,6 +204,17 @@ class PrivateBackward:
             parameter.grad = grad if parameter.grad is None else parameter.grad.add_(grad)
         # A party with an infinite loss is excluded from its round, which one sample must not bring about.
         return torch.full((), max(-1e30, min(loss / divisor, 1e30)), device=self._model.device)
+
+    def _clipped_sum(self, chunks: Iterable[Chunk]) -> tuple[ClippedSum, float]:
+        """Return the sum of the clipped gradients, and that of the finite losses."""
+        total, loss = self._mechanism.sum_like([self._model.params]), 0.0
+        for grads, losses in chunks:
+            norms, chunk_loss = total.add([grads]), losses.sum().item()
+            if not isfinite(chunk_loss + norms.sum().item()):
+                self._warn_of_non_finite_sample()
+                chunk_loss = losses.double().nan_to_num(0.0, 0.0, 0.0).sum().item()
+            loss += chunk_loss
+        return total, loss
 
     def _chunks(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
         if self._micro_batch is None:
@@ -194,6 +232,33 @@ class PrivateBackward:
             )
 
 
+class _TrainedValues:
+    """A copy of a model's trainable parameters, which shows whether a forward pass has written to them."""
+
+    def __init__(self, model: FlatModel) -> None:
+        self._model = model
+        self._tensors: tuple[Tensor, ...] = (model.params,) if model.plain else model.parameters
+        self._copies = [tensor.detach().clone() for tensor in self._tensors]
+
+    def changed(self) -> list[str]:
+        """Return the names of the parameters whose values differ from the copy."""
+        if all(map(_bitwise_equal, self._tensors, self._copies)):
+            return []
+        segments = self._model.segments
+        copies = [segment.of(self._copies[0]) for segment in segments] if self._model.plain else self._copies
+        found = zip(segments, self._model.parameters, copies, strict=True)
+        return [segment.name for segment, now, before in found if not _bitwise_equal(now, before)]
+
+    def restore(self) -> None:
+        for tensor, saved in zip(self._tensors, self._copies, strict=True):
+            tensor.data.copy_(saved)
+
+
+def _bitwise_equal(first: Tensor, second: Tensor) -> bool:
+    """Compare values first, which is faster, and then bytes, because NaN differs from itself."""
+    return torch.equal(first, second) or torch.equal(as_bytes(first), as_bytes(second))
+
+
 class PrivateExecutor(LoopExecutor):
     """Trains one party at a time with DP-SGD, and records every noisy gradient for that party.
 
@@ -204,6 +269,7 @@ class PrivateExecutor(LoopExecutor):
         buffers: The parties' personal parameters.
         settings: The clipping norm, the noise and the sampling.
         record: This rank's record.
+        guard: Checks the model before each party's update leaves. By default a write to it is an error.
 
     Raises:
         ModelError: If training changes a buffer of the model, as BatchNorm does.
@@ -217,16 +283,22 @@ class PrivateExecutor(LoopExecutor):
         buffers: LocalBuffers,
         settings: DpSgd,
         record: PrivacyRecord,
+        guard: ModelGuard | None = None,
     ) -> None:
         super().__init__(model, store, work, buffers)
         size = work.steps.batch_size
         micro_batch = size // work.accumulate if size and work.accumulate > 1 else None
         self._private = PrivateBackward(
-            model, work.loss, settings.norm, settings.multiplier, record, micro_batch
+            model, work.loss, settings.norm, settings.multiplier, record, micro_batch, guard
         )
         self._settings, self._record = settings, record
         self._unfinished: dict[int, SampleUses] = {}
         """The counts of parties whose round is trained in parts."""
+
+    def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
+        trained = super()._train_one(feed, party_id, received, hook)
+        self._private.guard.check()
+        return trained
 
     def _steps_of(self, feed: TensorFeed, party_id: int, plan: BatchPlan) -> Step:
         # With known dropout masks, one more sample would shift the masks of all that follow it in the batch.

@@ -76,11 +76,7 @@ class PerSampleGradients:
         self._vmapped = vmap(grad_and_value(self._loss_of_one), in_dims=(None, 0, 0), randomness="different")
 
     def __call__(self, x: Tensor, y: Tensor) -> Iterator[Chunk]:
-        """Yield the gradients and losses of the samples in order. An empty batch yields nothing.
-
-        Raises:
-            ModelError: If the forward pass changes the model's parameters.
-        """
+        """Yield the gradients and losses of the samples in order. An empty batch yields nothing."""
         if not len(x):
             return
         if (forward := self._checked_forward(x)) is not None:
@@ -169,7 +165,6 @@ class PerSampleGradients:
 
     def _one_by_one(self, samples: Sequence[Batch]) -> Chunk:
         model, parameters = self._model, self._model.parameters
-        versions = {name: parameter._version for name, parameter in model.module.named_parameters()}
         rows = torch.zeros(len(samples), model.trainable, device=model.device)
         columns = [segment.of(rows) for segment in model.segments]
         losses = torch.zeros(len(samples), device=model.device)
@@ -182,12 +177,6 @@ class PerSampleGradients:
             for column, grad in zip(columns, grads, strict=True):
                 if grad is not None:
                     column[index] = grad.to_dense() if grad.is_sparse else grad
-        for name, parameter in model.module.named_parameters():
-            if parameter._version != versions[name]:
-                raise ModelError(
-                    f"training.dp: the forward pass changes the parameter {name}, which would reveal the "
-                    "samples without noise. Remove the in-place update (max_norm, for an nn.Embedding)."
-                )
         return rows, losses
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from functools import cached_property
 from typing import Literal, Protocol
@@ -77,11 +77,14 @@ class PrivacyRecord:
         guard: Admits each call before it is counted, and so before its result exists. The privacy callback
             installs it.
         lock: Held while a call is admitted and counted.
+        party_state: Names the state that parties carry between rounds. A run with secret cohorts of a fixed
+            size installs it, because that state reveals the draws.
     """
 
     def __init__(self) -> None:
         self.guard: Guard | None = None
         self.lock = threading.RLock()
+        self.party_state: Callable[[], Sequence[str]] = tuple
         self._calls: Calls = Counter()
         self._forecasts: dict[tuple[str, Group], Mapping[Event, int]] = {}
         self._next_round: Calls | None = None

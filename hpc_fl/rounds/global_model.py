@@ -123,15 +123,15 @@ class GlobalModelRounds(Rounds):
         registry.add_tensor("params", lambda: self.params)
         placement = model_placement(model, self.strategy.host_state)
         registry.add_shared_dict("server", self._server_state, placement)
-        registry.add_party_dict("strategy", self._party_state, placement, rollback=True)
+        registry.add_party_dict("strategy", self._party_state, placement, rollback=True, optional=True)
         self._register_local_training(self.work.optimizer)
         self._register_transforms(exchange.transforms)
-        registry.add_parties("exchange", exchange.state, exchange.restore)
+        registry.add_parties("exchange", exchange.state, exchange.restore, optional=True)
         registry.add_shared("aggregator", exchange.shared_state, exchange.restore_shared)
         self.scheduler.register_state(registry, model_placement(model))
         placement = model_placement(model, self.selection.host_state)
         registry.add_shared_dict("selection", self.selection.shared, placement)
-        registry.add_party_dict("selection", self.selection.parties, placement)
+        registry.add_party_dict("selection", self.selection.parties, placement, optional=True)
 
     def renew(self, cohort: Cohort) -> None:
         super().renew(cohort)

@@ -184,5 +184,9 @@ class GossipRounds(Rounds):
         self.params.copy_(self.model.values)
         return scores
 
+    def reset_params(self) -> None:
+        """Set ``params`` to the parties' mean, without what evaluation wrote to the module (collective)."""
+        self.params.copy_(self.evaluator.mean(self._models()))
+
     def close(self) -> None:
         self.exchange.close()

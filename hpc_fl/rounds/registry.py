@@ -2,6 +2,7 @@
 
 Each stateful component registers once, under the prefix of its tensor names in a checkpoint. Saving,
 restoring onto the right devices, and the rollback of parties whose update did not count all read this list.
+So does the privacy accountant, because state that parties carry can reveal who was drawn.
 
 State is either *shared* (identical on every rank) or belongs to a *party* hosted on this rank. A tensor that
 exists before the first round is restored in place and so keeps its device. Any other tensor goes where its
@@ -107,6 +108,7 @@ class StateRegistry:
         self._shared: dict[str, _Entry[State]] = {}
         self._parties: dict[str, _Entry[PartyStates]] = {}
         self._derived: set[str] = set()
+        self._expected: set[str] = set()
         self.rollback = PartyStateRollback()
 
     def add_tensor(
@@ -166,6 +168,8 @@ class StateRegistry:
         save: Callable[[], PartyStates],
         load: Callable[[PartyStates], object],
         placement: Placement = UNMOVED,
+        *,
+        optional: bool = False,
     ) -> None:
         """Register a component that keeps state for each hosted party.
 
@@ -174,7 +178,9 @@ class StateRegistry:
             save: Returns the current tensors by party id and name.
             load: Receives the restored tensors of the parties that are now hosted on this rank.
             placement: Assigns the restored tensors their devices.
+            optional: Whether the component is registered even in runs in which it stays empty.
         """
+        self._expected |= set() if optional else {prefix}
         entry = _Entry[PartyStates](
             lambda: _marked(save(), placement),
             lambda states: load({party: placement.apply(state) for party, state in states.items()}),
@@ -189,6 +195,7 @@ class StateRegistry:
         *,
         in_place: bool = False,
         rollback: bool = False,
+        optional: bool = False,
     ) -> None:
         """Register a dictionary of tensors by party id and name.
 
@@ -199,6 +206,7 @@ class StateRegistry:
             in_place: Whether restoring writes into the existing tensors, all of which the checkpoint must
                 hold. Otherwise it replaces the contents of ``states``.
             rollback: Whether a party's changes in a round are reverted unless its update counts.
+            optional: Whether the dictionary is registered even in runs in which it stays empty.
         """
 
         def replace(restored: PartyStates) -> None:
@@ -215,9 +223,18 @@ class StateRegistry:
         if in_place:
             _add(self._parties, prefix, _Entry(partial(_marked, states, placement), overwrite))
         else:
-            self.add_parties(prefix, lambda: states, replace, placement)
+            self.add_parties(prefix, lambda: states, replace, placement, optional=optional)
         if rollback:
             self.rollback.track(states)
+
+    def expect_party_state(self, prefix: str) -> None:
+        """Declare that an optional component will hold state, so that this is known before any round."""
+        self._expected.add(prefix)
+
+    def party_components(self) -> list[str]:
+        """Return the prefixes of the components that hold state of hosted parties, or are expected to."""
+        holding = (prefix for prefix, entry in self._parties.items() if any(entry.save().values()))
+        return sorted(self._expected.union(holding))
 
     def state(self, *, derived: bool = True) -> RoundState:
         """Return all registered state. The tensors are not copies, and are valid until the next round.

@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -50,9 +51,9 @@ class Rounds(ABC):
 
     def _register_local_training(self, optimizer: OptimizerSpec) -> None:
         """Register the parties' local buffers, personal parameters and optimiser state."""
-        add = self.registry.add_party_dict
-        add("buffer", self.buffers.state(), Placement(self.buffers.place), rollback=True)
-        add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer), rollback=True)
+        add = partial(self.registry.add_party_dict, rollback=True, optional=True)
+        add("buffer", self.buffers.state(), Placement(self.buffers.place))
+        add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer))
 
     def _register_transforms(
         self, transforms: Transforms, prefix: str = "transforms", fragment: slice | None = None

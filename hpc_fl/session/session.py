@@ -141,7 +141,7 @@ class Session:
         site, agreement, recovery = self.site, self._agreement, self._recovery
         self._student = None if site.config.student is None else Student.of(site, site.config.student)
         if not recovery.repeated:
-            self._notes += [*run_notices(site), *evaluation_notices(site)]
+            self._notes += [*run_notices(site), *site.model_notices, *evaluation_notices(site)]
         storage = open_storage(
             site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
         )

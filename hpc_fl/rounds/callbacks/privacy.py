@@ -102,7 +102,8 @@ class PrivacyCallback(Callback):
             self._require_same_bound(earlier)
             earlier.calls += self.account.calls
             earlier.no_bound(self.account.unbounded)
-            self.account = earlier
+            state, self.account = self.account.party_state, earlier
+            self._carry_state(state)
         if not self.account.unbounded and not self._forecast and not self.account.calls:
             self.account.no_bound(["nothing in this run calls the noise mechanism"])
         self._check_units()
@@ -147,7 +148,7 @@ class PrivacyCallback(Callback):
         """The guarantee of all recorded calls, or None if no bound holds."""
         if self.account.unbounded:
             return None
-        return Guarantee.of(self.account.calls, self.delta, (event for _, event in self._forecast))
+        return Guarantee.of(self.account.calls, self.delta, (event for _, event in self.round_cost))
 
     def before_round(self, round_: int) -> None:
         if self.samples_move and self.budget is not None:  # Data that have just been read may have no bound.
@@ -246,7 +247,8 @@ class PrivacyCallback(Callback):
         return worst_epsilon(self.account.calls + self._by_unit(more), self.delta)
 
     def _by_unit(self, calls: Calls) -> Calls:
-        """If samples move between parties, charge every sample what the most exposed party has spent."""
+        """Return the calls as they are charged. Samples that move get the most exposed party's cost."""
+        calls = self.account.as_charged(calls)
         if not self.samples_move:
             return calls
         worst: Calls = Counter()
@@ -276,6 +278,7 @@ class PrivacyCallback(Callback):
             "more": encode_calls(forecast - self._shared_forecast) if changed else [],
             "less": encode_calls(self._shared_forecast - forecast) if changed else [],
             "unbounded": self.record.unbounded,
+            "party_state": () if self.account.party_state else self.record.party_state(),
         }
         ranks = allgather_json(self.transport, mine)
         new, more, less = (
@@ -283,6 +286,8 @@ class PrivacyCallback(Callback):
             for name in ("calls", "more", "less")
         )
         with self.record.lock:
+            if state := [name for rank in ranks for name in rank["party_state"]]:
+                self._carry_state(state)
             self._shared, self._shared_forecast = calls, forecast
             if more or less:
                 self._forecast = (
@@ -297,6 +302,15 @@ class PrivacyCallback(Callback):
             if new or more or less:
                 self._stop = None
             self.account.no_bound(reason for rank in ranks for reason in rank["unbounded"])
+
+    def _carry_state(self, names: Sequence[str]) -> None:
+        self._stop = None
+        if self.account.carry_state(names):
+            self.warn(
+                f"parties carry state between rounds ({', '.join(self.account.party_state)}), so sampling "
+                "does not amplify the guarantee. The earlier rounds are charged again without it, and their "
+                "recorded epsilons were too small."
+            )
 
     def _update(self) -> None:
         had_bound = not self.account.unbounded

@@ -1,0 +1,88 @@
+"""A cohort of fixed size amplifies the guarantee only if no party carries state between rounds."""
+
+import pytest
+import torch
+from laws.training_laws import config
+from torch import nn
+
+import hpc_fl
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.privacy.accounting import Release
+from hpc_fl.rounds.registry import StateRegistry
+from hpc_fl.session import Session
+from hpc_fl.telemetry import read_jsonl
+
+MULTIPLIER = 2.0
+NOISE = [{"name": "clip", "norm": 1}, {"name": "noise", "multiplier": MULTIPLIER, "where": "central"}]
+DILOCO = {"strategy": {"name": "diloco", "weighting": "equal"}}
+RESIDUALS = {"transforms": NOISE, "secure": {}, "codec": "randomk", "error_feedback": {"enabled": True}}
+
+
+def sampled(**changes):
+    keys = {
+        "rounds": 2,
+        "cohort": {"name": "uniform", "size": 3},
+        "strategy": {"name": "fedavg", "weighting": "equal"},
+        "training": {"steps": 1, "batch_size": 2, "executor": "loop", "optimizer": {"name": "Adam"}},
+        "exchange": {"transforms": NOISE},
+    }
+    return config(**keys | changes)
+
+
+def assert_unamplified(folder, rounds):
+    record = read_jsonl(folder / "metrics.jsonl")[-1]
+    assert record["epsilon"] == pytest.approx(Release(MULTIPLIER).epsilon(rounds, 1e-5))
+    assert record["epsilon_relation"] == "add_or_remove"
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+@pytest.mark.parametrize("changes", [DILOCO, {"exchange": RESIDUALS}], ids=["diloco", "residuals"])
+def test_optimisers_and_residuals_count_as_state(changes, tmp_path):
+    hpc_fl.train(sampled(**changes), transport=solo(), run_dir=tmp_path)
+    assert_unamplified(tmp_path, 2)
+
+
+def test_the_budget_of_iterable_data_is_unamplified_from_the_first_round(tmp_path):
+    rows = [(torch.randn(5), number % 2) for number in range(5)]
+    data = hpc_fl.from_torch({party: Stream(rows) for party in range(6)}, rows, classes=2)
+    asked = sampled(rounds=9, privacy={"epsilon": 1.01 * Release(MULTIPLIER).epsilon(1, 1e-5)})
+    given = {"model": lambda: nn.Linear(5, 2), "dataset": data}
+    run_ranks(2, lambda transport: hpc_fl.train(asked, **given, transport=transport, run_dir=tmp_path))
+    assert_unamplified(tmp_path, 1)
+
+
+def test_state_that_one_rank_registers_later_withdraws_the_amplification(tmp_path):
+    def train(transport):
+        session = Session(sampled(), transport, run_dir=tmp_path)
+        state = {5: {"visits": torch.ones(())}} if transport.rank else {}
+        session.federation.rounds.registry.add_party_dict("new", state, optional=True)
+        session.run()
+
+    run_ranks(2, train)
+    assert_unamplified(tmp_path, 2)
+
+
+def test_poisson_cohorts_keep_their_amplification(tmp_path):
+    hpc_fl.train(
+        sampled(**DILOCO, cohort={"name": "poisson", "rate": 0.5}), transport=solo(), run_dir=tmp_path
+    )
+    epsilon = read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon"]
+    assert epsilon == pytest.approx(Release(MULTIPLIER, rate=0.5).epsilon(2, 1e-5))
+
+
+def test_a_stored_run_that_claimed_amplification_is_charged_again(tmp_path, monkeypatch, caplog):
+    with monkeypatch.context() as older:
+        older.setattr(StateRegistry, "party_components", lambda _: [])
+        older.setattr("hpc_fl.privacy.account.epsilon_of", lambda *_: 0.1)  # The amplified bound is slow.
+        hpc_fl.train(sampled(**DILOCO), transport=solo(), run_dir=tmp_path)
+    assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "replace_one"
+    hpc_fl.train(sampled(**DILOCO, rounds=3), transport=solo(), run_dir=tmp_path, resume=True)
+    assert "recorded epsilons were too small" in caplog.text
+    assert_unamplified(tmp_path, 3)
