@@ -32,9 +32,14 @@ TOPOLOGIES: Final = {make.__name__: make for make in (exponential, one_peer_expo
 """The topology constructors by name. Each takes the number of ranks."""
 
 
+def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
+    """Return the optimiser's parameters, including frozen ones."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
 def trainable_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return the optimiser's parameters that require gradients. Raises ValueError for complex ones."""
-    parameters = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+    parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
     if any(parameter.is_complex() for parameter in parameters):
         raise ValueError("parameters are complex: keep them as real ones, and use torch.view_as_complex")
     return parameters

@@ -1,10 +1,10 @@
 """The bucketed gradient allreduce of DistributedOptimizer, overlapped with the backward pass."""
 
 import os
-from collections.abc import Callable, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from operator import is_
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 import torch
@@ -12,14 +12,16 @@ from torch import Tensor, nn
 
 from hpc_fl.collectives.intranode import SharedBuffers, make_shared_buffers
 from hpc_fl.compression import FP16, Codec
-from hpc_fl.horovod.combine import SMALL, Average, ReduceOptions, Sum, allreduce_into
+from hpc_fl.horovod.combine import SMALL, Average, Max, Min, ReduceOptions, Sum, allreduce_into
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding, HalfCompressor, Shapes
 from hpc_fl.horovod.engine import Engine
+from hpc_fl.horovod.feedback import Outcome, RevocableReductions
+from hpc_fl.horovod.fingerprint import fingerprint
 from hpc_fl.horovod.gather import sparse_allreduce_async
-from hpc_fl.horovod.request import CollectiveRequest
+from hpc_fl.horovod.request import CollectiveRequest, Facts
+from hpc_fl.horovod.tensors import kinds_of, sendable, shape_facts, zeros_for
 from hpc_fl.horovod.world import engine_of
 from hpc_fl.optimizers.bucket import Bucket, layout_of
-from hpc_fl.optimizers.bucket_reductions import BucketReductions
 from hpc_fl.optimizers.buckets import (
     BUCKET_BYTES,
     Buckets,
@@ -27,21 +29,38 @@ from hpc_fl.optimizers.buckets import (
     BucketWait,
     agree_on_order,
     grouped,
+    is_nonzero,
     pack_buckets,
 )
 
 Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
+
+_IDEMPOTENT: Final = (Average, Min, Max)
+"""The operations that leave a reduced gradient unchanged if they are applied again."""
+_EDITED_TOO_EARLY: Final = (
+    "DistributedOptimizer: gradients were changed, as by clipping, after fewer backward passes than "
+    "backward_passes_per_step={}. They were still this rank's own. Call optimizer.synchronize() before the "
+    "change, so that it applies to the reduced gradients."
+)
+_SUMMED_TWICE: Final = (
+    "DistributedOptimizer: the ranks changed their reduced gradients differently, so op={} reduces them "
+    "again as Horovod does, including the part that was already reduced. To reduce once, pass overlap=False "
+    "and make the change before synchronize() or step()."
+)
 
 
 class GradientReducer:
     """Reduces parameters' gradients over all ranks, in buckets that are sent during the backward pass.
 
     The buckets are laid out after the first pass, in the order in which rank 0's gradients became ready.
-    Every rank must make the same calls. The arguments correspond to those of :func:`DistributedOptimizer`.
+    Every rank must make the same calls. ``parameters`` include frozen ones, and the other arguments are those
+    of :func:`DistributedOptimizer`.
 
     Attributes:
         weight: This rank's weight in an average, such as its number of samples. With None all ranks count
             equally, including those that have joined, as in Horovod.
+        sees_steps: Whether :meth:`applied` is called at each step. Until then, the script may be updating the
+            parameters by hand, and a change of their values counts as a step.
     """
 
     def __init__(
@@ -55,54 +74,65 @@ class GradientReducer:
         overlap: bool = True,
     ) -> None:
         self._compression, self._options, self._groups = compression, options, groups
-        self._overlap = self._wants_overlap = overlap
-        self._sparse_as_dense = sparse_as_dense
+        self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
         self.weight: float | None = None
-        self.buckets = Buckets(parameters, self._send, passes, self._may_overlap, self.exchange)
+        self.sees_steps = self._synchronized = False
+        self._parameters_at_exchange = self._gradients_at_exchange = 0
+        self.buckets = Buckets(self, passes)
+        self.buckets.watch(parameters)
         self._attach(engine_of(options.members))
 
-    def _may_overlap(self) -> bool:
+    def may_overlap(self) -> bool:
         """Return whether buckets may be sent during the backward pass. They may not after a restart."""
         return self._overlap and engine_of(self._options.members) is self._engine
 
-    def follow(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Switch to this list of trainable parameters if any were added, frozen or unfrozen."""
-        known = self.buckets
-        if len(parameters) == len(known.parameters) and all(map(is_, parameters, known.parameters)):
-            return
-        if known.exchanged:  # the backward pass exchanged the previous parameters
-            for frozen in set(known.parameters).difference(parameters):
-                frozen.grad = None
-            added = set(parameters).difference(known.parameters)
-            self._rebuild_buckets([parameter for parameter in parameters if parameter in added])
-            self.exchange()
-        self._rebuild_buckets(parameters)
-        if known.exchanged:
-            self.buckets.settle()
+    def follow(self) -> None:
+        """Add the parameters that have been unfrozen or added. Frozen ones may still hold local gradients."""
+        known = set(self.buckets.parameters)
+        wanted = [one for one in self.buckets.watched if one.requires_grad or one in known]
+        if len(wanted) != len(known) or not known.issuperset(wanted):
+            self._select(wanted)
 
-    def _rebuild_buckets(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Replace the buckets by new ones for these parameters."""
-        self.buckets.close()
-        self.buckets = Buckets(parameters, self._send, self.buckets.passes, self._may_overlap, self.exchange)
-        overflowed = self._reductions.overflowed
-        self._attach(self._engine)
-        self._reductions.overflowed = overflowed
+    def drop_frozen(self) -> None:
+        """Stop sending the parameters that are frozen. Call this after a step."""
+        if not all(one.requires_grad for one in self.buckets.parameters):
+            self._select([one for one in self.buckets.parameters if one.requires_grad])
 
-    def _attach(self, engine: Engine) -> None:
-        """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
-        self._engine, self._number = engine, next(engine.optimizers)
-        self._laid_out, self._common = False, dict[int, SharedBuffers]()
-        self._reset_reductions()
+    def _select(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Reduce these parameters from now on, in a layout that the next exchange makes."""
+        self.buckets.parameters, self._layouts = parameters, self._layouts + 1
+        self.buckets.lay_out([])
+        self._laid_out = False
         self._sparse: list[nn.Parameter] = []
         self._order: list[nn.Parameter] = []
         tuned = os.environ.get("HOROVOD_AUTOTUNE", "0") != "0" and not (self._groups or self._encoded)
         self._tuning = BucketSizeTuner() if tuned else None
-        self.buckets.lay_out([])
-        engine.for_absent[f"layout {self._number}"] = lambda _: self._lay_out()
-        engine.for_absent[f"discard {self._number}"] = lambda _: self._disable_overlap()
-        engine.for_absent[f"size {self._number}"] = lambda _: self._resize()
-        engine.for_absent[f"gradients {self._number}"] = self._contribute_zeros
-        engine.for_absent[f"loss {self._number}"] = lambda _: engine.transport.allreduce(np.zeros(2))
+        engine = self._engine
+        handlers: dict[str, Callable[[Any], object]] = {
+            "layout": lambda _: self._lay_out(),
+            "size": lambda _: self._resize(),
+            "gradients": self._contribute_zeros,
+            "checksum": lambda _: None,
+            "loss": lambda _: engine.transport.allreduce(np.zeros(2)),
+        }
+        for what, handler in handlers.items():
+            engine.for_absent.pop(f"{what} {self._number}.{self._layouts - 1}", None)
+            engine.for_absent[f"{what} {self._name}"] = handler
+
+    @property
+    def _name(self) -> str:
+        """The optimiser's id and the number of its layout. A joined rank cannot serve a layout it lacks."""
+        return f"{self._number}.{self._layouts}"
+
+    def _attach(self, engine: Engine) -> None:
+        """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
+        self._engine, self._number, self._layouts = engine, next(engine.optimizers), 0
+        self._common: dict[int, SharedBuffers] = {}
+        self._reductions = RevocableReductions(
+            engine.transport, self._codec, mean=self._options.op is Average
+        )
+        engine.held.callback(self._reductions.close)
+        self._select([one for one in self.buckets.watched if one.requires_grad])
 
     def reconnect(self) -> None:
         """Drop the interrupted step after a change of ranks, so that the next is like a newcomer's first."""
@@ -112,7 +142,6 @@ class GradientReducer:
 
     def _follow_engine(self) -> None:
         if (engine := engine_of(self._options.members)) is not self._engine:
-            self._overlap = self._wants_overlap
             self._attach(engine)
 
     def _agree_on_layout(self) -> None:
@@ -121,21 +150,63 @@ class GradientReducer:
         self._follow_engine()
         if not self._laid_out:
             chosen = self._compression
-            how = str(chosen) if isinstance(chosen, Encoding) else chosen.__name__
+            how = str(chosen) if isinstance(chosen, Encoding) else getattr(chosen, "__name__", "an instance")
             settings = options.op.name, how, self._sparse_as_dense, self._overlap, self._tuning is not None
             kinds = tuple([layout_of(parameter) for parameter in self.buckets.parameters])
             self._run_collectively("layout", self._lay_out, ("parameters", kinds), ("options", settings))
 
-    def _run_collectively(self, what: str, carry: Callable[[], None], *facts: tuple[str, object]) -> None:
-        """Run ``carry`` as a named request, once all ranks have submitted it with equal ``facts``."""
-        name = f"{what} {self._number}"
-        self._engine.run(CollectiveRequest(f"{name} of an optimizer", (("operation", name), *facts), carry))
+    def _run_collectively(
+        self, what: str, carry: Callable[[], None], *facts: tuple[str, object], own: str = ""
+    ) -> Sequence[str]:
+        """Run ``carry`` once all ranks have submitted it with equal ``facts``. Return their ``own`` texts."""
+        name = f"{what} {self._name}"
+        request = CollectiveRequest(f"{name} of an optimizer", (("operation", name), *facts), carry, own=own)
+        self._engine.run(request)
+        return request.everyone
+
+    def synchronize(self, *, stepping: bool) -> None:
+        """Reduce the gradients, unless that is done and no rank has changed them differently since.
+
+        ``stepping`` says that the caller is the optimiser's step, and not the script.
+        """
+        buckets, op = self.buckets, self._options.op
+        self._follow_engine()
+        self.follow()
+        was_exchanged, edited = buckets.exchanged, buckets.edited
+        if was_exchanged:
+            self._agree_on_layout()
+            if edited and not any(is_nonzero(one.grad) for one in buckets.parameters):
+                self._reductions.discard()
+        else:
+            if stepping and edited and self._overlap:
+                warnings.warn(_EDITED_TOO_EARLY.format(buckets.passes), RuntimeWarning, stacklevel=4)
+            self.exchange()
+        # With overlap, a rank that had no backward pass must compare too, as the others do.
+        if (was_exchanged or self._overlap) and self._ranks_differ(edited=was_exchanged and edited):
+            if op not in _IDEMPOTENT:
+                warnings.warn(_SUMMED_TWICE.format(op.name), RuntimeWarning, stacklevel=4)
+            buckets.forget()
+            buckets.added = op in _IDEMPOTENT
+            self.exchange()
+        self._synchronized = True
+
+    def _ranks_differ(self, *, edited: bool) -> bool:
+        """Return whether edits have made the reduced gradients differ between the ranks (collective).
+
+        A sample suffices in the usual step, where the script shows no sign of touching the gradients.
+        """
+        mine = self._checksum(whole=edited or self._synchronized or self._is_per_tensor)
+        # A user's decompress() may give each rank its own result, which is no edit.
+        untouched = self._is_per_tensor and mine == self._gradients_at_exchange
+        everyone = self._run_collectively("checksum", lambda: None, own="" if untouched else str(mine))
+        return len(set(everyone)) > 1
+
+    def _checksum(self, *, whole: bool) -> int:
+        dense = [gradient for bucket in self.buckets.laid_out for gradient in bucket.gradients()]
+        return fingerprint([*dense, *(parameter.grad for parameter in self._sparse)], whole=whole)
 
     def exchange(self) -> None:
-        """Reduce all gradients over the ranks, unless the backward pass has already done so."""
-        if self.buckets.exchanged:
-            return
-        self._reductions.overflowed = False
+        """Reduce all gradients over the ranks."""
         self._agree_on_layout()
         waits = self._start_sparse()
         self.buckets.exchange()
@@ -143,6 +214,11 @@ class GradientReducer:
             found = wait()
             parameter.grad = found if found._nnz() else None
         self.buckets.settle()
+        self._synchronized = False
+        if self._is_per_tensor:
+            self._gradients_at_exchange = self._checksum(whole=True)
+        if self._encoded and not self.sees_steps:
+            self._parameters_at_exchange = fingerprint(self.buckets.parameters, whole=True)
         if self._tuning is not None and self._tuning.stepped():
             self._run_collectively("size", self._resize)
 
@@ -174,26 +250,18 @@ class GradientReducer:
         found = float(sums[0] if self._options.op is Sum or not sums[1] else sums[0] / sums[1])
         return torch.full_like(mine.detach(), found) if isinstance(mine, Tensor) else found
 
+    def applied(self) -> None:
+        """Record that an optimiser steps on the current gradients."""
+        self.sees_steps = True
+        self._reductions.apply()
+
     def discard(self) -> None:
-        """Reset the buckets before zero_grad, which may drop gradients that were exchanged but never applied.
-
-        That happens in a GAN, or when a GradScaler skips a step. Unless the cause was an overflow, the
-        codecs' error-feedback residuals are dropped too, and overlap is disabled from then on.
-        """
-        encoded = isinstance(self._compression, Encoding)
-        if encoded and self.buckets.exchanged and self._may_overlap() and not self._reductions.overflowed:
-            self._run_collectively("discard", self._disable_overlap)
+        """Reset the buckets because the gradients are cleared. Residuals forget any that no step has used."""
         self.buckets.forget()
-
-    def _disable_overlap(self) -> None:
-        self._overlap = False
-        self._reset_reductions()
-
-    def _reset_reductions(self) -> None:
-        """Start again without error-feedback residuals."""
-        engine = self._engine
-        self._reductions = BucketReductions(engine.transport, self._codec, mean=self._options.op is Average)
-        engine.held.callback(self._reductions.close)
+        by_hand = self._reductions.outcome is Outcome.PENDING and not self.sees_steps
+        if by_hand and fingerprint(self.buckets.parameters, whole=True) != self._parameters_at_exchange:
+            self._reductions.apply()
+        self._reductions.discard()
 
     def _resize(self) -> None:
         """Rebuild the buckets with the autotuner's next size (collective)."""
@@ -224,6 +292,8 @@ class GradientReducer:
                 if common is not None:
                     bucket.collect_in(torch.from_numpy(common.mine))
                     self._common[bucket.number] = common
+        if self._encoded:
+            self._reductions.lay_out(buckets)
         self.buckets.lay_out(buckets)
 
     def _make_buckets(self, parameters: Sequence[nn.Parameter]) -> list[Bucket]:
@@ -246,30 +316,40 @@ class GradientReducer:
 
     @property
     def _encoded(self) -> bool:
-        return isinstance(self._compression, Encoding) or self._compression is HalfCompressor
+        """Whether a codec compresses whole buckets."""
+        halves = self._compression is HalfCompressor and self._options.op in (Average, Sum)
+        return halves or isinstance(self._compression, Encoding)
 
-    def _send(self, bucket: Bucket) -> BucketWait:
+    @property
+    def _is_per_tensor(self) -> bool:
+        """Whether a compressor class gets each parameter's gradient, as in Horovod."""
+        return not self._encoded and self._compression is not Compression.none
+
+    def send(self, bucket: Bucket) -> BucketWait:
         """Submit a bucket's reduction, and return a function that waits for it."""
-        engine, weight, operation = self._engine, self.weight, f"gradients {self._number}"
-        if self.buckets.added:  # averaging again leaves the earlier mean unchanged
-            if self._options.op is not Average:
+        operation = f"gradients {self._name}"
+        if self.buckets.added:
+            if self._options.op not in _IDEMPOTENT:
                 raise AssertionError(
                     f"Gradients were computed more than {self.buckets.passes} times before step() or "
                     "synchronize(), and those of all ranks would be summed again: give DistributedOptimizer "
                     "backward_passes_per_step, or op=Average"
                 )
             operation += ", added to exchanged ones,"
-        facts = (
+        facts: Facts = (
             ("operation", operation),
             ("bucket", bucket.number),
             ("elements", bucket.flat.numel()),
-            ("weights (set on all ranks, or on none)", weight is not None),
+            ("weights (set on all ranks, or on none)", self.weight is not None),
         )
-        carry = partial(self._reduce_bucket, bucket, bucket.flat, 1.0 if weight is None else weight)
-        request = CollectiveRequest(
-            f"gradients {self._number}.{bucket.number}", facts, carry, own=bucket.kinds
-        )
-        wait = engine.run
+        if self._is_per_tensor:
+            return self._send_compressed_tensors(bucket, facts)
+        previous = self._reductions.begin() if self._encoded and bucket.number == 0 else Outcome.APPLIED
+        return self._submit(bucket, facts, partial(self._reduce_bucket, bucket, self.weight, previous))
+
+    def _submit(self, bucket: Bucket, facts: Facts, carry: Callable[[], None]) -> BucketWait:
+        engine, name = self._engine, f"gradients {self._name}, bucket {bucket.number}"
+        request, wait = CollectiveRequest(name, facts, carry, own=bucket.kinds), engine.run
         if engine.transport.concurrent:
             request, wait = engine.start(request), engine.wait
 
@@ -279,34 +359,80 @@ class GradientReducer:
 
         return kinds
 
+    def _send_compressed_tensors(self, bucket: Bucket, facts: Facts) -> BucketWait:
+        """Compress each gradient of a bucket, and submit the reduction of the results.
+
+        The compressor runs outside the engine's thread, because it may call collectives itself.
+        """
+        compressor, gradients = self._compression, bucket.inputs()
+        assert not isinstance(compressor, Encoding)
+        compressed = [compressor.compress(gradient.detach()) for gradient in gradients]
+        tensors = [tensor.detach().contiguous() for tensor, _ in compressed]
+        for tensor in tensors:
+            sendable(tensor)
+        carry = partial(self._reduce_tensors, tensors, self.weight)
+        wait = self._submit(bucket, (*facts, *shape_facts(kinds_of(tensors))), carry)
+
+        def decompress() -> Iterable[str]:
+            kinds = wait()
+            for gradient, tensor, (_, context) in zip(gradients, tensors, compressed, strict=True):
+                gradient.copy_(compressor.decompress(tensor, context).detach().reshape(gradient.shape))
+            return kinds
+
+        return decompress
+
     def _contribute_zeros(self, facts: Sequence[Sequence[Any]]) -> None:
         """Take part in the other ranks' reduction of a bucket with zeros, after this rank has joined."""
-        (_, number), _, (_, weighted) = facts[1:]
-        bucket = self.buckets.laid_out[number]
-        last = bucket.result.clone()  # the gradients of this rank's last step
-        self._reduce_bucket(bucket, bucket.flat.zero_(), 0.0 if weighted else 1.0)
-        bucket.result.copy_(last)
+        (_, number), _, (_, weighted) = facts[1:4]
+        bucket, weight = self.buckets.laid_out[number], 0.0 if weighted else None
+        if self._is_per_tensor:
+            self._reduce_tensors([zeros.to(bucket.flat.device) for zeros in zeros_for(facts)], weight)
+        else:
+            last = bucket.result.clone()  # the gradients of this rank's last step
+            bucket.flat.zero_()
+            self._reductions.outcome = Outcome.APPLIED  # The active ranks report what they did.
+            self._reduce_bucket(bucket, weight, Outcome.APPLIED)
+            bucket.result.copy_(last)
         if self._tuning is not None and bucket is self.buckets.laid_out[-1]:
             self._tuning.stepped()
 
-    def _reduce_bucket(self, bucket: Bucket, flat: Tensor, weight: float) -> None:
+    def _reduce_bucket(self, bucket: Bucket, weight: float | None, previous: Outcome) -> None:
         """Overwrite the bucket's result with the ranks' weighted sum or mean of ``flat`` (collective)."""
-        if self._encoded or isinstance(self._compression, Encoding):
-            self._reductions.reduce(bucket, weight)
+        if self._encoded:
+            if bucket.number == 0:
+                self._reductions.conclude(previous)
+            self._reductions.reduce(bucket, 1.0 if weight is None else weight)
             return
-        total = np.array([weight])
-        if weight != 1.0 or self.weight is not None:
-            self._engine.transport.allreduce(total)
-            flat.mul_(weight * self._engine.transport.size / float(total[0]) if total[0] else 0.0)
+        flat = bucket.flat
+        if weight is not None:
+            flat.mul_(self._share(weight))
         if bucket.number in self._common:
             self._common[bucket.number].allreduce(bucket.result.numpy())
             return
-        compressed, context = self._compression.compress(flat)
-        options = self._options
-        if bucket.factor != 1.0:
-            options = ReduceOptions(Sum, 1.0, 1.0, options.members)
-        allreduce_into(self._engine, [compressed], [compressed], options)
-        flat.copy_(self._compression.decompress(compressed, context))
+        options = (
+            self._options if bucket.factor == 1.0 else ReduceOptions(Sum, 1.0, 1.0, self._options.members)
+        )
+        allreduce_into(self._engine, [flat], [flat], options)
+
+    def _reduce_tensors(self, tensors: Sequence[Tensor], weight: float | None) -> None:
+        """Reduce a compressor's outputs in place (collective)."""
+        share = 1.0 if weight is None else self._share(weight)
+        for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
+            targets = [tensor for tensor in tensors if tensor.dtype == dtype]
+            if weight is None:
+                allreduce_into(self._engine, targets, targets, self._options)
+                continue
+            # Integers are truncated once, after the sum.
+            weighted = [one.to(torch.promote_types(dtype, torch.float32)) * share for one in targets]
+            allreduce_into(self._engine, weighted, weighted, self._options)
+            for target, result in zip(targets, weighted, strict=True):
+                target.copy_(result)
+
+    def _share(self, weight: float) -> float:
+        """Return ``weight`` divided by the mean of all ranks' weights (collective)."""
+        total = np.array([weight], np.float64)
+        self._engine.transport.allreduce(total)
+        return weight * self._engine.transport.size / float(total[0]) if total[0] else 0.0
 
     def _codec(self, shapes: Shapes) -> Codec:
         """Return the codec for a bucket of tensors with these shapes (collective)."""

@@ -12,11 +12,25 @@ from torch.optim import Optimizer
 from hpc_fl.errors import few
 from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding
-from hpc_fl.horovod.gossip import ParameterMixer, WithNeighbours, trainable_parameters
+from hpc_fl.horovod.gossip import ParameterMixer, WithNeighbours, parameters_of, trainable_parameters
 from hpc_fl.horovod.gradients import GradientReducer, Groups
 from hpc_fl.horovod.places import size
-from hpc_fl.horovod.reduce import check_adasum, grouped_allreduce_
+from hpc_fl.horovod.reduce import check_adasum, grouped_allreduce
 from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
+
+
+class _StepHook:
+    """Tells a reducer of each step of an optimiser. A copy of the hook is attached to no reducer."""
+
+    def __init__(self, reducer: GradientReducer | None = None) -> None:
+        self._reducer = reducer
+
+    def __call__(self, *_: object) -> None:
+        if self._reducer is not None:
+            self._reducer.applied()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _StepHook, ()
 
 
 class _Distributed(Optimizer):
@@ -32,14 +46,27 @@ class _Distributed(Optimizer):
         """The gradient reducer, created on first use. None if this rank is alone or outside the set."""
         options: ReduceOptions = self._wrapper_args[1]
         if self._exchanged is None and is_initialized() and size() > 1 and options.members.included():
-            self._exchanged = GradientReducer(trainable_parameters(self), *self._wrapper_args)
+            reducer = self._exchanged = GradientReducer(parameters_of(self), *self._wrapper_args)
+            # Scripts also step through the original optimiser, or through one inside it, as with SAM.
+            inner = [one for one in vars(self).values() if isinstance(one, Optimizer)]
+            reducer.sees_steps = bool(inner)
+            for optimizer in (self, *inner):
+                if hasattr(optimizer, "_optimizer_step_post_hooks"):  # Some wrappers skip torch's __init__.
+                    optimizer.register_step_post_hook(_StepHook(reducer))
         return self._exchanged
 
     def synchronize(self) -> None:
-        """Reduce the gradients over all ranks, unless that is already done. Every rank must call this."""
+        """Reduce the gradients over all ranks. Every rank must call this.
+
+        Gradients that the backward pass has reduced are sent again only if ranks have since changed them
+        differently.
+        """
+        self._synchronize(stepping=False)
+
+    def _synchronize(self, *, stepping: bool) -> None:
         if self._gradients is not None:
-            self._gradients.follow(trainable_parameters(self))
-            self._gradients.exchange()
+            self._gradients.buckets.watch(parameters_of(self))
+            self._gradients.synchronize(stepping=stepping)
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
@@ -58,32 +85,42 @@ class _Distributed(Optimizer):
         if closure is not None:
             return super().step(lambda: self._run_closure(closure))
         if self._should_synchronize:
-            self.synchronize()
-        self._reset_buckets()
+            self._synchronize(stepping=True)
+        self._use_gradients()
         return super().step()
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         """Call the closure, reduce its gradients, and return its loss reduced over all ranks."""
         loss = closure()
-        self.synchronize()
-        self._reset_buckets()
-        return loss if self._gradients is None else self._gradients.loss(loss)
+        self._synchronize(stepping=True)
+        if self._gradients is not None:
+            loss = self._gradients.loss(loss)
+        self._use_gradients()
+        return loss
 
     def _reconnect(self) -> None:
         """Attach to the current ranks. Only the global process set outlives a change of ranks."""
         if self._wrapper_args[1].members is global_process_set and self._gradients is not None:
             self._gradients.reconnect()
 
-    def _reset_buckets(self) -> None:
-        """Mark the next gradients as belonging to a new step."""
+    def _use_gradients(self) -> None:
+        """Record that a step uses the current gradients, so that the next ones belong to a new step."""
         if self._exchanged is not None:
             self._exchanged.buckets.forget()
+            self._exchanged.applied()
+            self._exchanged.drop_frozen()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         if self._gradients is not None:
             self._gradients.discard()
-            self._gradients.follow(trainable_parameters(self))
+            self._gradients.buckets.watch(parameters_of(self))
         super().zero_grad(set_to_none)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        super().add_param_group(param_group)
+        trainable_parameters(self)  # refuses complex ones
+        if self._gradients is not None:
+            self._gradients.buckets.watch(parameters_of(self))
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Set the number of backward passes that are accumulated before each step."""
@@ -100,27 +137,37 @@ class _Distributed(Optimizer):
             self._gradients.weight = weight
 
     def load_state_dict(self, state_dict: Any) -> None:
-        self._reset_buckets()
+        if self._exchanged is not None:
+            self._exchanged.discard()
         super().load_state_dict(state_dict)
 
 
 class _WithAdasum(Optimizer):
     """An optimiser mixin that lets each rank step locally and combines the updates by Adasum."""
 
+    _wrapper_args: tuple[Any, ...]
+    """The compressor of the updates, or nothing for uncompressed ones."""
+
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step locally, then replace the update by the Adasum of all ranks'. Every rank must call this."""
         parameters = trainable_parameters(self)
         before = [parameter.detach().clone() for parameter in parameters]
         loss = super().step(closure)
+        compression = self._wrapper_args[0] if self._wrapper_args else Compression.none
         with torch.no_grad():
-            steps = [parameter - old for parameter, old in zip(parameters, before, strict=True)]
-            grouped_allreduce_(steps, op=Adasum)
+            steps = [
+                (parameter - old).contiguous() for parameter, old in zip(parameters, before, strict=True)
+            ]
+            steps = grouped_allreduce(steps, compression=compression, op=Adasum)
             for parameter, old, step in zip(parameters, before, steps, strict=True):
                 parameter.copy_(old.add_(step))
         return loss
 
     def synchronize(self) -> None:
         """Do nothing, because Adasum exchanges nothing before the step."""
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Do nothing, because gradients accumulate locally until the step."""
 
     def skip_synchronize(self) -> None:
         """Raise AssertionError, as Horovod does: Adasum exchanges after the step."""
@@ -170,8 +217,11 @@ def _check_options(
         raise ValueError("gradient_predivide_factor not supported with op != Average")
     if passes <= 0:
         raise ValueError("backward_passes_per_step must be > 0")
-    if compression is not Compression.none and op not in (Average, Sum):
-        raise ValueError(f"compression: compressed gradients are added up, which op={op.name} does not do")
+    if isinstance(compression, Encoding) and op not in (Average, Sum):
+        raise ValueError(
+            f"compression: a codec's gradients are added up, which op={op.name} does not do. Use "
+            "Compression.fp16, or op=Average."
+        )
 
 
 class _Wrapper(Optimizer):
@@ -252,7 +302,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     Args:
         optimizer: Any torch optimiser.
         named_parameters: ``model.named_parameters()``. It is validated as in Horovod, but not needed.
-        compression: A member of :class:`Compression`, or a compressor class of your own.
+        compression: A member of :class:`Compression`, or a compressor of your own, which gets the gradient of
+            each parameter.
         backward_passes_per_step: The number of backward passes whose gradients are accumulated per step.
         op: Average, Sum or Adasum.
         gradient_predivide_factor: Gradients are divided by this before the sum and multiplied after it.
@@ -291,7 +342,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         return wrapped
     if op == Adasum and size() > 1:
         check_adasum(parameters, process_set, size())
-        return _wrapped(optimizer, _WithAdasum, ())
+        return _wrapped(optimizer, _WithAdasum, () if compression is Compression.none else (compression,))
     options = ReduceOptions(Op(op), 1 / gradient_predivide_factor, gradient_predivide_factor, process_set)
     if overlap is None:
         overlap = os.environ.get("HPC_FL_OVERLAP", "1") != "0"

@@ -26,6 +26,7 @@ from hpc_fl.horovod.tensors import (
     kinds_of,
     sendable,
     shape_facts,
+    zeros_for,
 )
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set
 
@@ -98,8 +99,7 @@ def allreduce_zeros_after_join(facts: Sequence[Sequence[Any]]) -> None:
     """Contribute zeros to the other ranks' allreduce, described by ``facts``, after this rank has joined."""
     by_label = {str(label): value for label, value in facts}
     before, after = by_label["factors"]
-    kinds = zip(by_label["dtype"], by_label["shape"], strict=True)
-    zeros = [torch.zeros(shape, dtype=getattr(torch, kind)) for kind, shape in kinds]
+    zeros = zeros_for(facts)
     _allreduce(zeros, zeros, "", ReduceOptions(Op[by_label["op"]], before, after, global_process_set)).carry()
 
 

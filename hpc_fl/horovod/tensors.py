@@ -62,6 +62,13 @@ def shape_facts(kinds: Kinds, first: int = 0) -> Facts:
     )
 
 
+def zeros_for(facts: Sequence[Sequence[Any]]) -> list[Tensor]:
+    """Return host tensors of zeros, with the dtypes and shapes of the :func:`shape_facts` among ``facts``."""
+    by_label = {str(label): value for label, value in facts}
+    kinds = zip(by_label["dtype"], by_label["shape"], strict=True)
+    return [torch.zeros(shape, dtype=getattr(torch, kind)) for kind, shape in kinds]
+
+
 class _Differentiable(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, call: Call, gradient: Call, *tensors: Tensor) -> tuple[Tensor, ...]:

@@ -1,6 +1,5 @@
 """A gradient bucket: the gradients of several parameters in one flat buffer."""
 
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
@@ -22,6 +21,7 @@ class Bucket:
             16-bit buffers, where scaling would round a second time.
         share: A codec can decode non-zero values for a parameter that has no gradient on any rank. Error
             feedback has counted them as sent, so each rank adds this share of them to its next gradient.
+        carry: What is added to each parameter's next gradient. The tensors are replaced, never modified.
     """
 
     share = 0.0
@@ -35,7 +35,7 @@ class Bucket:
         self._storage_uses = _storage_uses(self.result)
         self.factor = 1.0 if self.flat.itemsize < 4 else factor
         self._kinds = dict.fromkeys(self.parameters, NONE)
-        self._carry: dict[nn.Parameter, Tensor] = {}
+        self.carry: dict[nn.Parameter, Tensor] = {}
         self.begin()
 
     def begin(self) -> None:
@@ -72,9 +72,24 @@ class Bucket:
     def take(self, parameter: nn.Parameter) -> bool:
         """Copy the parameter's gradient (zeros if it has none) into the bucket. Return whether it is full."""
         gradient = parameter.grad
-        if len(self._missing) == len(self.parameters) and gradient is not self._result_views[parameter]:
+        if len(self._missing) == len(self.parameters) and not self._holds_gradient(parameter):
             self._reallocate_if_referenced()
         return self.put(parameter, gradient if has_gradient(parameter) else None)
+
+    def _holds_gradient(self, parameter: nn.Parameter) -> bool:
+        """Return whether the parameter's gradient is stored at its place in the result."""
+        gradient, view = parameter.grad, self._result_views[parameter]
+        return gradient is not None and not gradient.is_sparse and gradient.data_ptr() == view.data_ptr()
+
+    def inputs(self) -> list[Tensor]:
+        """Return each parameter's view of ``flat``."""
+        return [view.detach() for view in self._input_views.values()]
+
+    def gradients(self) -> list[Tensor | None]:
+        """Return the parameters' gradients, or only the result if it holds all of them."""
+        if all(map(self._holds_gradient, self.parameters)):
+            return [self.result]
+        return [parameter.grad for parameter in self.parameters]
 
     def put(self, parameter: nn.Parameter, gradient: Tensor | None) -> bool:
         """Copy ``gradient`` (zeros for None) to the parameter's place. Return whether the bucket is full."""
@@ -88,18 +103,16 @@ class Bucket:
         elif self.factor != 1.0:
             torch.mul(gradient.detach(), self.factor, out=view)
         elif gradient.data_ptr() != view.data_ptr():
-            view.copy_(gradient)
-        if parameter in self._carry:
-            view.add_(self._carry[parameter])
+            view.copy_(gradient.detach())
+        if parameter in self.carry:
+            view.add_(self.carry[parameter])
         self._kinds[parameter] = NONE if gradient is None else SPARSE if gradient.is_sparse else DENSE
         self._missing.discard(parameter)
         return not self._missing
 
     def _reallocate_if_referenced(self) -> None:
         """Allocate a new result buffer if the caller still references gradients of an earlier step."""
-        # The dict, the loop variable and getrefcount's argument account for three references.
-        held = any(sys.getrefcount(view) > 3 for view in self._result_views.values())
-        if not held and _storage_uses(self.result) <= self._storage_uses:
+        if _storage_uses(self.result) <= self._storage_uses:
             return
         collects = self.flat is not self.result
         self.result = torch.empty_like(self.result)
@@ -122,9 +135,9 @@ class Bucket:
         ):
             kind = min(kinds)
             if kind != NONE:
-                self._carry.pop(parameter, None)
+                self.carry.pop(parameter, None)
             elif self.share and view.isfinite().all():
-                self._carry[parameter] = view * self.share
+                self.carry[parameter] = view * self.share
             yield parameter, view, kind
 
     def give(self, everyone: Iterable[str]) -> None:
@@ -137,18 +150,17 @@ class Bucket:
             if kind == NONE:
                 parameter.grad = None
                 continue
-            gradient = view if view.dtype == parameter.dtype else view.to(parameter.dtype)
+            # An alias, because `grad.data = ...` and `grad.set_()` would redirect the bucket's own view.
+            gradient = view.detach() if view.dtype == parameter.dtype else view.to(parameter.dtype)
             parameter.grad = gradient.to_sparse(1) if kind == SPARSE else gradient
 
     def state(self) -> dict[str, Tensor]:
         """Return the carry-over of parameters without a gradient (see ``share``), named by their index."""
-        return {str(index): self._carry[p] for index, p in enumerate(self.parameters) if p in self._carry}
+        return {str(index): self.carry[p] for index, p in enumerate(self.parameters) if p in self.carry}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Load a result of :meth:`state` from any device."""
-        self._carry = {
-            self.parameters[int(i)]: tensor.to(self.flat, copy=True) for i, tensor in state.items()
-        }
+        self.carry = {self.parameters[int(i)]: tensor.to(self.flat, copy=True) for i, tensor in state.items()}
 
 
 def views_of(flat: Tensor, parameters: Sequence[nn.Parameter]) -> dict[nn.Parameter, Tensor]:

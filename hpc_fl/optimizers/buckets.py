@@ -17,12 +17,14 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median
 from traceback import walk_stack
-from typing import Any, Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
+from torch.utils.hooks import RemovableHandle
 
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
@@ -85,15 +87,35 @@ class BucketQueue:
         self._full.clear()
 
 
+class Reducer(Protocol):
+    """The owner of :class:`Buckets`, which reduces them over the ranks."""
+
+    def send(self, bucket: Bucket) -> BucketWait:
+        """Start the reduction of a bucket, and return a function that waits for it."""
+
+    def may_overlap(self) -> bool:
+        """Return whether buckets may be sent during the last backward pass of a step."""
+
+    def follow(self) -> None:
+        """Add the parameters that have been unfrozen. This runs at the first gradient of each pass."""
+
+    def exchange(self) -> None:
+        """Call :meth:`Buckets.exchange`. This runs at the end of that last pass if it may overlap."""
+
+    def discard(self) -> None:
+        """Call :meth:`Buckets.forget`, because the reduced gradients have been cleared."""
+
+
 class Buckets(BucketQueue):
     """Autograd hooks that fill the buckets of a :class:`BucketQueue`.
 
     Args:
-        parameters: The parameters to hook.
-        send: Starts the reduction of a bucket and returns a function that waits for it.
+        reducer: Sends the buckets.
         passes: The number of backward passes that are accumulated per step.
-        early: Returns whether buckets may be sent during the last backward pass.
-        finish: Runs at the end of that pass if ``early()`` is true. It must call :meth:`exchange`.
+
+    Attributes:
+        watched: The optimiser's parameters, including frozen ones.
+        parameters: The watched parameters whose gradients are reduced. The reducer sets them.
     """
 
     exchanged = False
@@ -101,55 +123,86 @@ class Buckets(BucketQueue):
     added = False
     """Whether local gradients have been accumulated on top of gradients that were already reduced."""
 
-    def __init__(
-        self,
-        parameters: Sequence[nn.Parameter],
-        send: Callable[[Bucket], BucketWait],
-        passes: int,
-        early: Callable[[], bool],
-        finish: Callable[[], None],
-    ) -> None:
-        super().__init__(send)
-        self.parameters, self.passes = tuple(parameters), passes
-        self._early, self._finish = early, finish
+    def __init__(self, reducer: Reducer, passes: int) -> None:
+        super().__init__(reducer.send)
+        self._reducer, self.passes = reducer, passes
+        self.watched: Sequence[nn.Parameter] = ()
+        self.parameters: Sequence[nn.Parameter] = ()
         self._order: dict[nn.Parameter, None] = {}
         self._passed = 0
         self._task: int | None = None  # The first backward pass of a process has the id 0.
         self._seen_this_pass: set[nn.Parameter] = set()
         self._repeated: set[nn.Parameter] = set()
-        self._reduced_grads: dict[nn.Parameter, Tensor | None] = {}
-        self._hooks: list[Any] = [
-            one.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
-            for one in self.parameters
-        ]
+        self._versions: dict[nn.Parameter, tuple[int, int]] = {}
+        """The identity and version of each gradient after the last exchange or backward pass."""
+        self._hooks: dict[nn.Parameter, RemovableHandle] = {}
+
+    def watch(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Hook these parameters, and unhook them from any other optimiser, which would reduce them again.
+
+        Frozen parameters are hooked too, because they may be unfrozen just before a backward pass.
+        """
+        self.watched = parameters
+        for parameter in parameters:
+            if parameter in self._hooks or not parameter.is_floating_point() or parameter.is_inference():
+                continue
+            if (other := _WATCHERS.get(id(parameter))) is not None:
+                other._hooks.pop(parameter).remove()
+            _WATCHERS[id(parameter)], trainable = self, parameter.requires_grad
+            hooked = parameter.requires_grad_()  # torch refuses to hook a frozen tensor
+            self._hooks[parameter] = hooked.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
+            parameter.requires_grad_(trainable)
 
     @property
     def arrived(self) -> list[int]:
         """The indices of the parameters that received a gradient in this step, in order of arrival."""
         places = {parameter: number for number, parameter in enumerate(self.parameters)}
-        return [places[parameter] for parameter in self._order]
+        return [places[parameter] for parameter in self._order if parameter in places]
 
-    def _on_gradient(self, parameter: Tensor) -> None:
+    @property
+    def edited(self) -> bool:
+        """Whether version counters show an edit to a gradient since the last exchange or overlapped pass."""
+        return (self.exchanged or self._passed > 0) and self._versions != self._current_versions()
+
+    def _current_versions(self) -> dict[nn.Parameter, tuple[int, int]]:
+        return {one: (id(one.grad), one.grad._version) for one in self.parameters if one.grad is not None}
+
+    def _on_gradient(self, parameter: nn.Parameter) -> None:
         """Handle a newly accumulated gradient. This is the post-accumulate-grad hook."""
-        assert isinstance(parameter, nn.Parameter)
-        if self.exchanged:
-            added = any(one.grad is given for one, given in self._reduced_grads.items() if given is not None)
-            self.forget()
-            self.added = added  # False if the reduced gradients were discarded
+        if self.exchanged and self._were_kept(parameter):
+            self.reopen()
+        elif self.exchanged:
+            self._reducer.discard()
         self._order.pop(parameter, None)
         self._order[parameter] = None
-        if not self._early():
-            return
-        current = torch._C._current_graph_task_id()
+        early, current = self._reducer.may_overlap(), torch._C._current_graph_task_id()
         if current != self._task:
             self._task = current
-            torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
+            self._reducer.follow()
+            if early:
+                torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
+        if not early:
+            return
         if parameter in self._seen_this_pass:
             self._repeated.add(parameter)
         self._seen_this_pass.add(parameter)
         bucket = self.bucket_of.get(parameter)
         if bucket is not None and self._passed + 1 >= self.passes:
             self._send_early(parameter, bucket)
+
+    def _were_kept(self, first: nn.Parameter) -> bool:
+        """Return whether the reduced gradients were still there when ``first`` got a pass's first gradient.
+
+        ``Module.zero_grad`` clears them without the optimiser's knowledge, possibly in place.
+        """
+        others = [one.grad for one in self._versions if one is not first]
+        if any(map(is_nonzero, others)):
+            return True
+        if first not in self._versions or first.grad is None or any(one is None for one in others):
+            return False
+        identity, version = self._versions[first]
+        # The accumulation itself has advanced the version by one.
+        return id(first.grad) == identity and first.grad._version == version + 1
 
     def _send_early(self, parameter: nn.Parameter, bucket: Bucket) -> None:
         """Copy a gradient into its bucket and send the buckets that are ready.
@@ -177,7 +230,9 @@ class Buckets(BucketQueue):
             self._seen_this_pass.clear()
             self._passed += 1
             if self._passed >= self.passes:
-                self._finish()
+                self._reducer.exchange()
+            else:
+                self._versions = self._current_versions()
 
     def exchange(self) -> None:
         """Send the remaining buckets, wait for all of them, and set each ``grad`` to the reduced gradient."""
@@ -188,7 +243,12 @@ class Buckets(BucketQueue):
         """Record that the current gradients have been reduced over all ranks."""
         self.forget()
         self.exchanged = True
-        self._reduced_grads = {parameter: parameter.grad for parameter in self.parameters}
+        self._versions = self._current_versions()
+
+    def reopen(self) -> None:
+        """Record that local gradients were added to the reduced ones, so that another exchange is due."""
+        self.forget()
+        self.added, self._passed = True, self.passes - 1
 
     def forget(self) -> None:
         super().forget()
@@ -196,12 +256,10 @@ class Buckets(BucketQueue):
         self._passed = 0
         self._order.clear()
         self._seen_this_pass.clear()
-        self._reduced_grads.clear()
 
-    def close(self) -> None:
-        """Remove the gradient hooks from the parameters."""
-        for hook in self._hooks:
-            hook.remove()
+
+_WATCHERS: Final[WeakValueDictionary[int, Buckets]] = WeakValueDictionary()
+"""The buckets that have hooked each parameter, by the parameter's id."""
 
 
 class BucketSizeTuner:
@@ -231,6 +289,13 @@ class BucketSizeTuner:
         self._tried[self.size], self._ends = max_over_ranks(transport, seconds), []
         left = [size for size in _SIZES if size not in self._tried]
         self.size = left[0] if left else min(self._tried, key=self._tried.__getitem__)
+
+
+def is_nonzero(gradient: Tensor | None) -> bool:
+    """Return whether there is a gradient, and any of its elements is not zero."""
+    if gradient is None:
+        return False
+    return bool((gradient.coalesce().values() if gradient.is_sparse else gradient).any())
 
 
 def in_nested_backward() -> bool:

@@ -127,19 +127,23 @@ class LocalOptimizer(PerStep):
         self._transport = transport_of(self.comm)
         super().__init__(self.model, self.transforms, self._transport.rank)
         model = self.model
-        held = {id(p) for group in self.optimizer.param_groups for p in group["params"]}
-        if held != {id(p) for p in model.parameters}:
-            raise ConfigError(
-                f"{type(self).__name__}: the optimiser holds {len(held)} tensors, not the "
-                f"{len(model.parameters)} parameters of the model; make it with model.parameters, after "
-                "FlatModel(module)"
-            )
+        self._require_same_parameters()
         if not model.plain:
             raise ConfigError(
                 f"{type(self).__name__}: the model has tensors of half precision or integer buffers that are "
                 "averaged; convert it with module.float()"
             )
         require_identical_models(model, self._transport, type(self).__name__)
+
+    def _require_same_parameters(self) -> None:
+        """Raise :class:`ConfigError` if the optimiser would step on a gradient that is not exchanged."""
+        held = {id(p) for group in self.optimizer.param_groups for p in group["params"]}
+        if held != {id(p) for p in self.model.parameters}:
+            raise ConfigError(
+                f"{type(self).__name__}: the optimiser holds {len(held)} tensors, not the "
+                f"{len(self.model.parameters)} parameters of the model; make it with model.parameters, after "
+                "FlatModel(module). To unfreeze a layer later, freeze it only after FlatModel(module)"
+            )
 
     @torch.no_grad()
     def consensus(self) -> Tensor:
@@ -153,6 +157,7 @@ class LocalOptimizer(PerStep):
 
     def _advance(self) -> None:
         """Step the wrapped optimiser on ``model.grads``. Parameters without a gradient stay unchanged."""
+        self._require_same_parameters()
         for parameter, gradient in zip(self.model.parameters, self.model.grads_by_parameter(), strict=True):
             parameter.grad = gradient
         self.optimizer.step()

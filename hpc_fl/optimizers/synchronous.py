@@ -48,7 +48,8 @@ class SynchronousOptimizer(LocalOptimizer):
         """Average the gradients over all ranks and step the wrapped optimiser. Every rank must call this.
 
         A rank with a non-finite gradient is excluded. If all ranks are excluded, the parameters stay
-        unchanged. Errors of the reduction propagate.
+        unchanged. Errors of the reduction propagate. Gradients are local until this call, so clipping before
+        it applies to each rank's own.
 
         Args:
             weight: This rank's weight in the mean, such as its batch size.
@@ -57,6 +58,7 @@ class SynchronousOptimizer(LocalOptimizer):
             The total weight and the excluded ranks.
         """
         self.model.require_joined()
+        self._require_same_parameters()
         bucket = self._bucket
         bucket.begin()
         bucket.fill()

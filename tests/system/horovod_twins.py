@@ -208,9 +208,22 @@ class Model(nn.Module):
         return result + self.sometimes(x) if also else result
 
 
+class UnitNorm:
+    """A user's compressor, whose result shows which tensors it was given."""
+
+    @staticmethod
+    def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, None]:
+        return tensor / (tensor.norm() + 0.1), None
+
+    @staticmethod
+    def decompress(tensor: torch.Tensor, _: None) -> torch.Tensor:
+        return tensor
+
+
 def trained(
     hvd: Any, rank: int, *, adam: bool = False, passes: int = 1, clip: bool = False, sparse: bool = False,
-    op: str = "Average", compression: str = "none", groups: Any = None, **more: Any,
+    op: str = "Average", compression: str = "none", groups: Any = None, short: bool = False,
+    add: bool = False, **more: Any,
 ) -> torch.Tensor:  # fmt: skip
     """Train for four steps on different batches and return all parameters."""
     model = Model(sparse=sparse)
@@ -225,18 +238,21 @@ def trained(
         groups = [[model.first.weight, model.last.weight], [model.twice.bias]]
     optimizer = hvd.DistributedOptimizer(
         plain, named_parameters=model.named_parameters(), backward_passes_per_step=passes, groups=groups,
-        op=getattr(hvd, op), compression=getattr(hvd.Compression, compression), **more,
+        op=getattr(hvd, op), compression=getattr(hvd.Compression, compression, UnitNorm), **more,
     )  # fmt: skip
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
     generator = torch.Generator().manual_seed(rank)
     for step in range(4):
         optimizer.zero_grad()
-        for _ in range(passes):
+        for _ in range(1 if short and step % 2 else passes):
             x, y = (torch.randint(0, top, (6, size), generator=generator) for top, size in ((20, 3), (4, 1)))
             # Horovod 0.28 waits for ever for a group of which one has none.
             also = rank == 0 and step > 0 and groups is None and not adam
             nn.functional.cross_entropy(model(x, also), y[:, 0]).backward()
+        if add:
+            optimizer.synchronize()
+            model.last.bias.grad.data.add_(0.1 * rank)
         if clip:
             optimizer.synchronize()
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -254,6 +270,10 @@ def optimizers(rank: int, ranks: int) -> Iterator[tuple[str, Call]]:
         "Adam": {"adam": True},
         "several passes": {"passes": 3},
         "clipping": {"clip": True},
+        "clipping a short accumulation": {"passes": 3, "short": True, "clip": True},
+        "a gradient added after synchronize": {"add": True},
+        "a gradient added to a sum": {"add": True, "op": "Sum"},
+        "a user's compressor": {"compression": "own"},
         "a sum": {"op": "Sum"},
         "a factor": {"gradient_predivide_factor": 2.0},
         "two groups": {"groups": 2},

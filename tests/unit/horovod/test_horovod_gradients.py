@@ -1,6 +1,7 @@
 """DistributedOptimizer with unusual gradients, compared with plain torch on all ranks' losses."""
 
 import copy
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -189,3 +190,121 @@ def test_a_reused_checkpointed_layer_gets_correct_gradients(passes: int) -> None
     options = {"backward_passes_per_step": passes}
     trained, alone = train_with_reference(Recurrent(), OPTIMIZERS["AdamW"], train, **options)
     require_same(trained, alone)
+
+
+def line(width: int = 3, **options: Any) -> tuple[nn.Parameter, Any]:
+    """Return a parameter of zeros, and an optimiser that subtracts its gradient."""
+    weight = nn.Parameter(torch.zeros(width))
+    return weight, hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), **options)
+
+
+@pytest.mark.parametrize("edit", ["one element", "one element through data", "all through data", "signs"])
+def test_an_edit_on_one_rank_is_reduced_in_a_large_gradient(edit: str) -> None:
+    def change(gradient: Tensor) -> Tensor:
+        if edit.startswith("one element"):
+            (gradient.data if "data" in edit else gradient)[1] += 2
+        elif edit == "signs":
+            gradient.neg_()
+        else:
+            gradient.data.mul_(3)
+        return gradient
+
+    def work() -> Tensor:
+        weight, optimizer = line(50_000)
+        weight.sum().backward()
+        if edit == "one element through data":
+            optimizer.synchronize()
+        if hvd.rank() == 1:
+            change(weight.grad)
+        optimizer.step()
+        return weight.detach()
+
+    for found in on_ranks(2, work):
+        assert torch.equal(found, -(1 + change(torch.ones(50_000))) / 2)
+
+
+def test_op_sum_sums_again_only_if_the_ranks_edits_differ() -> None:
+    def work() -> None:
+        weight, optimizer = line(op=hvd.Sum)
+        for added, wanted in ((1, 2 + 1), (hvd.rank(), 2 * 2 + 1)):
+            weight.data.zero_()
+            weight.sum().backward()
+            optimizer.synchronize()
+            weight.grad.add_(added)
+            optimizer.step()
+            assert weight.tolist() == [-wanted] * 3
+            optimizer.zero_grad()
+
+    with pytest.warns(RuntimeWarning, match="op=Sum reduces them again") as caught:
+        on_ranks(2, work)
+    assert len(caught) == 2
+
+
+def test_op_sum_accepts_gradients_that_the_module_has_zeroed() -> None:
+    def work() -> None:
+        model = nn.Linear(2, 1)
+        hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), op=hvd.Sum)
+        for _ in range(2):
+            model.zero_grad(set_to_none=False)
+            model(torch.ones(2)).sum().backward()
+            assert model.bias.grad.item() == 2
+
+    on_ranks(2, work)
+
+
+@pytest.mark.parametrize("synchronize", [True, False])
+def test_clipping_a_short_accumulation_needs_synchronize_and_says_so(synchronize: bool) -> None:
+    def work() -> float:
+        weight, optimizer = line(1, backward_passes_per_step=3)
+        (weight.sum() * (4 if hvd.rank() else -2)).backward()
+        if synchronize:
+            optimizer.synchronize()
+        nn.utils.clip_grad_value_([weight], 0.5)
+        optimizer.step()
+        return weight.item()
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        assert on_ranks(2, work) == [-0.5 if synchronize else 0.0] * 2  # Horovod's results
+    assert ["Call optimizer.synchronize()" in str(one.message) for one in caught] == [True] * 2 * (
+        not synchronize
+    )
+
+
+def test_a_rank_without_a_backward_pass_still_steps_with_the_others() -> None:
+    def work() -> list[float]:
+        weight, optimizer = line(1)
+        for step in range(4):
+            optimizer.zero_grad()
+            if hvd.rank() == step % 2:
+                weight.sum().backward()
+            optimizer.step()
+        return weight.tolist()
+
+    assert on_ranks(2, work) == [[-2.0]] * 2
+
+
+def test_a_second_optimizer_takes_over_the_parameters() -> None:
+    def work() -> list[float]:
+        weight, _ = line(op=hvd.Sum, compression=hvd.Compression.topk(0.3))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), op=hvd.Sum)
+        for _ in range(2):
+            optimizer.zero_grad()
+            weight.sum().backward()
+            optimizer.step()
+        return weight.tolist()
+
+    assert on_ranks(2, work) == [[-4.0] * 3] * 2
+
+
+def test_a_further_pass_adds_rows_to_a_reduced_sparse_gradient() -> None:
+    def work() -> list[float]:
+        words = nn.Embedding.from_pretrained(torch.zeros(4, 1), freeze=False, sparse=True)
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(words.parameters(), lr=1.0))
+        words(torch.zeros(1 - hvd.rank(), dtype=torch.int64)).sum().backward()
+        optimizer.synchronize()
+        words(torch.arange(4)).sum().backward()
+        optimizer.step()
+        return words.weight.flatten().tolist()
+
+    assert on_ranks(2, work) == [[-1.5, -1.0, -1.0, -1.0]] * 2

@@ -1,0 +1,147 @@
+"""Error feedback for gradients that are exchanged before it is known whether a step will use them.
+
+Error feedback assumes that every exchanged gradient is applied. If a script discards one instead, as in a
+skipped step, a GAN or sharpness-aware minimisation, the residuals return to their values before that step.
+"""
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression import Codec
+from hpc_fl.errors import NotFiniteError
+from hpc_fl.horovod.compressors import Shapes
+from hpc_fl.optimizers.bucket import Bucket, views_of
+from hpc_fl.optimizers.bucket_reductions import BucketReductions
+
+
+class Outcome(IntEnum):
+    """What became of the last exchange's gradients. If ranks differ, the largest value counts."""
+
+    APPLIED = 0
+    PENDING = 1
+    DISCARDED = 2
+
+
+class RevocableReductions:
+    """The compressed allreduces of the buckets, whose residuals survive discarded steps and new layouts.
+
+    :meth:`apply`, :meth:`discard` and :meth:`begin` are local. The residuals follow at the next exchange,
+    where the ranks agree on the outcome, because some of a codec's state must be equal on all of them.
+
+    Args:
+        transport: The ranks.
+        codec: Returns the codec for a bucket, given the shapes of its tensors.
+        mean: Whether to compute the weighted mean instead of the weighted sum.
+    """
+
+    def __init__(self, transport: Transport, codec: Callable[[Shapes], Codec], *, mean: bool) -> None:
+        self._transport, self._mean = transport, mean
+        self._reductions = BucketReductions(transport, codec, mean=mean)
+        self.outcome = Outcome.APPLIED
+        self._buckets: Sequence[Bucket] = ()
+        self._round = self._first_round = 0
+        self._carries: dict[Bucket, dict[nn.Parameter, Tensor]] = {}
+        """The carry-overs before this step."""
+        self._roll_backs: dict[Bucket, Callable[[], None]] = {}
+        self._before_step: dict[Bucket, dict[str, Tensor]] = {}
+        """Copies of the states before a step with several exchanges, since a roll-back undoes only one."""
+        self._unsent: dict[nn.Parameter, Tensor] = {}
+        """The residuals of parameters that are in no bucket, because they are frozen."""
+
+    def apply(self) -> None:
+        """Record that a step uses the exchanged gradients. A fused optimiser skips those that overflowed."""
+        if self._reductions.overflowed:
+            self.discard()
+        elif self.outcome is Outcome.PENDING:
+            self.outcome = Outcome.APPLIED
+
+    def discard(self) -> None:
+        """Record that the exchanged gradients are gone. This has no effect once they have been applied."""
+        if self.outcome is Outcome.PENDING:
+            self.outcome = Outcome.DISCARDED
+            for bucket, carry in self._carries.items():
+                bucket.carry = dict(carry)
+
+    def begin(self) -> Outcome:
+        """Start an exchange, and return the previous one's outcome for :meth:`conclude`."""
+        previous, self.outcome = self.outcome, Outcome.PENDING
+        if previous is not Outcome.PENDING:
+            self._carries = {bucket: dict(bucket.carry) for bucket in self._buckets}
+        return previous
+
+    def conclude(self, previous: Outcome) -> None:
+        """Keep or undo the previous exchange, before the first bucket of the next one (collective)."""
+        agreed = np.array([previous], np.int64)
+        self._transport.allreduce(agreed, "max")
+        if agreed[0] == Outcome.DISCARDED:
+            self._undo_step()
+        if agreed[0] != Outcome.PENDING:
+            self._before_step, self._first_round = {}, self._round
+        elif not self._before_step:
+            self._before_step = {bucket: self._state_before_exchange(bucket) for bucket in self._roll_backs}
+        self._roll_backs, self._reductions.overflowed = {}, False
+        self._round += 1
+
+    def _undo_step(self) -> None:
+        for roll_back in self._roll_backs.values():
+            roll_back()
+        for bucket, state in self._before_step.items():
+            self._reductions.of(bucket).restore(state)
+        self._round = self._first_round
+
+    def _state_before_exchange(self, bucket: Bucket) -> dict[str, Tensor]:
+        """Return a copy of the bucket's state before its last exchange, and keep the state after it."""
+        reduction = self._reductions.of(bucket)
+        after = {name: tensor.clone() for name, tensor in reduction.state().items()}
+        self._roll_backs[bucket]()
+        before = {name: tensor.clone() for name, tensor in reduction.state().items()}
+        reduction.restore(after)
+        return before
+
+    def reduce(self, bucket: Bucket, weight: float) -> None:
+        """Reduce ``bucket.flat`` in place (collective). It becomes NaN on all ranks if it overflows."""
+        self._roll_backs[bucket] = self._reductions.of(bucket).savepoint()
+        try:
+            self._reductions.reduce(bucket, weight, self._round - 1)
+        except NotFiniteError:  # The sum overflowed, on every rank.
+            bucket.flat.fill_(torch.nan)
+            self._reductions.overflowed = True
+
+    def lay_out(self, buckets: Sequence[Bucket]) -> None:
+        """Switch to these buckets, and hand them the residuals of their parameters (collective)."""
+        if self.outcome is Outcome.DISCARDED:
+            self._undo_step()
+        for bucket in self._buckets:
+            self._unsent |= self._residuals(bucket)
+        self._reductions.close()
+        self._buckets, self.outcome = buckets, Outcome.APPLIED
+        self._carries, self._roll_backs, self._before_step = {}, {}, {}
+        for bucket in buckets:
+            owed = [parameter for parameter in bucket.parameters if parameter in self._unsent]
+            bucket.carry = {parameter: self._unsent.pop(parameter).to(bucket.flat) for parameter in owed}
+
+    def _residuals(self, bucket: Bucket) -> dict[nn.Parameter, Tensor]:
+        """Return what this rank has yet to send of each parameter, in the units of its gradient."""
+        state = self._reductions.of(bucket).state()
+        if RESIDUAL not in state:
+            return bucket.carry
+        residual = state[RESIDUAL].to(bucket.flat, copy=True)
+        if "server" in state:  # The residual of the shard that this rank sums is in units of the result.
+            start, server = int(state["place"][0]), state["server"].to(residual)
+            residual[start : start + len(server)].add_(
+                server, alpha=self._transport.size if self._mean else 1
+            )
+        views = views_of(residual, bucket.parameters)
+        for parameter, carry in bucket.carry.items():
+            views[parameter].add_(carry)
+        return views
+
+    def close(self) -> None:
+        """Free the reductions."""
+        self._reductions.close()
