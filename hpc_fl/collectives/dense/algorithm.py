@@ -95,8 +95,10 @@ class Algorithm(ABC):
     """Base class of the :class:`Collective` allreduces that are built from point-to-point messages.
 
     They accept contiguous float32 tensors on any devices, add on the host, and raise :class:`TransportError`
-    for other buffers. ``start`` runs in a background thread, after all earlier calls. The ledger is charged
-    the exact bytes of the messages, as "allreduce".
+    for other buffers. ``start`` runs in a background thread, after all earlier calls. The first ``start``
+    waits for all ranks and duplicates the transport, because that thread's messages would otherwise match
+    those of other collectives in flight. The ledger is charged the exact bytes of the messages, as
+    "allreduce".
     """
 
     name: str
@@ -107,12 +109,23 @@ class Algorithm(ABC):
         self._transport, self._ledger = transport, ledger
         self._lane = CollectiveQueue(self.name)
         self._staging = ChunkedStaging(transport)
+        self._owns_transport = False
 
     def allreduce(self, buffer: Tensor) -> None:
         self._lane.run(self._job(buffer))
 
     def start(self, buffer: Tensor) -> Handle:
-        return self._lane.submit(self._job(buffer))
+        job = self._job(buffer)
+        if not self._owns_transport:
+            self._transport = self._staging.transport = self._transport.dup()
+            self._owns_transport = True
+        return self._lane.submit(job)
+
+    def close(self) -> None:
+        """Wait for the calls in flight and free all resources. Every rank must call this."""
+        self._lane.close()
+        if self._owns_transport:
+            self._transport.close()
 
     def _job(self, buffer: Tensor) -> Callable[[], None]:
         """Validate the buffer in the calling thread, and return the function that sums it."""

@@ -37,18 +37,18 @@ class ChunkedStaging:
     """
 
     def __init__(self, transport: Transport, dtype: torch.dtype | None = None) -> None:
-        self._transport, self._dtype = transport, dtype
+        self.transport, self._dtype = transport, dtype
         self.chunk = CHUNK_PER_RANK * max(4, transport.size)
         self._cuts: bool | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
     def cuts(self, n: int, *, staged: bool) -> bool:
         """Return whether all ranks cut a buffer of ``n`` elements. Every rank must call it."""
-        if n <= self.chunk or self._transport.size == 1:
+        if n <= self.chunk or self.transport.size == 1:
             return False
         if self._cuts is None:
             votes = np.array([staged], np.int32)
-            self._transport.allreduce(votes, "max")
+            self.transport.allreduce(votes, "max")
             self._cuts = bool(votes[0])
         return self._cuts
 
@@ -61,7 +61,7 @@ class ChunkedStaging:
         if not staged:
             for chunk in chunks:
                 allreduce(chunk)
-        elif self._transport.size > 1:
+        elif self.transport.size > 1:
             with self._copy_streams(gpus_of(flat)):
                 self._pipeline(chunks, allreduce)
 

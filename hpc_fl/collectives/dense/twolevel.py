@@ -89,6 +89,7 @@ class TwoLevel(Algorithm):
 
     def close(self) -> None:
         """Free the shared memory and the sub-communicators. Every rank must call this."""
+        super().close()
         self._mean = None
         self._node.close()
         self._across.close()

@@ -1,8 +1,11 @@
 """Dense allreduces on thread ranks, the automatic choice of algorithm, and the shared-memory fallback."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from shutil import disk_usage
+from threading import Event
 
 import numpy as np
 import pytest
@@ -10,8 +13,11 @@ import torch
 from laws import auto_laws, dense_laws
 
 from hpc_fl.collectives import Halves, Ring, intranode
+from hpc_fl.collectives.dense.algorithm import Algorithm
 from hpc_fl.collectives.dense.auto import SIZES, Choices
+from hpc_fl.collectives.dense.doubling import Doubling
 from hpc_fl.collectives.dense.ring import RingPlan
+from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.intranode import Node, SharedNode, make_shared_buffers, node_of
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
@@ -203,3 +209,27 @@ def test_cached_choice_is_not_reused_for_another_cluster(
     monkeypatch.setenv("OMPI_MCA_btl", "tcp,self")
     chosen({"dense": 1e-9}, 0, measured)
     assert measured == [0, 0]
+
+
+@pytest.mark.parametrize("make", [Ring, Doubling, TwoLevel, partial(Halves, kind="bf16")])
+def test_collectives_in_flight_on_one_transport_do_not_mix(make: Callable[..., Algorithm]) -> None:
+    """The two ranks run the background threads of two allreduces in opposite orders."""
+
+    def rank(transport: Transport) -> list[list[float]]:
+        algorithms = [make(transport, Ledger()) for _ in range(2)]
+        buffers = [torch.full((6,), value * (transport.rank + 1)) for value in (1.0, 10.0)]
+        for algorithm in algorithms:  # With a vote on chunks, which is a collective of the transport.
+            algorithm._staging.chunk = 4
+        gate = Event()
+        held = algorithms[transport.rank]._lane.submit(gate.wait)
+        handles = [algorithm.start(buffer) for algorithm, buffer in zip(algorithms, buffers, strict=True)]
+        with suppress(TransportTimeout):  # It can complete only with the messages of the other allreduce.
+            handles[1 - transport.rank].wait(0.05)
+        gate.set()
+        for handle in (held, *handles):
+            handle.wait()
+        for algorithm in algorithms:
+            algorithm.close()
+        return [buffer.tolist() for buffer in buffers]
+
+    assert run_ranks(2, rank) == [[[3.0] * 6, [30.0] * 6]] * 2
