@@ -2,14 +2,14 @@
 
 import os
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from hpc_fl.comm.inherited import ancestor_uses_mpi, claim, is_inherited, lineage
 from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
 from hpc_fl.errors import ConfigError
+from hpc_fl.launch.liveness import REPORT_FILE, ROLL_FOLDER
 from hpc_fl.launch.mpirun import in_step_of_srun
 
 TORCHRUN: Final = "torchrun"
@@ -23,6 +23,35 @@ _MPI_LAUNCHERS: Final = (
     ("mpiexec", "PMI_RANK", "PMI_SIZE"),
     ("mpiexec", "MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
+_JOB_VARIABLES: Final = ("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_STEP_ID")
+"""What tells a rank of one MPI job from the same rank of another."""
+_TORCH_RANK: Final = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID")
+_CONNECTION_PREFIXES: Final = (
+    "OMPI_COMM_WORLD_",
+    "MV2_COMM_WORLD_",
+    "PMI_",
+    "PMIX_",
+    REPORT_FILE,
+    ROLL_FOLDER,
+)
+"""The variables with which MPI joins a job, and with which a rank reports to our launcher."""
+
+
+class _Process:
+    """What this process has learnt about its ancestors."""
+
+    of_rank = False
+    """Whether it is a subprocess of a rank."""
+    forked_group: object = None
+    """The default process group of the process from which it was forked."""
+
+
+def _default_group() -> Any:
+    distributed = sys.modules.get("torch.distributed")
+    return getattr(getattr(distributed, "group", None), "WORLD", None)
+
+
+os.register_at_fork(after_in_child=lambda: setattr(_Process, "forked_group", _default_group()))
 
 
 @dataclass(frozen=True)
@@ -45,12 +74,17 @@ def launched() -> Launch | None:
     Of nested launchers, such as torchrun inside srun, the innermost one counts. An MPI job stays one if its
     script initialises torch.distributed as well. A single process of torchrun or srun counts as started
     directly, because `srun --pty bash` is the usual interactive shell from which users start their own ranks.
-    An sbatch script and an salloc shell do not count either.
+    An sbatch script and an salloc shell do not count either. Nor does a subprocess of a rank that has already
+    connected. The variables with which MPI would join the rank's job are removed from its environment.
 
     Raises:
         ConfigError: If RANK and WORLD_SIZE do not describe a rank of a job.
     """
     mpi, marker = _mpi_launch()
+    if mpi is not None and (is_inherited(rank := (marker, *_JOB_VARIABLES)) or ancestor_uses_mpi(rank)):
+        for name in [name for name in os.environ if name.startswith(_CONNECTION_PREFIXES)]:
+            del os.environ[name]
+        _Process.of_rank, mpi = True, None
     for torch in filter(None, (_from_torch_variables(), _from_default_group())):
         if mpi is not None and not _is_inside(torch, mpi, marker):
             continue
@@ -58,6 +92,18 @@ def launched() -> Launch | None:
             return torch
         mpi = None if torch.by == TORCHRUN else mpi
     return mpi
+
+
+def claim_launch() -> None:
+    """Record in the environment that this process is the rank, so that no subprocess takes its place."""
+    claim(_TORCH_RANK)
+    for rank in (*(rank for _, rank, _ in _MPI_LAUNCHERS), "SLURM_PROCID"):
+        claim((rank, *_JOB_VARIABLES))
+
+
+def is_subprocess_of_rank() -> bool:
+    """Return whether :func:`launched` has ignored the launcher of a rank that started this process."""
+    return _Process.of_rank
 
 
 def device_rank(local_rank: int) -> int:
@@ -93,6 +139,9 @@ def _srun_launch() -> Launch | None:
 def _from_torch_variables() -> Launch | None:
     if not all(os.environ.get(name) for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR")):
         return None
+    if is_inherited(_TORCH_RANK):
+        _Process.of_rank = True
+        return None
     rank, size = os.environ["RANK"], os.environ["WORLD_SIZE"]
     if not (rank.isdecimal() and size.isdecimal() and int(rank) < int(size)):
         raise ConfigError(
@@ -105,6 +154,9 @@ def _from_torch_variables() -> Launch | None:
 def _from_default_group() -> Launch | None:
     distributed = sys.modules.get("torch.distributed")
     if distributed is None or not distributed.is_available() or not distributed.is_initialized():
+        return None
+    if _Process.forked_group is not None and _default_group() is _Process.forked_group:
+        _Process.of_rank = True
         return None
     return Launch(TORCH_SCRIPT, distributed.get_rank(), distributed.get_world_size())
 
@@ -125,17 +177,7 @@ def _is_inside(torch: Launch, mpi: Launch, marker: str) -> bool:
 def torch_launcher_process() -> tuple[int, Mapping[str, str]]:
     """Return the id and environment of the process that set RANK. The environment is empty if unreadable."""
     mine = [os.environ.get(name) for name in ("RANK", "WORLD_SIZE")]
-    for process, environment in _lineage():
+    for process, environment in lineage(os.getpid()):
         if [environment.get(name) for name in ("RANK", "WORLD_SIZE")] != mine:
             return process, environment
     return 0, {}
-
-
-def _lineage() -> Iterator[tuple[int, dict[str, str]]]:
-    """Yield the id and initial environment of this process and of its ancestors, while they are readable."""
-    process = os.getpid()
-    with suppress(OSError):
-        while process:
-            entries = os.fsdecode(Path(f"/proc/{process}/environ").read_bytes()).split("\0")
-            yield process, dict(entry.split("=", 1) for entry in entries if "=" in entry)
-            process = int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])

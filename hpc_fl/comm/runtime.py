@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeGuard, cast
 
 from hpc_fl.comm.guard import StopSignals, guard
-from hpc_fl.comm.launchers import Launch, as_srun_tasks, launched
+from hpc_fl.comm.inherited import is_inherited
+from hpc_fl.comm.launchers import Launch, as_srun_tasks, claim_launch, is_subprocess_of_rank, launched
 from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
 from hpc_fl.errors import ConfigError, TransportError
 from hpc_fl.launch.liveness import sign_in
@@ -99,7 +100,7 @@ def start(
 
     Args:
         comm: The ranks to use, as an mpi4py communicator or a ProcessGroup. By default these are all ranks of
-            the launcher, or else this process alone.
+            the launcher, or else this process alone. A subprocess of a rank that has connected runs alone.
         timeout: The limit in seconds of each blocking call. None waits for ever.
         transport: "mpi", "horovod", "torch", or "auto", which is "torch" under torchrun and for a
             ProcessGroup, and otherwise "mpi". A process that runs alone uses none of them.
@@ -121,7 +122,8 @@ def start(
         ```
     """
     require_member(comm)
-    if comm is None and os.environ.get(TICKET_VARIABLE):
+    of_worker = is_inherited([TICKET_VARIABLE])
+    if comm is None and os.environ.get(TICKET_VARIABLE) and not of_worker:
         raise ConfigError(
             "hpc-fl run --elastic started this process, so its ranks can change and have no fixed transport. "
             "Use ElasticDiLoCo, hvd.elastic.run or train(elastic=True), or start it without --elastic."
@@ -131,7 +133,10 @@ def start(
     if comm is None and launch is None:
         from hpc_fl.comm.threads.transport import solo
 
+        if of_worker or is_subprocess_of_rank():
+            _warn_once("This process was started by a rank of a job, so it runs alone, as rank 0 of 1.")
         return solo()
+    claim_launch()
     if started := _start_without_mpi(comm, launch, timeout, transport, interface):
         try:
             choose_transport(transport, comm)  # Connected ranks print an uncaught error only once.

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
+from hpc_fl.comm.inherited import claim, is_inherited
 from hpc_fl.errors import ConfigError
 
 TICKET_FILE: Final = "elastic.json"
@@ -81,9 +82,10 @@ class Ticket:
 
     @classmethod
     def from_environment(cls) -> Self | None:
-        """Return the ticket that a launcher gave this process, or None."""
-        if not (text := os.environ.get(TICKET_VARIABLE)):
+        """Return the ticket that a launcher gave this process, or None. Its subprocesses then get None."""
+        if not (text := os.environ.get(TICKET_VARIABLE)) or is_inherited([TICKET_VARIABLE]):
             return None
+        claim([TICKET_VARIABLE])
         try:
             return cls(*json.loads(text))
         except (ValueError, TypeError):

@@ -20,7 +20,15 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.guard import end_job_on_uncaught_errors
-from hpc_fl.comm.launchers import TORCH_SCRIPT, TORCH_VARIABLES, TORCHRUN, Launch, as_srun_tasks, launched
+from hpc_fl.comm.launchers import (
+    TORCH_SCRIPT,
+    TORCH_VARIABLES,
+    TORCHRUN,
+    Launch,
+    as_srun_tasks,
+    claim_launch,
+    launched,
+)
 from hpc_fl.comm.torch import addresses
 from hpc_fl.comm.torch.mesh import first_line
 from hpc_fl.comm.torch.monitor import Channel, Coordinator, Monitor, wait_first_at_exit
@@ -111,6 +119,7 @@ def _start(
     if size == 1:
         return connect(HashStore(), rank, size, timeout, nccl=nccl)
     if key not in _jobs:
+        claim_launch()
         job = Job(rank, size)
         try:
             job.join(open_meeting(), interface)

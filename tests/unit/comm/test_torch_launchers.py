@@ -43,7 +43,7 @@ def started_by(monkeypatch):
             lineage.insert(0, lineage[0] | layer)
         for name, value in lineage[0].items() - {("PATH", "/bin")}:
             monkeypatch.setenv(name, value)
-        monkeypatch.setattr(launchers, "_lineage", lambda: enumerate(lineage))
+        monkeypatch.setattr(launchers, "lineage", lambda _: enumerate(lineage))
 
     return pretend
 
@@ -81,7 +81,7 @@ def test_nesting_is_read_from_the_real_ancestors():
 
 def test_an_mpi_job_stays_one_if_its_script_sets_the_variables_for_a_part_of_it(started_by, monkeypatch):
     started_by(MPIRUN | {"OMPI_COMM_WORLD_SIZE": "4"})
-    monkeypatch.setattr(launchers, "_lineage", lambda: [(os.getpid(), MPIRUN)])
+    monkeypatch.setattr(launchers, "lineage", lambda _: [(os.getpid(), MPIRUN)])
     monkeypatch.setattr("multiprocessing.parent_process", lambda: None)
     for name, value in BY_HAND.items():
         monkeypatch.setenv(name, value)
