@@ -8,14 +8,20 @@ from hashlib import blake2b
 from secrets import randbits
 from typing import Final, NamedTuple
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.collectives import dense_bytes
+from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.optimizers.island import Island
+from hpc_fl.optimizers.local_shard import checksum
+from hpc_fl.telemetry.ledger import Ledger
 
 
 class Description(NamedTuple):
@@ -90,6 +96,7 @@ class AcrossIslands:
         ranks: Whole islands, or the ranks that have this rank's position in each island.
         island: This rank's island.
         description: What must agree between the islands.
+        ledger: Counts the bytes that are sent to other islands during training.
 
     Attributes:
         transport: The first replicas of this rank's shard, one in each island. Any other replica exchanges
@@ -99,8 +106,8 @@ class AcrossIslands:
         ConfigError: On all ranks, if the islands or their groups do not fit together.
     """
 
-    def __init__(self, ranks: Transport, island: Island, description: Description) -> None:
-        self._ranks, self.island = ranks, island
+    def __init__(self, ranks: Transport, island: Island, description: Description, ledger: Ledger) -> None:
+        self._ranks, self.island, self._ledger = ranks, island, ledger
         [name] = island.max(randbits(62))
         table = allgather_integers(ranks, name, island.shard, island.leads, *description).tolist()
         members = [_Member(row[0], row[1], row[2], Description(*row[3:])) for row in table]
@@ -114,6 +121,39 @@ class AcrossIslands:
         across = allgather_integers(self._ranks, *self.island.max(*numbers)).max(0)
         return self.island.max(*across.tolist())
 
+    def vote(self, *numbers: int) -> list[int]:
+        """Return :meth:`max`, for which only the first replicas use the link between the islands."""
+        return self.island.max(*self._gather(*self.island.max(*numbers)).max(0).tolist())
+
+    def _gather(self, *numbers: int) -> NDArray[np.int64]:
+        table = allgather_integers(self.transport, *numbers)
+        self._ledger.add("headers", allgather_bytes_sent(table[0].nbytes, self.transport.size))
+        return table
+
+    def are_equal(self, values: Tensor) -> bool:
+        """Return whether the islands have the same ``values`` in every shard. Every rank must call this."""
+        own = checksum(values)
+        highest, negated_lowest = self._gather(own, -own).max(0).tolist()
+        [first] = self.island.from_leader(torch.tensor([own])).tolist()
+        return not self.island.max(int(highest != -negated_lowest or own != first))[0]
+
+    def shard_mean(self, values: Tensor, *, counts: bool) -> Tensor:
+        """Return the mean of a shard's ``values`` over the islands. Every rank must call this.
+
+        Equal values are returned unchanged. The mean is over the islands whose values are finite, and of
+        these over the islands that pass ``counts``, if there are any.
+        """
+        values = self.island.replica_mean(values)
+        priority = int(self.island.all_finite(values)) * (1 + counts)
+        checksums, priorities = self._gather(checksum(values), priority).T
+        if (checksums != checksums[0]).any():
+            if priority < priorities.max():
+                values.zero_()
+            self.transport.allreduce(values)
+            self._ledger.add("allreduce", dense_bytes(len(values), self.transport.size))
+            values.div_(int((priorities == priorities.max()).sum()))
+        return self.island.from_leader(values)
+
     def mean(self, values: Tensor) -> Tensor:
         """Return the mean over the islands of each island's mean ``values``. Every rank must call this.
 
@@ -121,10 +161,10 @@ class AcrossIslands:
         """
         if not len(values):
             return values
-        values = _finite_mean(values, self.island.sum_)
+        values = _finite_mean(values.double(), self.island.sum_)  # In float64, equal values stay as they are.
         if self.island.first:
             values = _finite_mean(values, self.transport.allreduce)
-        return self.island.from_first(values)
+        return self.island.from_first(values.float())
 
     def _check(self, members: Sequence[_Member]) -> None:
         reached = digest(sorted({member.island for member in members}))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY, dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field, replace
+from functools import partial
 from itertools import accumulate, pairwise
-from typing import Final, TypeVar
+from math import prod
+from typing import Any, Final, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -16,12 +18,14 @@ from hpc_fl.collectives.reduction import Ranks, transport_of
 from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.compression.specs import Spec
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
 from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
-from hpc_fl.optimizers.island import Island, island_of
+from hpc_fl.optimizers.island import island_of
 from hpc_fl.optimizers.island_streams import IslandStreams
+from hpc_fl.optimizers.island_training import TrainingWatch, Use, saved_parameters
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
 from hpc_fl.robust import SendersMean
 from hpc_fl.state import substate
@@ -29,12 +33,33 @@ from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
 from hpc_fl.telemetry.ledger import Ledger
 
-S = TypeVar("S", bound=IslandStreams)
+T = TypeVar("T")
 
 _STEPS: Final = "steps"
 _SHARD: Final = "shard"
 _KEPT: Final = "kept"
+_PARAMETERS: Final = "parameters"
 _VECTORS: Final = ("params", "momentum", "update")
+
+
+class _Roll(NamedTuple):
+    """What an island is doing when the islands meet. Each rank learns the maximum of each field.
+
+    Attributes:
+        step: The step that the island is taking, or 0.
+        finishing: Whether it is in ``finish()``.
+        consensus: Whether it is in ``consensus()``.
+        last: If it is finishing, its number of steps.
+        own_model: If it is finishing, whether its model is still the one that it has trained.
+        changes: Whether it has trained other parameters than the synchronised ones.
+    """
+
+    step: int = 0
+    finishing: int = 0
+    consensus: int = 0
+    last: int = 0
+    own_model: int = 0
+    changes: int = 0
 
 
 @dataclass(eq=False)
@@ -45,6 +70,10 @@ class DiLoCo:
     DDP module, or the mesh of an FSDP2 module. Every ``every`` steps, the mean change of the islands' models
     updates the global model by SGD with momentum (:mod:`hpc_fl.strategies.diloco`). Islands must start with
     the same parameters, and :meth:`finish` makes them equal again. Buffers stay local until then.
+
+    The parameters that any island trains are synchronised, and ``requires_grad`` may change at any step. When
+    the next fragment is sent, a parameter that was frozen or unfrozen becomes the plain mean of the islands.
+    From then on a frozen one stays as it is, and an unfrozen one takes outer steps.
 
     The global model and the momentum are float32, whatever the model's dtypes. With the buffer that is sent,
     they take 3n floats for the n elements of a shard, plus the codec's state, on the first replica of that
@@ -108,35 +137,52 @@ class DiLoCo:
     steps: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
-        self._check_options()
-        self._shard = LocalShard(self.model)
-        island, description = island_of(self._shard.module), self._describe(resumed=self.state is not None)
-        self._streams = self._make_streams(IslandStreams, self._connect(), island, description)
+        self._prepare(LocalShard(self.model))
+        self._connect_islands(self._connect(), resumed=self.state is not None)
         if self.state is not None:
             self.load_state_dict(self.state)
             self.state = None  # frees the tensors
 
-    def _make_streams(
-        self, make: Callable[..., S], ranks: Transport, island: Island, description: Description
-    ) -> S:
-        """Connect the islands of ``ranks``, and return streams whose global model is this rank's model."""
-        shard = self._shard
-        self._across = AcrossIslands(ranks, island, description)
+    def _prepare(self, shard: LocalShard) -> None:
+        """Check the options and the model, without communication."""
+        self._check_options()
+        self._shard, self._island = shard, island_of(shard.module, set(shard.parameters))
+        self._initial = shard.parameters
+        if self.state is None:
+            shard.fragments(self.fragments)  # Raises an error if there are too few parameters.
+        self._watch = TrainingWatch(shard, self.every)
+        self._ended_at: int | None = None
+        """In :meth:`finish`, the number of inner steps that this island has taken."""
+
+    def _connect_islands(self, ranks: Transport, *, resumed: bool) -> None:
+        """Connect the islands of ``ranks``, and make this rank's model the global model."""
+        self._across = AcrossIslands(ranks, self._island, self._describe(resumed=resumed), self.ledger)
         self._transport = self._across.transport
-        self._identity = digest((description.shapes, description.sharding, island.shard))
-        names = shard.fragments(self.fragments)
-        bounds = pairwise(accumulate((shard.numel(part) if island.leads else 0 for part in names), initial=0))
-        fragments = [Fragment(slice(start, stop), self._exchange(stop - start)) for start, stop in bounds]
-        return make(
+        self._build_streams()
+
+    def _build_streams(self) -> None:
+        """Create the streams of the shard's parameters, with their present values as the global model."""
+        shard, leads = self._shard, self._island.leads
+        filled = min(self.fragments, len(shard.parameters))
+        names = [*(shard.fragments(filled) if filled else ()), *([] for _ in range(self.fragments - filled))]
+        bounds = pairwise(accumulate((shard.numel(part) if leads else 0 for part in names), initial=0))
+        fragments = [
+            Fragment(slice(start, stop), self._exchange(stop - start, part if leads else []))
+            for (start, stop), part in zip(bounds, names, strict=True)
+        ]
+        self._streams = self._make_streams(
             self._strategy,
             self.every,
-            shard.read(shard.parameters if island.leads else ()),
+            shard.read(shard.parameters if leads else ()),
             fragments,
             local=self.local,
             shard=shard,
             across=self._across,
             names=dict(zip(fragments, names, strict=True)),
         )
+
+    def _make_streams(self, *arguments: Any, **options: Any) -> IslandStreams:
+        return IslandStreams(*arguments, **options)
 
     def _connect(self) -> Transport:
         if self.comm is None:
@@ -154,8 +200,8 @@ class DiLoCo:
         shard = self._shard
         options = self.every, self.fragments, self.delay, self.local, self.lr, self.momentum, self.nesterov
         return Description(
-            shapes=digest(shard.whole_shapes()),
-            sharding=digest(shard.placements()),
+            shapes=digest(shard.whole_shapes(shard.parameters)),
+            sharding=digest(shard.placements(shard.parameters)),
             options=digest((*map(float, options), resumed)),
             weights=0 if resumed else checksum(shard.read([*shard.parameters, *shard.statistics])),
         )
@@ -178,15 +224,17 @@ class DiLoCo:
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
         self._strategy = OuterStep(**options)
 
-    def _exchange(self, n: int) -> Exchange:
-        lengths, device = {"update": n}, self._shard.device
+    def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
+        lengths, device, codec = {"update": n}, self._shard.device, self.codec
+        if self._shard.parameters != self._initial and isinstance(codec, Spec):
+            codec = _fitted(codec, [tuple(self._shard.shape(name)) for name in names] or [(0,)])
         if self.local:
-            assert self.codec is not None
-            encoders, gather = {"update": Plain(self.codec)}, Allgather(self._transport, self.ledger)
+            assert codec is not None
+            encoders, gather = {"update": Plain(codec)}, Allgather(self._transport, self.ledger)
             return PayloadExchange(
                 self._transport, encoders, gather, lengths=lengths, device=device, aggregator=SendersMean()
             )
-        reductions = {"update": reduction(self._transport, self.codec, mean=False, ledger=self.ledger)}
+        reductions = {"update": reduction(self._transport, codec, mean=False, ledger=self.ledger)}
         hosted = [self._transport.rank]
         return ReducedExchange(
             self._transport, reductions, self.ledger, lengths=lengths, device=device, hosted=hosted
@@ -201,40 +249,193 @@ class DiLoCo:
 
         Returns:
             Whether an outer update was applied in this step.
+
+        Raises:
+            ModelError: If the model has gained a trainable parameter, or an unfrozen one is on another device
+                or is not distributed like the others.
         """
+        self._watch.before_step()
+        applied = self._advance()
+        self._watch.after_step()
+        return applied
+
+    def _advance(self) -> bool:
+        """Take the next step of the schedule, and return whether an outer update was applied."""
         self.steps += 1
-        return self._streams.meet(self.steps, {}, self.steps, self._transport.size)
+        if self._streams.sends(self.steps):
+            self._agree_on_step(self.steps)
+            self._watch.agreed()
+        return self._exchange_fragments(self.steps)
+
+    def _exchange_fragments(self, step: int) -> bool:
+        self._streams.idle = self._ended_at is not None
+        return self._streams.meet(step, {}, step, self._transport.size)
+
+    def _call_roll(self, own: _Roll) -> _Roll:
+        """Return what the islands are doing. Every rank must call this."""
+        roll = _Roll(*self._across.vote(*own))
+        if roll.consensus and roll.step:
+            raise ConfigError(
+                f"DiLoCo: an island has called consensus() while another takes step {roll.step}. Call it "
+                "between the same outer steps on all islands."
+            )
+        return roll
+
+    def _agree_on_step(self, step: int) -> bool:
+        """Call the islands that have ended to ``step``, and return whether any parameter was averaged."""
+        if self._ended_at is None:
+            self._shard.require_no_new_parameters()
+        uses = self._watch.uses()
+        own = _Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
+        while (roll := self._call_roll(own)).finishing:
+            pass  # Those islands have learnt the step, and answer the next call from it.
+        averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
+        self._watch.known.update(averaged)
+        return bool(averaged)
+
+    def _differ(self, uses: Mapping[str, Use]) -> bool:
+        """Return whether ``uses`` asks for more than outer steps on the synchronised parameters."""
+        used = {name: use for name, use in uses.items() if use != Use.FROZEN}
+        return used != dict.fromkeys(self._shard.parameters, Use.TRAINED)
+
+    def _follow(self, own: Mapping[str, Use], *, idle: bool) -> list[str]:
+        """Synchronise the parameters that any island trains from now on. Every rank must call this.
+
+        Returns:
+            The parameters that were averaged, because they were frozen or unfrozen.
+        """
+        shard, across = self._shard, self._across
+        most, negated_fewest = across.vote(len(own), -len(own))
+        if most != -negated_fewest:
+            raise ConfigError(
+                f"DiLoCo: the islands' models have {-negated_fewest} to {most} parameters, so changes of the "
+                "frozen ones cannot be matched. Build the same model."
+            )
+        here = self._island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
+        anywhere = dict(zip(own, across.vote(*here), strict=True))
+        before, trained = set(shard.parameters), [name for name in own if anywhere[name] == Use.TRAINED]
+        staying = before.intersection(trained)
+        averaged = {
+            name: name in before or use != Use.FROZEN
+            for name, use in zip(own, here, strict=True)
+            if name not in staying and (name in before or anywhere[name] != Use.FROZEN)
+        }
+        differs = trained != shard.parameters
+        if differs:
+            island_of(
+                shard.module, {*self._initial, *trained}
+            )  # Raises an error if they do not fit together.
+            self._streams.idle = idle
+            self._streams.apply_in_flight()
+        for name, counts in averaged.items():
+            self._average(name, counts=counts)
+        if differs:
+            states = self._streams.outer_states()
+            self._select(trained)
+            self._streams.take_over(states)
+        return list(averaged)
+
+    def _average(self, name: str, *, counts: bool) -> None:
+        """Write the islands' mean to a parameter, or its global values if no island's are finite."""
+        shard = self._shard
+        mean = self._across.shard_mean(shard.read([name]), counts=counts)
+        if name in shard.parameters and not self._island.all_finite(mean):
+            mean = shard.split(shard.parameters, self._streams.global_params())[name]
+        if not torch.equal(mean, shard.read([name])):  # A write would round a float64 parameter.
+            shard.write([name], mean)
+
+    def _select(self, names: Sequence[str]) -> None:
+        """Replace the streams by new ones over the named parameters. Every rank must call this."""
+        self._shard.select(names)
+        self._watch.known.update(names)
+        self._close_streams()
+        self._build_streams()
 
     @torch.no_grad()
     def consensus(self) -> Tensor:
         """Return the global parameters and the islands' mean running statistics. Every rank must call this.
 
         Returns:
-            A float32 vector (n,). Under FSDP2 it holds only this rank's shard of each parameter.
+            A float32 vector (n,) that includes the parameters that were frozen during training. Under FSDP2
+            it holds only this rank's shard of each parameter.
         """
-        return self._mean_model()
+        if self._shard.statistics:
+            self._call_roll(_Roll(consensus=True))
+        return torch.cat([self._global_parameters(), self._mean_statistics()])
 
-    def _mean_model(self) -> Tensor:
-        statistics = self._across.mean(self._shard.read(self._shard.statistics))
-        return torch.cat([self._streams.global_params(), statistics])
+    def _mean_statistics(self) -> Tensor:
+        return self._across.mean(self._shard.read(self._shard.statistics))
+
+    def _global_parameters(self) -> Tensor:
+        """Return the global values of a FlatModel's parameters, or of all that were ever synchronised."""
+        shard, values = self._shard, self._streams.global_params()
+        names = [name for name in shard.names if name in self._watch.known]
+        if isinstance(self.model, FlatModel):
+            names = [segment.name for segment in self.model.segments]
+        if names == shard.parameters:
+            return values
+        parts = shard.split(shard.parameters, values)
+        return torch.cat([parts[name] if name in parts else shard.read([name]) for name in names])
 
     @torch.no_grad()
     def finish(self) -> None:
         """Apply the fragments in flight, synchronise the remaining changes, and load the global model.
 
-        Running statistics, and other saved floating-point buffers that training has changed, are averaged.
-        Every rank must call this at the end of training.
-        """
-        self._merge()
-        self.steps = 0
+        Every rank must call this at the end of training. An island that ends before others waits here, and
+        contributes its remaining changes to their next outer step. Running statistics are averaged, as are
+        the other saved floating-point buffers and the frozen parameters that training has changed.
 
-    def _merge(self) -> None:
-        self._streams.finish(self.steps, {}, self.steps + 1, self._transport.size)
-        if isinstance(self.model, FlatModel):
-            self.model.load(self._mean_model())
-            return
+        If all islands have loaded the same parameters after their last :meth:`step`, such as those of the
+        best checkpoint, these are kept and become the global model.
+        """
+        self._finish()
+        self.steps, self._ended_at = 0, None
+        self._watch.agreed()
+        self._watch.forget_values()
+
+    def _finish(self) -> None:
+        """Take part in the steps of the islands that still train, and then merge the models."""
+        self._ended_at, own_model = self._island.max(self.steps, int(not self._watch.was_overwritten()))
+        while step := self._repeated(partial(self._merge_or_wait, self.steps, own_model=own_model)):
+            while self.steps < step:
+                self._advance()
+
+    def _repeated(self, operation: Callable[[], T]) -> T:
+        """Return the result of an operation. ElasticDiLoCo repeats it after a fault."""
+        return operation()
+
+    def _merge_or_wait(self, steps: int, *, own_model: int) -> int:
+        """Return the step that other islands are taking. If all have ended, merge the models and return 0."""
+        assert self._ended_at is not None
+        self._wait_for_fragments()
+        uses = self._watch.uses(final=True)
+        own = _Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
+        while (roll := self._call_roll(own)).consensus:
+            self._mean_statistics()
+        if roll.step:
+            return roll.step
+        shard, idle = self._shard, self._ended_at < roll.last
+        loaded = not roll.own_model and self._across.are_equal(shard.read(shard.parameters))
+        if loaded:
+            self._streams.restart_from(shard.read(shard.parameters))
+        if roll.changes:
+            self._follow(uses, idle=idle)
+        if not loaded:
+            self._streams.idle = idle
+            self._streams.finish(roll.last, {}, roll.last + 1, self._transport.size)
+        self._load_final_model()
+        return 0
+
+    def _wait_for_fragments(self) -> None:
+        """Wait for what the other islands apply before the next roll call, as a result may need messages."""
+        self._streams.wait_before(self._streams.next_send(self.steps))
+
+    def _load_final_model(self) -> None:
         shard = self._shard
         shard.write(shard.parameters, self._streams.global_params())
+        if isinstance(self.model, FlatModel):
+            self.model.load(torch.cat([self._global_parameters(), self._mean_statistics()]))
+            return
         others = shard.changed_buffers()
         anywhere = self._across.max(*map(int, others.values())) if others else []
         buffers = [
@@ -254,8 +455,9 @@ class DiLoCo:
 
     def _copies(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the streams' ``state``, the global model and the position."""
-        numbers = {_STEPS: torch.tensor(self.steps), _SHARD: torch.tensor(self._identity)}
-        found = {**numbers, "params": self._streams.agreed, **state}
+        identity = self._identity(self._shard.parameters)
+        numbers = {_STEPS: torch.tensor(self.steps), _SHARD: torch.tensor(identity)}
+        found = {**numbers, _PARAMETERS: self._watch.state(), "params": self._streams.agreed, **state}
         return {name: tensor.detach().clone() for name, tensor in found.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -273,8 +475,10 @@ class DiLoCo:
                 name: one[:0] if name in _VECTORS else one for name, one in state.items() if "." not in name
             }
         steps = int(state.get(_STEPS, 0))
-        misfit, last, negated_first = self._across.max(int(not self._fits(state)), steps, -steps)
-        if misfit:
+        names = saved_parameters(self._shard, state.get(_PARAMETERS))
+        fits = names is not None and self._fits(state, names)
+        misfit, last, negated_first = self._across.max(int(not fits), steps, -steps)
+        if misfit or names is None:
             raise CheckpointError(
                 "DiLoCo: this is the state of another model, or of other fragments, or of another rank of "
                 "the island. Load on each rank the state that it saved, with the same model and options."
@@ -283,19 +487,33 @@ class DiLoCo:
             raise CheckpointError(
                 f"DiLoCo: the ranks have states of steps {-negated_first} to {last}. Load one checkpoint."
             )
+        if names != self._shard.parameters:
+            self._select(names)
         self._streams.restore(state, {self._transport.rank: substate(state, _KEPT)})
+        self._watch.restore(state.get(_PARAMETERS))
         self.steps = steps
 
-    def _fits(self, state: Mapping[str, Tensor]) -> bool:
+    def _identity(self, names: Sequence[str]) -> int:
+        """Return a hash of the named parameters' shapes, and of the part of them that this rank holds."""
+        shard = self._shard
+        return digest(
+            (digest(shard.whole_shapes(names)), digest(shard.placements(names)), self._island.shard)
+        )
+
+    def _fits(self, state: Mapping[str, Tensor], names: Sequence[str]) -> bool:
+        identity, n = self._identity(names), self._shard.numel(names) if self._island.leads else 0
         return (
             {_STEPS, "due", *_VECTORS} <= state.keys()
-            and int(state.get(_SHARD, self._identity)) == self._identity  # earlier releases saved none
-            and all(state[name].shape == self._streams.agreed.shape for name in _VECTORS)
+            and int(state.get(_SHARD, identity)) == identity  # earlier releases saved none
+            and all(state[name].shape == (n,) for name in _VECTORS)
             and len(state["due"]) == self.fragments
         )
 
     def close(self) -> None:
         """Wait for fragments in flight and free the communication resources. Every rank must call this."""
+        self._close_streams()
+
+    def _close_streams(self) -> None:
         for fragment in self._streams.fragments:
             fragment.wait()
             self._close_exchange(fragment)
@@ -304,3 +522,10 @@ class DiLoCo:
     def _close_exchange(fragment: Fragment) -> None:
         if isinstance(fragment.exchange, ReducedExchange):
             fragment.exchange.reductions["update"].close()
+
+
+def _fitted(codec: Any, shapes: Sequence[tuple[int, ...]]) -> Any:
+    """Return a built-in codec for tensors of these ``shapes``, if it was given those of other tensors."""
+    options = {"shapes": tuple(shapes), "segments": tuple(map(prod, shapes))}
+    given = {name: value for name, value in options.items() if getattr(codec, name, None) is not None}
+    return replace(codec, **given) if given else codec

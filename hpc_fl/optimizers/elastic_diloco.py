@@ -16,8 +16,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from typing import Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
@@ -27,10 +26,11 @@ from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.membership.base import Membership, RunEndedError
 from hpc_fl.comm.membership.protocol import Ticket
 from hpc_fl.comm.membership.ulfm import UlfmMembership
+from hpc_fl.comm.threads.transport import solo
 from hpc_fl.errors import ConfigError, DeadRanksError, TransportError, listed
 from hpc_fl.optimizers.across_islands import digest
 from hpc_fl.optimizers.diloco import DiLoCo
-from hpc_fl.optimizers.island import Island, island_of
+from hpc_fl.optimizers.island import Island
 from hpc_fl.optimizers.journal import Journal, JournaledStreams, RevertibleShard
 from hpc_fl.resilience.checkpoint import Snapshot
 from hpc_fl.resilience.elastic import Attempt, run_elastic
@@ -81,15 +81,18 @@ class ElasticDiLoCo(DiLoCo):
     """
 
     def __post_init__(self) -> None:
-        self._check_options()
-        self._shard = self._revertible = RevertibleShard(self.model)
-        island = island_of(self._shard.module)
+        self._revertible = RevertibleShard(self.model)
+        self._prepare(self._revertible)
+        island = self._island
         if any(group.size() > 1 for group in (*island.replica_groups, *island.shard_groups)):
             raise ConfigError(
                 "ElasticDiLoCo: the model is distributed by DDP or FSDP2, whose process group cannot outlive "
                 "a rank. Make each island one process, or use DiLoCo and resume from checkpoints."
             )
+        self._island = Island()
         self._replicas, self._journal = Replicas(0), Journal()
+        self._ahead = 0
+        """The last step that any island had completed at the last recovery."""
         self._attempt: Attempt | None = None
         self._unfinished = False
         """Whether the current step has yet to exchange its fragments."""
@@ -134,6 +137,9 @@ class ElasticDiLoCo(DiLoCo):
         """
         if self._ended:
             raise ConfigError("ElasticDiLoCo: step() was called after the run's end. Call finish() last.")
+        return super().step()
+
+    def _advance(self) -> bool:
         self._unfinished = True
         if self._membership.broken:
             self._recover()
@@ -145,13 +151,24 @@ class ElasticDiLoCo(DiLoCo):
         ):  # The recovery has found this step committed, or has moved on to a later one.
             return True
         step = self.steps + 1
-        applied = self._streams.meet(step, {}, step, self._transport.size)
-        newcomers = applied and self._commit(self._snapshot(step))
+        # An island that has completed this step does not answer its roll call again.
+        averaged = self._streams.meets(step) and step > self._ahead and self._agree_on_step(step)
+        applied = self._exchange_fragments(step)
+        newcomers = (applied or averaged) and self._commit(self._snapshot(step))
+        if self._streams.sends(step):
+            self._watch.agreed()
         self._revertible.accept()
         self.steps, self._unfinished = step, False
         if newcomers:
             self._recover()
         return applied
+
+    def _make_streams(self, *arguments: Any, **options: Any) -> JournaledStreams:
+        self._journaled = JournaledStreams(*arguments, **options, journal=self._journal)
+        return self._journaled
+
+    def _wait_for_fragments(self) -> None:
+        """Do nothing: these islands also call the roll before they apply a fragment."""
 
     def _repeated(self, operation: Callable[[], T]) -> T:
         """Return the result of an operation, which is repeated with the next group after each fault."""
@@ -166,13 +183,20 @@ class ElasticDiLoCo(DiLoCo):
     def _snapshot(self, step: int) -> Snapshot:
         shared, residuals = self._journaled.committable()
         shared["buffers"] = self._shard.read(self._revertible.buffers)
+        synchronised = set(self._shard.parameters)
+        frozen = [
+            name for name in self._shard.names if name in self._watch.known and name not in synchronised
+        ]
+        shared["frozen"] = self._shard.read(frozen)
         meta = {"islands": self.islands, "schedule": self._journaled.schedule()}
+        meta |= {"parameters": self._shard.parameters, "frozen": frozen}
         return Snapshot(step, shared, {digest(self._islands[self.rank]): residuals}, meta)
 
     def _commit(self, snapshot: Snapshot) -> bool:
         """Commit, and return whether newcomers wait. Raises RunEndedError if the run must stop."""
         assert self._attempt is not None
         verdict = self._attempt.commit(snapshot, droppable=lambda _: True)
+        self._journaled.forget_other_parameters()
         for kind, sent in self._replicas.ledger.take().items():
             self.ledger.add(kind, sent)
         if verdict.stop is not None:
@@ -199,9 +223,9 @@ class ElasticDiLoCo(DiLoCo):
         self._free()
         self._merged = False
         found = self._replicas.locate(attempt.transport, attempt.generation)
-        description = self._describe(resumed=found.choice is not None or self.state is not None)
-        make = partial(JournaledStreams, journal=self._journal)
-        self._streams = self._journaled = self._make_streams(make, attempt.transport, Island(), description)
+        if found.choice is not None:
+            self._select_committed(found.meta)
+        self._connect_islands(attempt.transport, resumed=found.choice is not None or self.state is not None)
         self._attempt, self._islands = attempt, attempt.generation.workers
         if found.choice is None and self.state is not None:
             super().load_state_dict(self.state)
@@ -213,6 +237,11 @@ class ElasticDiLoCo(DiLoCo):
         self.state = None  # frees the tensors
         self._journaled.resend(snapshot.round, self.steps)
         return None
+
+    def _select_committed(self, meta: Mapping[str, Any]) -> None:
+        """Return to the parameters that were synchronised at a commit."""
+        self._shard.select(meta["parameters"])
+        self._watch.known = {*meta["parameters"], *meta["frozen"]}
 
     def _restore(self, attempt: Attempt, found: Found) -> Snapshot:
         """Load the commit, and return it as the state of the new group."""
@@ -227,20 +256,22 @@ class ElasticDiLoCo(DiLoCo):
             self._revertible.accept()
             self.steps, self._unfinished = snapshot.round, False
         self._revertible.revert()
-        ahead = int(allgather_integers(attempt.transport, self.steps).max())
+        self._ahead = int(allgather_integers(attempt.transport, self.steps).max())
         if is_new:
-            self._load_global(snapshot.tensors)
-            self._journal.sent.clear()
-            self.steps, self._journal.absent_until = ahead, ahead + 1
+            self._load_global(snapshot.tensors, found.meta)
+            streams.join_after(self._ahead)
+            self.steps = self._ahead
         self._report(found)
         snapshot.meta = found.meta | {"islands": self.islands}
         return snapshot
 
-    def _load_global(self, shared: Mapping[str, Tensor]) -> None:
+    def _load_global(self, shared: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         shard = self._revertible
+        shard.write(meta["frozen"], shared["frozen"])
         shard.write(shard.parameters, shared["params"])
         shard.write(shard.buffers, shared["buffers"])
         shard.accept()
+        self._watch.restore()
 
     def _report(self, found: Found) -> None:
         assert found.choice is not None
@@ -259,8 +290,14 @@ class ElasticDiLoCo(DiLoCo):
         commits = [commit for commit in self._replicas.held if commit.contents is not None]
         if commits and self._attempt is not None:
             last = max(commits, key=lambda commit: commit.order)
+            self._select_committed(last.meta)
+            if [name for part in self._streams.names.values() for name in part] != self._shard.parameters:
+                self._free()
+                group = self._transport  # It still tells the script which island this is.
+                self._connect_islands(solo(), resumed=True)
+                self._transport = group
             self._journaled.load(last.shared, [(0, 0.0)] * self.fragments)
-            self._load_global(last.shared)
+            self._load_global(last.shared, last.meta)
             self.steps = last.round
         raise exit_for(ended, has_state=bool(commits)) from None
 
@@ -281,7 +318,7 @@ class ElasticDiLoCo(DiLoCo):
     @torch.no_grad()
     def consensus(self) -> Tensor:
         """Return the global parameters and this island's running statistics as one float32 vector."""
-        return torch.cat([self._streams.agreed, self._shard.read(self._shard.statistics)])
+        return torch.cat([self._global_parameters(), self._shard.read(self._shard.statistics)])
 
     @torch.no_grad()
     def finish(self) -> None:
@@ -292,16 +329,21 @@ class ElasticDiLoCo(DiLoCo):
         if self._ended:
             raise ConfigError("ElasticDiLoCo: finish() was called after the run's end. Call it once.")
         with suppress(_FinishedError):
-            self._repeated(partial(self._finish, self.steps))
+            self._finish()
         self._leave()
 
-    def _finish(self, steps: int) -> None:
+    def _merge_or_wait(self, steps: int, *, own_model: int) -> int:
         if self.steps != steps:  # This island was frozen, and has woken up in an earlier step of the others.
             raise RunEndedError("the other islands finish without this one", 0, finished=True)
-        self._revertible.remember([*self._shard.parameters, *self._revertible.buffers])
-        self._merge()
-        self._merged = True
-        self._membership.finish()
+        step = super()._merge_or_wait(steps, own_model=own_model)
+        if not step:
+            self._merged = True
+            self._membership.finish()
+        return step
+
+    def _load_final_model(self) -> None:
+        self._revertible.remember(self._revertible.buffers)  # A FlatModel loads them without the shard.
+        super()._load_final_model()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of the outer state, with which any number of islands can resume through ``state``.

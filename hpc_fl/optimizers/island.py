@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from math import prod
 from typing import TYPE_CHECKING, TypeGuard
@@ -133,11 +133,11 @@ def fsdp_units(module: nn.Module) -> list[FSDPModule]:
     return [layer for layer in module.modules() if isinstance(layer, package.FSDPModule)]
 
 
-def island_of(module: nn.Module) -> Island:
-    """Return the island of a plain, DDP or FSDP2 module. FSDP2's parameters must be sharded now.
+def island_of(module: nn.Module, names: Collection[str]) -> Island:
+    """Return the island that trains the named parameters of a module. FSDP2's must be sharded now.
 
     Raises:
-        ModelError: If the trainable parameters are not all distributed over the same ranks in the same way.
+        ModelError: If these parameters are not all distributed over the same ranks in the same way.
     """
     wrapped = {
         id(parameter): Island([layer.process_group], device=layer.device)
@@ -149,7 +149,7 @@ def island_of(module: nn.Module) -> Island:
     (first, island), *others = (
         (name, _island_of_mesh(parameter) if is_dtensor(parameter) else wrapped.get(id(parameter), Island()))
         for name, parameter in module.named_parameters()
-        if parameter.requires_grad
+        if name in names
     )
     for name, other in others:
         if other != island and _ranks(other) != _ranks(island):

@@ -63,11 +63,12 @@ class Journal:
     """The state of an island that outlives each group of islands.
 
     Attributes:
-        sent: The last delayed exchange of each fragment, by the fragment's number.
+        sent: The last delayed exchange of each fragment, by the synchronised parameters and the fragment's
+            number. A recovery may return to the parameters of the last commit.
         absent_until: The island joined too late to contribute to the exchanges up to this step.
     """
 
-    sent: dict[int, Sent] = field(default_factory=dict)
+    sent: dict[tuple[str, ...], dict[int, Sent]] = field(default_factory=dict)
     absent_until: int = -1
 
 
@@ -83,6 +84,19 @@ class JournaledStreams(IslandStreams):
     journal: Journal
     in_flight: set[int] = field(default_factory=set)
     _absent = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._sent = self.journal.sent.setdefault(tuple(self.shard.parameters), {})
+
+    def forget_other_parameters(self) -> None:
+        """Drop the journal's records of streams over other parameters, after these streams are committed."""
+        self.journal.sent = {tuple(self.shard.parameters): self._sent}
+
+    def join_after(self, step: int) -> None:
+        """Contribute nothing to the exchanges up to the step after ``step``, as an island that is new."""
+        self._sent.clear()
+        self.journal.absent_until = step + 1
 
     def meet(
         self, steps: int, parties: Mapping[int, PartyModel], round_: int = 0, total: float = 0.0
@@ -103,11 +117,11 @@ class JournaledStreams(IslandStreams):
             super()._send(fragment, parties, round_, total, wait=True)
             return
         number = self.fragments.index(fragment)
-        self.journal.sent[number] = Sent(list(self._updates(fragment, parties)), {})
+        self._sent[number] = Sent(list(self._updates(fragment, parties)), {})
         self._send_recorded(number, round_, total)
 
     def _send_recorded(self, number: int, step: int, total: float) -> None:
-        sent, fragment = self.journal.sent.setdefault(number, Sent([], {})), self.fragments[number]
+        sent, fragment = self._sent.setdefault(number, Sent([], {})), self.fragments[number]
         sent.residuals = {name: tensor.clone() for name, tensor in self._residuals(fragment).items()}
         copies = (replace(one, buffers={"update": one.buffers["update"].clone()}) for one in sent.updates)
         fragment.under_way = fragment.exchange.start(copies, step, total=total)
@@ -127,7 +141,7 @@ class JournaledStreams(IslandStreams):
         shared, residuals = {"params": self.agreed, "momentum": self.momentum}, {}
         for number, fragment in enumerate(self.fragments):
             if fragment.due and number in self.in_flight:
-                residuals[f"{number}"] = self.journal.sent[number].residuals
+                residuals[f"{number}"] = self._sent[number].residuals
                 continue
             residuals[f"{number}"] = self._residuals(fragment)
             if fragment.due:  # The result has come from a checkpoint.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate
 from zlib import crc32
 
@@ -19,12 +20,13 @@ from hpc_fl.strategies.streams import split_into_fragments
 
 
 class LocalShard:
-    """The trainable parameters and the buffers that this rank holds of a plain, DDP or FSDP2 module.
+    """The parameters and the buffers that this rank holds of a plain, DDP or FSDP2 module.
 
     Tensors are looked up by name at every use, so the module stays as the user made it.
 
     Attributes:
-        parameters: The names of the trainable parameters. A tied parameter appears once.
+        names: The names of all parameters, frozen or not. A tied parameter appears once.
+        parameters: The names of the parameters that are synchronised, at first the trainable ones.
         statistics: The names of the running statistics, or of a FlatModel's averaged buffers.
         device: The device of the parameters, and of the vectors that are read.
 
@@ -42,39 +44,88 @@ class LocalShard:
             )
         self._units = fsdp_units(module)
         self._reshard()
+        named = dict(module.named_parameters())
         floats = [name for name, buffer in module.named_buffers() if _can_average(buffer)]
         if isinstance(model, FlatModel):
             self.parameters = [segment.name for segment in model.segments]
+            self.names = list(dict.fromkeys([*self.parameters, *filter(model.share.holds, named)]))
             self.statistics = [segment.name for segment in model.buffer_segments]
             others = []  # a FlatModel has a rule for every buffer
         else:
-            self.parameters = [name for name, one in module.named_parameters() if one.requires_grad]
+            self.names, self.parameters = list(named), [name for name in named if named[name].requires_grad]
             normalisation = running_statistics(module)
             self.statistics = [name for name in floats if name in normalisation]
             others = [name for name in floats if name not in normalisation and _is_saved(module, name)]
-        self._slots = {name: Slot(module, name) for name in (*self.parameters, *self.statistics, *others)}
-        tensors = {name: _local(slot.tensor) for name, slot in self._slots.items()}
+        self._slots = {name: Slot(module, name) for name in (*named, *self.statistics, *others)}
+        used = (*self.parameters, *self.statistics, *others)
+        tensors = {name: local_part(self._slots[name].tensor) for name in used}
         self.device = _device_of({name: tensors[name] for name in self.parameters})
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self._checksums = {name: checksum(tensors[name]) for name in others}
 
+    def all_parameters(self) -> dict[str, Tensor]:
+        """Return the parameters by name. A frozen one that the module has dropped is left out."""
+        self._reshard()
+        return self._present(self.names)
+
+    def _present(self, names: Iterable[str]) -> dict[str, Tensor]:
+        found = {}
+        for name in names:
+            with suppress(KeyError):
+                found[name] = self._slots[name].tensor
+        return {name: tensor for name, tensor in found.items() if tensor is not None}
+
+    def require_no_new_parameters(self) -> None:
+        """Raise ModelError if the module has gained a trainable parameter."""
+        held = set(map(id, self._present(self._slots).values()))
+        for name, parameter in self.module.named_parameters():
+            if parameter.requires_grad and id(parameter) not in held:
+                raise ModelError(
+                    f"DiLoCo: {name} was added to the model later, and would not be synchronised. Add it "
+                    "before creating DiLoCo, frozen if need be, or call finish() and create a new DiLoCo."
+                )
+
+    def can_average(self, name: str) -> bool:
+        """Return whether a parameter holds ordinary floating-point values, unlike a quantised one."""
+        tensor = local_part(self._slots[name].tensor)
+        return _can_average(tensor) and not tensor.is_meta and not hasattr(tensor, "__tensor_flatten__")
+
+    def shape(self, name: str) -> torch.Size:
+        """Return the shape that this rank's part of the named tensor had at its first use."""
+        if name not in self._shapes:
+            self._reshard()
+            self._shapes[name] = local_part(self._slots[name].tensor).shape
+        return self._shapes[name]
+
+    def select(self, names: Sequence[str]) -> None:
+        """Make the named parameters the synchronised ones. Raises ModelError as the constructor does."""
+        self._reshard()
+        if names:
+            device = _device_of({name: local_part(self._slots[name].tensor) for name in names})
+            require_one_device(dict.fromkeys((self.device, device)), "DiLoCo")
+        self.parameters = list(names)
+
     def numel(self, names: Sequence[str]) -> int:
         """Return the number of this rank's elements of the named tensors."""
-        return sum(self._shapes[name].numel() for name in names)
+        return sum(self.shape(name).numel() for name in names)
 
-    def whole_shapes(self) -> list[tuple[int, ...]]:
-        """Return the shapes of the trainable parameters before sharding."""
-        self._reshard()
-        return [tuple(self._slots[name].tensor.shape) for name in self.parameters]
+    def split(self, names: Sequence[str], vector: Tensor) -> dict[str, Tensor]:
+        """Return the flat view of ``vector`` for each of the named tensors."""
+        return dict(zip(names, vector.split_with_sizes([self.numel([name]) for name in names]), strict=True))
 
-    def placements(self) -> list[list[tuple[str, int]]]:
-        """Return, for each trainable parameter, how it is split and into how many shards."""
+    def whole_shapes(self, names: Sequence[str]) -> list[tuple[int, ...]]:
+        """Return the shapes of the named parameters before sharding."""
         self._reshard()
-        return [_splits(self._slots[name].tensor) for name in self.parameters]
+        return [tuple(self._slots[name].tensor.shape) for name in names]
+
+    def placements(self, names: Sequence[str]) -> list[list[tuple[str, int]]]:
+        """Return, for each named parameter, how it is split and into how many shards."""
+        self._reshard()
+        return [_splits(self._slots[name].tensor) for name in names]
 
     def fragments(self, number: int) -> list[list[str]]:
         """Group the parameters into fragments by their unsharded sizes, so that all ranks agree on them."""
-        shapes = self.whole_shapes()
+        shapes = self.whole_shapes(self.parameters)
         stops = list(accumulate(torch.Size(shape).numel() for shape in shapes))
         places = zip(self.parameters, [0, *stops[:-1]], stops, shapes, strict=True)
         segments = [Segment(*place, torch.float32) for place in places]
@@ -115,10 +166,8 @@ class LocalShard:
     def _pairs(self, names: Sequence[str], vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield this rank's part of each named tensor, with the matching view of ``vector``."""
         self._reshard()
-        shapes = [self._shapes[name] for name in names]
-        parts = vector.split_with_sizes([shape.numel() for shape in shapes])
-        for name, shape, part in zip(names, shapes, parts, strict=True):
-            tensor = _local(self._slots[name].tensor)
+        for name, part in self.split(names, vector).items():
+            tensor, shape = local_part(self._slots[name].tensor), self.shape(name)
             if tensor.shape != shape:
                 raise ModelError(
                     f"DiLoCo: {name} had the shape {tuple(shape)} on this rank and now has "
@@ -137,7 +186,8 @@ def checksum(tensor: Tensor) -> int:
     return crc32(as_bytes(tensor).cpu().numpy().data)
 
 
-def _local(tensor: Tensor) -> Tensor:
+def local_part(tensor: Tensor) -> Tensor:
+    """Return this rank's part of a tensor, detached."""
     return (tensor.to_local() if is_dtensor(tensor) else tensor).detach()
 
 

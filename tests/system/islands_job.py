@@ -26,6 +26,7 @@ from torch import multiprocessing, nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
+from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import Chunks, OneBit, TopK
 from hpc_fl.data import digits
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError
@@ -118,6 +119,40 @@ def trains_like_serial(wrap, islands, *, across=lambda: None, tolerance=1e-5):
     torch.testing.assert_close(found, whole(references[number]), rtol=0, atol=tolerance)
     assert all(one.dtype == torch.float32 for one in found)
     assert_same_on_all_ranks(found)
+
+
+def follows_frozen_layers(wrap, islands):
+    """Unfreeze one layer and freeze another in real training, on islands that end after 7 and 11 steps."""
+    number, mesh = find(islands)
+    x = torch.randn(11, RANKS, 4, 6, generator=torch.Generator().manual_seed(0))
+
+    def train(model, layers, comm, batches):
+        outer, optimizer = DiLoCo(model, comm, every=2, delay=1), torch.optim.SGD(model.parameters(), 0.1)
+        for step, batch in enumerate(batches):
+            layers[0].requires_grad_(step >= 3)
+            layers[2].weight.requires_grad_(step < 4 or wrap is ddp)  # DDP would wait for its gradient
+            model(batch).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            outer.step()
+        outer.finish()
+        outer.close()
+        return whole(model.requires_grad_(True))
+
+    def start():
+        model = make()
+        model[0].requires_grad_(False)
+        return model
+
+    def plain_island(transport):
+        model, first = references[transport.rank], int(meshes(islands)[transport.rank].mesh.min())
+        return train(model, model, transport, x[: 7 + 4 * transport.rank, first])
+
+    # The ranks of an island take the same batches, because DDP does not average a layer that it found frozen.
+    layers, *references = (start() for _ in range(3))
+    found = train(wrap(layers, mesh), layers, None, x[: 7 + 4 * number, int(mesh.mesh.min())])
+    assert_same_on_all_ranks(found)
+    torch.testing.assert_close(found, run_ranks(2, plain_island)[0])
 
 
 def columns():
@@ -236,6 +271,8 @@ CHECKS = {
     "hsdp_streaming_with_onebit_and_a_nan": partial(
         matches_serial, fsdp, HSDP, shards=2, codec=OneBit(), diverge=(7,), **STREAMING
     ),
+    "ddp_follows_frozen_layers": partial(follows_frozen_layers, ddp, UNEQUAL),
+    "hsdp_follows_frozen_layers": partial(follows_frozen_layers, fsdp, HSDP),
     "only_the_first_replica_sends": only_the_first_replica_sends,
     "replicas_that_differ_are_averaged": replicas_that_differ_are_averaged,
     "ddp_statistics_are_averaged": partial(running_statistics_are_averaged, ddp, UNEQUAL),

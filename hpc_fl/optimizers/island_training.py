@@ -1,0 +1,136 @@
+"""Which of an island's parameters are being trained, as seen after each inner step."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import IntEnum
+
+import torch
+from torch import Tensor
+
+from hpc_fl.optimizers.local_shard import LocalShard, local_part
+
+
+class Use(IntEnum):
+    """How an island uses a parameter. Of several islands' uses, the highest counts."""
+
+    FROZEN = 0
+    CHANGED = 1
+    """It is frozen, but may have changed since the islands last agreed."""
+    TRAINED = 2
+
+
+class TrainingWatch:
+    """Follows ``requires_grad`` of a shard's parameters without communication.
+
+    A parameter that was once synchronised also counts as trained while inner steps keep changing it, because
+    a loop such as a GAN's unfreezes it only for a part of each step.
+
+    Args:
+        shard: This rank's part of the model.
+        every: The number of inner steps for which one such change counts.
+
+    Attributes:
+        known: The names of the parameters that are or were synchronised.
+    """
+
+    def __init__(self, shard: LocalShard, every: int) -> None:
+        self._shard, self._every = shard, every
+        self.known = set(shard.parameters)
+        self._changed: set[str] = set()
+        self._trained_for = dict.fromkeys(shard.parameters, 1)
+        """The number of inner steps, including the last one, for which a parameter counts as trained."""
+        self._tensors = shard.all_parameters()
+        self._initial = _versions(self._tensors)
+        self._frozen: dict[str, tuple[int, int]] = {}
+        """The version and the fingerprint of each known parameter that was frozen in the last step."""
+        self._versions: dict[str, int] = {}
+        """The versions at the end of the last step."""
+
+    def before_step(self) -> None:
+        """Record what the inner step has trained."""
+        self._trained_for = {name: steps - 1 for name, steps in self._trained_for.items() if steps > 1}
+        for name, tensor in self._tensors.items():
+            if tensor.requires_grad:
+                self._trained_for.setdefault(name, 1)
+                self._frozen.pop(name, None)
+            elif name in self.known and self._update_frozen(name):
+                self._trained_for[name] = self._every
+        self._changed.update(self._trained_for)
+
+    def after_step(self) -> None:
+        """Record the outer step's own writes, so that they do not count as training."""
+        for name in self._frozen:
+            self._update_frozen(name)
+        self._versions = _versions(self._tensors)
+
+    def _update_frozen(self, name: str) -> bool:
+        """Record the values of a frozen parameter, and return whether they have changed."""
+        tensor, before = self._tensors[name], self._frozen.get(name)
+        if before is not None and before[0] == tensor._version:
+            return False
+        fingerprint = int(local_part(tensor).float().view(torch.int32).sum(dtype=torch.int32))
+        self._frozen[name] = tensor._version, fingerprint
+        return before is not None and before[1] != fingerprint
+
+    def was_overwritten(self) -> bool:
+        """Return whether all synchronised parameters were written after the last step, as by a load."""
+        now = self._shard.all_parameters()
+        return bool(self._versions) and all(
+            now[name] is not self._tensors[name] or now[name]._version != self._versions[name]
+            for name in self._shard.parameters
+        )
+
+    def uses(self, *, final: bool = False) -> dict[str, Use]:
+        """Return the use of every parameter. With ``final``, any write to a frozen one counts as a change."""
+        self._tensors = self._shard.all_parameters()
+        changed = set(self._changed)
+        if final:
+            written = (
+                name for name, now in _versions(self._tensors).items() if now != self._initial.get(name)
+            )
+            changed.update(filter(self._shard.can_average, written))
+        return {
+            name: Use.TRAINED if name in self._trained_for else Use.CHANGED if name in changed else Use.FROZEN
+            for name in self._shard.names
+        }
+
+    def agreed(self) -> None:
+        """Record that the islands have merged the changes so far."""
+        self._changed.clear()
+
+    def forget_values(self) -> None:
+        """Do not count the writes before the next step as training, because they load a model."""
+        self._frozen, self._versions = {}, {}
+
+    def state(self) -> Tensor:
+        """Return a table (4, parameters) of what is synchronised, known, changed and still being trained."""
+        names, groups = self._shard.names, (set(self._shard.parameters), self.known, self._changed)
+        rows = [[int(name in group) for name in names] for group in groups]
+        return torch.tensor([*rows, [self._trained_for.get(name, 0) for name in names]])
+
+    def restore(self, state: Tensor | None = None) -> None:
+        """Load a result of :meth:`state`. Without one, what is synchronised counts as being trained."""
+        self.forget_values()
+        if state is None:
+            self._changed = set(self._shard.parameters)
+            self._trained_for = dict.fromkeys(self._shard.parameters, 1)
+            return
+        names = self._shard.names
+        self.known, self._changed = set(_flagged(names, state[1])), set(_flagged(names, state[2]))
+        self._trained_for = {name: n for name, n in zip(names, state[3].tolist(), strict=True) if n}
+
+
+def saved_parameters(shard: LocalShard, state: Tensor | None) -> list[str] | None:
+    """Return the synchronised parameters of a :meth:`TrainingWatch.state`, or None if it does not fit."""
+    if state is None:  # Earlier releases saved none, and never changed the parameters.
+        return shard.parameters
+    return _flagged(shard.names, state[0]) if state.shape == (4, len(shard.names)) else None
+
+
+def _flagged(names: Collection[str], flags: Tensor) -> list[str]:
+    return [name for name, flag in zip(names, flags.tolist(), strict=True) if flag]
+
+
+def _versions(tensors: dict[str, Tensor]) -> dict[str, int]:
+    return {name: tensor._version for name, tensor in tensors.items() if not tensor.is_inference()}
