@@ -127,6 +127,7 @@ class FlatModel:
             self._forward = DeviceDispatcher(module)
         self._parameters = tuple(module.get_parameter(name) for name in parameters)
         self.has_grad = [False] * len(parameters)
+        self._left_out = {k: p for k, p in module.named_parameters() if not p.requires_grad and holds(k)}
         self._places = [
             (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data_ptr())
             for name, p in zip(parameters, self._parameters, strict=True)
@@ -282,6 +283,21 @@ class FlatModel:
                 )
         for constant in self._constants:
             constant.require_unchanged()
+
+    def require_none_unfrozen(self) -> None:
+        """Raise :class:`ModelError` if a parameter that was frozen at first has a gradient."""
+        for name, parameter in self._left_out.items():
+            if parameter.requires_grad and parameter.grad is not None:
+                raise ModelError(
+                    f"parameter {name} was unfrozen after FlatModel(module), so it is not in the flat buffer "
+                    "and would never be trained. Create the FlatModel and the optimiser while it has "
+                    "requires_grad=True; it may be frozen and unfrozen after that."
+                )
+
+    def frozen_segments(self) -> list[Segment]:
+        """Return the segments that are frozen now, and had no gradient at :meth:`collect_grads`."""
+        found = zip(self.segments, self._parameters, self.has_grad, strict=True)
+        return [segment for segment, parameter, has in found if not (has or parameter.requires_grad)]
 
     def keep_constants(self) -> None:
         """Record the current values of the constant buffers as the reference for :meth:`require_joined`."""

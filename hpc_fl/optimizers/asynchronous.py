@@ -75,6 +75,7 @@ class AsynchronousOptimizer(LocalOptimizer):
         Raises:
             TransportTimeout: If a neighbour did not answer in time.
         """
+        self.model.require_none_unfrozen()
         gradient = self._own_gradient()
         finite = all_finite(as_array(gradient))
         if finite:

@@ -102,10 +102,13 @@ class DecentralisedOptimizer(LocalOptimizer):
             TransportError: If a neighbour is lost.
             WireError: If a received message is invalid. The error names the sender.
         """
+        self.model.require_none_unfrozen()
         model, gradient = self.model, self._own_gradient()
         finite = all_finite(as_array(gradient))
         if finite:
             self._neighbours.correct(model.params, gradient)
+            for segment in model.frozen_segments():  # A correction must not train a frozen layer.
+                segment.of(gradient).zero_()
             self._advance()
             self._neighbours.stepped(float(self.optimizer.param_groups[0]["lr"]))
         self.steps += 1

@@ -110,6 +110,7 @@ class Moments(PerStep):
         Returns:
             The total weight and the excluded ranks.
         """
+        self.model.require_none_unfrozen()
         self._own_gradient()
         self._master.collect()
         self._saved = []

@@ -120,7 +120,10 @@ class OneBitLamb(Moments):
         share = torch.where(after > 0, before / after, 1.0).clamp(max=1.0)
         factor = (share * growth + (1 - share)).clamp(*FACTORS)
         self.factors.copy_(factor.clamp(self.factors * (1 - CHANGE), self.factors * (1 + CHANGE)))
-        return self.factors * self.ratios
+        # A layer that was frozen during the warm-up has no ratio, and takes the mean of the others.
+        known = self.ratios > 0
+        mean = torch.where(known.any(), self.ratios.sum() / known.sum(), 1.0)
+        return self.factors * torch.where(known, self.ratios, mean)
 
     def _norms(self, x: Tensor) -> Tensor:
         return torch.stack([norm(x[layer]) for layer in self._layers])

@@ -134,6 +134,8 @@ class ZeroOneAdam(Moments):
         """
         rate, had = self._rate, zip(self._had_grad, self.model.has_grad, strict=True)
         self._had_grad = [before or now for before, now in had]
+        frozen = [segment.of(self.model.params) for segment in self.model.frozen_segments()]
+        self._saved = [(part, part.clone()) for part in frozen]
         self.model.has_grad = [True] * len(self._had_grad)
         if not self.local_steps:
             self.anchor.copy_(self.model.params)
