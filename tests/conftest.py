@@ -7,6 +7,7 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 
+import fork_server
 import hypothesis
 import pytest
 from device_selection import hide_gpus, only_device_tests
@@ -34,6 +35,9 @@ os.environ.setdefault("HPC_FL_STRICT_GATE", "1")
 # Sites must reach a test's lead directly, and never through the machine's proxy.
 for _name in ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"):
     os.environ.pop(_name, None)
+
+# Unbuffered, `print` writes a line and its end separately, so that the lines of two ranks can merge.
+os.environ.pop("PYTHONUNBUFFERED", None)
 
 # transformers otherwise downloads optional kernels for a pretrained model as soon as it sees a GPU.
 os.environ.setdefault("USE_HUB_KERNELS", "NO")
@@ -94,6 +98,20 @@ def mpi(need: Callable[[object, str], None]) -> None:
         find_mpirun()
     except ConfigError as error:
         need(False, str(error))
+
+
+@pytest.fixture(scope="session")
+def _fork_server():
+    with fork_server.serving() as address:
+        yield address
+
+
+@pytest.fixture(scope="module")
+def forked(_fork_server):
+    """Let the Python programs that this module's tests start skip their imports: see fork_server.py."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(fork_server.VARIABLE, _fork_server)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 import jobs
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 HERE = Path(__file__).parent
 
 

@@ -10,6 +10,8 @@ from system.every_codec import CODECS
 
 TIME_LIMIT = 600.0
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")

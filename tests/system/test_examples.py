@@ -24,7 +24,7 @@ RANKS = 4
 TIME_LIMIT = 240.0
 
 
-pytestmark = pytest.mark.usefixtures("mpi")
+pytestmark = pytest.mark.usefixtures("mpi", "forked")
 
 
 def start(program: list[str], folder: Path, ranks: int = RANKS) -> str:

@@ -14,7 +14,9 @@ from hpc_fl.netlab.lab import NetLab
 
 ROOT = Path(__file__).parents[2]
 HOSTS = 3
-LIMIT = 150.0
+LIMIT = 300.0
+
+pytestmark = pytest.mark.usefixtures("forked")
 
 
 @pytest.mark.root

@@ -17,6 +17,8 @@ from hpc_fl.errors import EXIT_RESUME
 
 LIMIT = 180.0
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 def command(folder: Path, *words: str) -> "subprocess.Popen[str]":
     output = (folder / f"{words[0]}-{words[-1]}.txt").open("w")

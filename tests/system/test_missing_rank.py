@@ -26,6 +26,8 @@ transport.abort(7)
 """
 TIME_LIMIT = 60.0
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.usefixtures("mpi")
 def test_the_rank_missing_from_a_collective_is_named() -> None:

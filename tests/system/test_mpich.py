@@ -17,7 +17,7 @@ LAWS = (
     " or unknown_error or do_not_fit or ask_each_other or pairs_average or agree_bit_for_bit"
 )
 
-pytestmark = pytest.mark.mpich
+pytestmark = [pytest.mark.mpich, pytest.mark.usefixtures("forked")]
 
 
 @pytest.fixture(scope="module")

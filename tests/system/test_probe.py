@@ -11,6 +11,8 @@ from hpc_fl.prediction.machine import Machine
 
 LIMIT = 180.0
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 def hpc_fl(*words: str) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, "-m", "hpc_fl", *words]

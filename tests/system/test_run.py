@@ -14,7 +14,7 @@ from jobs import ROOT, TIME_LIMIT, finish, mpirun, run, start
 EXAMPLES = ROOT / "docs" / "examples" / "horovod"
 CLI = [sys.executable, "-m", "hpc_fl", "run"]
 
-pytestmark = pytest.mark.usefixtures("mpi")
+pytestmark = pytest.mark.usefixtures("mpi", "forked")
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,8 @@ tree = {"rounds": 2, "model": "logistic", "data": data, "checkpoint": {"every": 
 hpc_fl.train(hpc_fl.make_config(tree), run_dir=f"site{rank}")
 """
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")

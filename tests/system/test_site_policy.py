@@ -11,6 +11,8 @@ from hpc_fl.errors import EXIT_CONFIG
 
 LIMIT = 180.0
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.slow
 def test_the_lead_ends_and_names_the_keys_that_a_site_refuses(tmp_path: Path) -> None:
@@ -23,7 +25,7 @@ def test_the_lead_ends_and_names_the_keys_that_a_site_refuses(tmp_path: Path) ->
     jobs: list[subprocess.Popen[str]] = []
 
     def start(*words: str) -> subprocess.Popen[str]:
-        command = [sys.executable, "-u", "-m", "hpc_fl", *words]
+        command = [sys.executable, "-m", "hpc_fl", *words]
         jobs.append(
             subprocess.Popen(
                 command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

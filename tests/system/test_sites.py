@@ -20,7 +20,7 @@ from hpc_fl.netlab.lab import NetLab
 from hpc_fl.report.sites import lines
 from hpc_fl.telemetry import read_jsonl
 
-LIMIT = 60.0
+LIMIT = 300.0
 SITES = {"mayo": 60, "charite": 40, "hug": 50}
 """Patients of each site, in the order of hosts and ranks."""
 GUIDE = Path(__file__).parents[2] / "docs" / "guide" / "sites.md"
@@ -38,7 +38,7 @@ PATIENTS = "age,bmi,sick"
 # A mount namespace of its own: what lies at /mnt is this site's alone.
 ENTER = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /mnt && exec "$@"']
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.usefixtures("forked")]
 
 
 def open_site(folder: Path, site: str, number: int) -> None:

@@ -37,7 +37,7 @@ def loss(outputs, targets):
     return cross_entropy(outputs, targets, reduction="none")
 """
 
-pytestmark = [pytest.mark.root, pytest.mark.usefixtures("mpi")]
+pytestmark = [pytest.mark.root, pytest.mark.usefixtures("mpi", "forked")]
 
 
 @pytest.fixture(scope="module")

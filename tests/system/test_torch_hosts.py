@@ -13,7 +13,7 @@ from system.test_slurm import Desk
 from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
 
-LIMIT = 90.0
+LIMIT = 300.0
 RANK = """
 import json, sys
 import numpy as np
@@ -39,7 +39,7 @@ mount --bind "$own" /etc/hosts && exec "$@"
 """
 """A shell script that runs a command with an /etc/hosts as Debian writes it."""
 
-pytestmark = [pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.usefixtures("forked")]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ PROGRAM = ROOT / "tests" / "system" / "torch_runs.py"
 RANKS = 3
 GLOO = "torch.distributed (gloo)"
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi", "forked")]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from hpc_fl.telemetry import read_jsonl
 LIMIT = 180.0
 
 
-pytestmark = pytest.mark.usefixtures("mpi")
+pytestmark = pytest.mark.usefixtures("mpi", "forked")
 
 
 def start(folder: Path, *words: str) -> "subprocess.Popen[str]":

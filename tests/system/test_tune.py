@@ -11,6 +11,8 @@ from hpc_fl.collectives.cost import CANDIDATES
 LIMIT = 120.0
 CONFIG = Path(__file__).parents[2] / "configs" / "digits.yaml"
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mpi")

@@ -20,6 +20,8 @@ SERIES = [
     Series(12_000_000, SCHEMES[2:], times=2, warmup=1, wire=True),
 ]
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.mark.root
 @pytest.mark.usefixtures("mpi")
