@@ -1,7 +1,9 @@
 """Start programs for tests, each in a process group of its own and with a time limit."""
 
 import os
+import random
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -50,6 +52,19 @@ def wait_until(holds, explain=str, seconds=TIME_LIMIT):
     while not holds():
         assert time.monotonic() < deadline, f"still waiting after {seconds} s\n{explain()}"
         time.sleep(0.02)
+
+
+def free_ports(count):
+    """Return unused ports for servers that bind later, from below the range of outgoing connections."""
+    ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    ports = []
+    for port in random.SystemRandom().sample(range(10_000, max(ephemeral, 20_000)), 1000):
+        with suppress(OSError), socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
+            ports.append(port)
+        if len(ports) == count:
+            break
+    return ports
 
 
 def run(command, folder=ROOT, seconds=TIME_LIMIT, **variables):

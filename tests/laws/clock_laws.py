@@ -110,7 +110,7 @@ def law_those_that_come_too_late_keep_their_state(transport: Transport, folder: 
 
 
 def law_chance_says_who_is_cut_off(transport: Transport, folder: Path, executor: str) -> None:
-    """The cut-off is random, not by id: with any executor, each party counts in about half of the rounds."""
+    """The cut-off is random, not by id: with any executor, a rank's parties count about equally often."""
     changes = {
         "parties": 8,
         "partition": "shuffle",
@@ -122,7 +122,9 @@ def law_chance_says_who_is_cut_off(transport: Transport, folder: Path, executor:
     rounds = [session.federation.step()[1].counted for _ in range(24)]
     session.close()
     assert all(len(counted) == 4 for counted in rounds)
-    assert all(4 <= sum(party in counted for counted in rounds) <= 20 for party in range(8)), rounds
+    for hosted in session.parties.placement:  # A rank's share depends on its speed.
+        counts = np.array([sum(party in counted for counted in rounds) for party in hosted])
+        assert np.abs(counts - counts.mean()).max() <= 8, rounds
 
 
 LAWS = [

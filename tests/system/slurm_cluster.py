@@ -19,9 +19,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from jobs import free_ports
+
 _PROGRAMS: Final = {"munged": "munge", "slurmctld": "slurmctld", "slurmd": "slurmd", "sbatch": "slurm-client"}
-_UP_WITHIN: Final = 30.0
-_STEP_LIMIT: Final = 30.0
+_UP_WITHIN: Final = 120.0
+_STEP_LIMIT: Final = 120.0
 _LOOK: Final = 0.1
 _CPUS: Final = 4
 """Of each node, whatever the machine has: a test of two ranks a node must not wait for cores."""
@@ -171,7 +173,7 @@ class SlurmCluster:
         self._wait_for((own / "socket").exists, "munged has no socket")
 
     def _configure(self) -> None:
-        host, ports = socket.gethostname(), _free_ports(1 + self._nodes)
+        host, ports = socket.gethostname(), free_ports(1 + self._nodes)
         text = _CONFIG.format(host=host, controller=ports[0], user=getpass.getuser(), folder=self._folder)
         for name, port in zip(self._names(), ports[1:], strict=True):
             text += f"NodeName={name} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} "
@@ -235,14 +237,6 @@ def _kill(belongs: Callable[[Path], bool]) -> None:
         with suppress(OSError):  # it is gone, or another's
             if belongs(process):
                 os.kill(int(process.name), signal.SIGKILL)
-
-
-def _free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

@@ -16,9 +16,9 @@ from jobs import ROOT, finish, start
 
 from hpc_fl.launch.mpirun import environment, mpirun_command
 
-TIME_LIMIT = 60.0
-AFTER_FAILURE = 10.0
-WITHOUT_LAUNCHER = 15.0
+TIME_LIMIT = 120.0
+AFTER_FAILURE = 45.0
+"""Less than the 60 s for which the ranks of these tests sleep if nothing ends them."""
 
 RANK = """
 import os, signal, sys, threading, time
@@ -175,7 +175,7 @@ def test_a_rank_that_ends_outside_guard_ends_the_job(
     body = f"if transport.rank == 1:\n    {ends}\n{WAITS[wait]}\ntime.sleep(60)"
     job = Job(tmp_path, "", ulfm=ulfm, text=UNGUARDED.format(say_after=6.0, body=body))
     job.until_working()
-    code, output = job.end(2 * AFTER_FAILURE)
+    code, output = job.end()
     assert code == 1, output
     assert output.count(said) == 1, output
 
@@ -203,11 +203,21 @@ if transport.rank != 1:
 @pytest.mark.slow
 def test_a_long_wait_is_reported_with_the_missing_rank(tmp_path: Path) -> None:
     """Once after a time, once more after twice that; the job goes on when the last one comes."""
-    body = "if transport.rank == 1:\n    time.sleep(15)\ntransport.allreduce(np.zeros(4))"
-    code, output = Job(tmp_path, "", text=UNGUARDED.format(say_after=6.0, body=body)).end(TIME_LIMIT)
+    body = """
+end = time.monotonic() + 120
+while transport.rank == 1 and time.monotonic() < end and not os.path.exists(__file__ + ".come"):
+    time.sleep(0.1)
+transport.allreduce(np.zeros(4))
+"""
+    job = Job(tmp_path, "", text=UNGUARDED.format(say_after=7.0, body=body))
+    job.until("waiting for")
+    job.until("waiting for")
+    (tmp_path / "rank.py.come").touch()
+    code, output = job.end()
     assert code == 0, output
-    assert output.count("ranks 0, 2 in allreduce (rank.py:") == 2, output
-    assert output.count("rank 1 not yet there") == 2
+    assert output.count("waiting for") == 2, output
+    assert "ranks 0, 2 in allreduce (rank.py:" in job.lines[-1]
+    assert "rank 1 not yet there" in job.lines[-1]
 
 
 @pytest.mark.parametrize(("ulfm", "said"), [(False, "rank 1"), (True, "rank 1 died")])
@@ -351,7 +361,7 @@ while True:
         assert time.monotonic() < deadline
         time.sleep(0.1)
     job.process.send_signal(signum)
-    deadline = time.monotonic() + WITHOUT_LAUNCHER
+    deadline = time.monotonic() + AFTER_FAILURE
     while left := [rank for rank in ranks if _runs(rank)]:
         if time.monotonic() > deadline:
             for rank in left:  # and with them their launcher

@@ -4,7 +4,7 @@ import json
 import sys
 
 import pytest
-from jobs import ROOT, run
+from jobs import ROOT, free_ports, run
 
 pytestmark = pytest.mark.slow
 
@@ -13,7 +13,8 @@ pytestmark = pytest.mark.slow
 def ending(tmp_path_factory):
     """A function that returns the ranks' exit codes and the output of a job of `torch_endings.py`."""
     folder = tmp_path_factory.mktemp("endings")
-    code, output = run([sys.executable, ROOT / "tests" / "system" / "torch_endings.py"], folder, seconds=150)
+    script = ROOT / "tests" / "system" / "torch_endings.py"
+    code, output = run([sys.executable, script, *map(str, free_ports(32))], folder)
     assert code == 0, output
     codes = json.loads((folder / "codes.json").read_text())
     return lambda name: (codes[name], (folder / f"{name}.out").read_text())

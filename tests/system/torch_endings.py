@@ -1,18 +1,17 @@
 """Jobs of three ranks over the torch transport that end in different ways, all at once.
 
 Importing torch takes seconds, so this program does it once and forks the ranks, as a launcher that sets RANK
-and WORLD_SIZE. It writes each job's output to NAME.out, and all exit codes to codes.json.
+and WORLD_SIZE. It writes each job's output to NAME.out, and all exit codes to codes.json. The arguments are
+free ports, at least one for each job.
 """
 
 import gc
 import json
 import os
 import signal
-import socket
 import sys
 import threading
 import time
-from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -149,11 +148,11 @@ JOBS = {
 
 def launch():
     """Fork the ranks. Return a job's name in each of them, and None in this process once all have exited."""
-    with ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in JOBS]
+    ports = sys.argv[1:]
+    assert len(ports) >= len(JOBS)
     gc.freeze()  # Each rank would otherwise scan all of torch's objects when it exits.
     processes = {name: [] for name in JOBS}
-    for name, port in zip(JOBS, ports, strict=True):
+    for name, port in zip(JOBS, ports, strict=False):
         for rank in range(RANKS):
             if (process := os.fork()) == 0:
                 output = os.open(f"{name}.out", os.O_WRONLY | os.O_CREAT | os.O_APPEND)

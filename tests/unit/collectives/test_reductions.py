@@ -1,6 +1,6 @@
 """Compressed reductions on thread ranks: shared properties, and behaviour specific to one reduction."""
 
-import time
+import threading
 from collections.abc import Callable
 
 import numpy as np
@@ -203,23 +203,26 @@ def test_invalid_weight_raises_on_all_ranks() -> None:
 
 def test_timeout_names_the_missing_rank() -> None:
     def call(transport: Transport) -> None:
-        if transport.rank == 1:
-            time.sleep(1.5)
-        collectives.allreduce(torch.ones(4), transport)
+        if transport.rank == 0:
+            transport._hub.timeout = 0.05  # The limit of run_ranks would also bound the whole test.
+            collectives.allreduce(torch.ones(4), transport)
 
-    with pytest.raises(TransportTimeout, match=r"nothing from rank 1 within 0\.5 s"):
-        run_ranks(3, call, timeout=0.5)
+    with pytest.raises(TransportTimeout, match=r"nothing from rank 1 within 0\.05 s"):
+        run_ranks(2, call)
 
 
 def test_handle_can_be_waited_for_again_after_a_timeout() -> None:
+    timed_out = threading.Event()
+
     def call(transport: Transport) -> None:
         x, reduction = buffer(transport.rank), collectives.reduction(transport, OneBit())
         if transport.rank:
-            time.sleep(0.5)
+            assert timed_out.wait(60)
         handle = reduction.start(x)
         if not transport.rank:
             with pytest.raises(TransportTimeout, match=r"not complete within 0\.01 s"):
                 handle.wait(0.01)
+            timed_out.set()
         assert handle.wait(30).left_out == ()
         assert handle.done()
 

@@ -76,17 +76,21 @@ def test_a_failure_frees_groups_split_off_earlier() -> None:
 
 
 def test_a_missing_rank_is_named_when_the_time_is_over() -> None:
+    started = threading.Barrier(2, timeout=60)
+
     def leave(t: Transport) -> None:
         if t.rank != 1:
-            t.allreduce(np.zeros(1))
+            request = t.iallreduce(np.zeros(1))
+            started.wait()
+            request.wait(0.05)
 
-    with pytest.raises(TransportTimeout, match=r"allreduce.*rank 1 within"):
-        run_ranks(3, leave, timeout=0.2)
+    with pytest.raises(TransportTimeout, match=r"allreduce.*from rank 1 within"):
+        run_ranks(3, leave)
 
 
 def test_a_rank_that_never_ends_is_named() -> None:
     end = threading.Event()
-    with pytest.raises(TransportTimeout, match="rank 1 still running"):
+    with pytest.raises(TransportTimeout, match="1 still running"):
         run_ranks(2, lambda t: t.rank == 1 and end.wait(), timeout=0.1)
     end.set()
 

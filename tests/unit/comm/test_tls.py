@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from laws.transport_laws import LAWS
-from unit.comm.tls_peers import HERE, NAMES, Peer, eventually
+from unit.comm.tls_peers import HERE, LIMIT, NAMES, Peer, eventually
 
 from hpc_fl.comm.tls.keys import make_keys
 from hpc_fl.comm.tls.lead import LeadHub
@@ -26,11 +26,11 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def over_tls(keys: Path, sites: int, fn: Callable[[Transport], Any]) -> list[Any]:
     """Run ``fn`` on the lead and on each site, and return the results."""
-    hub = LeadHub((HERE, 0), keys / "lead.key", NAMES[:sites], "hello", lambda _: None, 5.0)
+    hub = LeadHub((HERE, 0), keys / "lead.key", NAMES[:sites], "hello", lambda _: None, LIMIT)
     results: dict[int, Any] = {}
 
     def site(name: str) -> None:
-        own = SiteHub((HERE, hub.port), keys / f"{name}.key", lambda _: None, 5.0)
+        own = SiteHub((HERE, hub.port), keys / f"{name}.key", lambda _: None, LIMIT)
         assert own.told == "hello"
         work(own)
 
@@ -50,7 +50,7 @@ def over_tls(keys: Path, sites: int, fn: Callable[[Transport], Any]) -> list[Any
     hub.wait_for_sites()
     work(hub)
     for thread in threads:
-        thread.join(20)
+        thread.join(LIMIT)
     return [results[rank] for rank in range(sites + 1)]
 
 
@@ -119,7 +119,7 @@ def test_a_reconnecting_site_replaces_its_dead_connection(
 ) -> None:
     monkeypatch.setattr("hpc_fl.comm.tls.lead.CONNECT_TIMEOUT", 2.0 if silent else 20.0)
     said: list[str] = []
-    lead = LeadHub((HERE, 0), keys / "lead.key", NAMES[:1], "", said.append, 5.0)
+    lead = LeadHub((HERE, 0), keys / "lead.key", NAMES[:1], "", said.append, LIMIT)
     made: list[SiteHub] = []
     first = threading.Thread(
         target=lambda: made.append(SiteHub((HERE, lead.port), keys / "mayo.key", said.append))
@@ -146,7 +146,7 @@ def test_the_lead_begins_without_absent_sites(keys: Path, monkeypatch: pytest.Mo
     said: list[str] = []
     later: list[str] = []
     lead = LeadHub(
-        (HERE, 0), keys / "lead.key", NAMES, "", said.append, 5.0, within=0.1, returned=later.append
+        (HERE, 0), keys / "lead.key", NAMES, "", said.append, LIMIT, within=0.1, returned=later.append
     )
 
     peers = [Peer(lead.port, keys / f"{name}.key") for name in ("hug", "mayo")]

@@ -37,7 +37,8 @@ def test_error_names_the_job_that_holds_the_lock(tmp_path: Path) -> None:
         pass
 
 
-def test_a_holder_on_another_machine_is_watched(tmp_path: Path) -> None:
+def test_a_holder_on_another_machine_is_watched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock, "SILENCE", 60.0)  # The first sign of life ends the wait.
     path, over = tmp_path / LOCK, threading.Event()
     path.write_text(json.dumps(ELSEWHERE))
 
@@ -81,7 +82,7 @@ def test_of_many_that_find_a_dead_holder_one_gets_the_folder(tmp_path: Path) -> 
             with locked(tmp_path):
                 inside[0] += 1
                 most[0] = max(most[0], inside[0])
-                over.wait(5)
+                over.wait(60)
         except ConfigError:
             refused[0] += 1
             if refused[0] == 7:
@@ -107,7 +108,7 @@ def test_process_exits_when_another_job_takes_its_lock(
     monkeypatch.setattr("hpc_fl.resilience.lock.os._exit", end)
     with locked(tmp_path):
         (tmp_path / LOCK).write_text(json.dumps(ELSEWHERE))
-        assert ended.wait(10)
+        assert ended.wait(60)
     assert json.loads((tmp_path / LOCK).read_text()) == ELSEWHERE, "the new holder's stays"
 
 

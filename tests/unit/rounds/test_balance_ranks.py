@@ -1,7 +1,6 @@
 """Parties move to the ranks that are faster."""
 
 import threading
-import time
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 import torch
 from laws.training_laws import QUIET, config, params_of
 from torch.nn.functional import cross_entropy
+from virtual_time import VirtualTime
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
@@ -21,12 +21,11 @@ from hpc_fl.rounds.callbacks.base import PartyPlacement
 from hpc_fl.session import Session, run_sessions
 from hpc_fl.telemetry import read_jsonl
 
-slow = threading.local()
+slow, clock = threading.local(), VirtualTime()
 
 
 def sleeping(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    if getattr(slow, "here", False):
-        time.sleep(0.02)
+    clock.sleep(5.0 if getattr(slow, "here", False) else 1.0)
     return cross_entropy(outputs, targets, reduction="none")
 
 
@@ -48,7 +47,9 @@ def test_parties_move_to_faster_ranks() -> None:
 
 
 @pytest.mark.slow
-def test_run_is_bitwise_identical_after_parties_move(tmp_path: Path) -> None:
+def test_run_is_bitwise_identical_after_parties_move(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("hpc_fl.telemetry.spans.time", clock)
+
     def run(transport: Transport, balance: bool) -> tuple[torch.Tensor, tuple[int, ...]]:
         slow.here = transport.rank == 0
         asked = config(
@@ -69,7 +70,7 @@ def test_run_is_bitwise_identical_after_parties_move(tmp_path: Path) -> None:
 
     stay, moved = (run_ranks(2, partial(run, balance=balance)) for balance in (False, True))
     assert stay[0][1] == (3, 3)
-    assert moved[0][1] in ((1, 5), (0, 6))
+    assert moved[0][1] == (1, 5)
     assert all(torch.equal(stay[0][0], params) for params, _ in moved)
     records = read_jsonl(tmp_path / "True" / "metrics.jsonl")
     assert [record["round"] for record in records] == list(range(1, 8))

@@ -5,15 +5,18 @@ from pathlib import Path
 
 import pytest
 from laws import clock_laws
+from virtual_time import VirtualTime
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 @pytest.mark.parametrize("law", clock_laws.LAWS)
-def test_deadline_property(law: Callable[[Transport], None], size: int) -> None:
+def test_deadline_property(law: Callable[[Transport], None], size: int, monkeypatch) -> None:
+    clock = VirtualTime()
+    monkeypatch.setattr(clock_laws, "time", clock)
+    monkeypatch.setattr("hpc_fl.rounds.deadline.time", clock)
     run_ranks(size, law)
 
 
