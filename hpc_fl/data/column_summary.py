@@ -89,6 +89,11 @@ class ColumnSummary:
         return cls(column.name, kinds, column.as_text().words, _are_codes(distinct), target=True)
 
     @property
+    def mixes_measurements(self) -> bool:
+        """Whether some tables have text in this column, and others have numbers that are no codes."""
+        return not self.codes and set(self.kinds) == {"number", "text"}
+
+    @property
     def as_words(self) -> bool:
         """Whether all sites must read the column as text, because some have numeric codes and others text.
 

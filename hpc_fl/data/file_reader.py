@@ -130,16 +130,13 @@ class FileReader:
         return data, any(screened[path].avoidable for path in files.own)
 
     def _open(self, path: Path, recipe: Preprocessor | None) -> RawTable:
-        """Read a table, with the columns as text that a stored preprocessing encodes as categories."""
+        """Read a table, with the types of columns that a stored preprocessing expects."""
         subject, legacy = self.files.subject, self.files.legacy
         table = self.rules.open(
             path, self.targets, self.features, self.decimal, id_column=subject, legacy=legacy
         )
-        as_text = {column_key(one.name) for one in recipe.features if one.kind == "text"} if recipe else ()
-        changed = [
-            one.name for one in table.features if one.kind != "text" and column_key(one.name) in as_text
-        ]
-        return table.again(changed) if changed and table.again else table
+        table = table.with_numbers(table.target_names) if self.task == "regression" else table
+        return recipe.as_fitted(table) if recipe else table
 
     def _read_numeric(self, path: Path) -> Table:
         subject, legacy = self.files.subject, self.files.legacy

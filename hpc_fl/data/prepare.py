@@ -174,6 +174,13 @@ class RawSiteTables:
         tables = {party: reread(table) for party, table in self.tables.items()}
         return replace(self, tables=tables, shared=[reread(table) for table in self.shared])
 
+    def with_numbers(self, names: Collection[str]) -> RawSiteTables:
+        """Return a copy in which bands such as "<5" are numbers in the columns ``names``."""
+        tables = {party: table.with_numbers(names) for party, table in self.tables.items()}
+        noted = {party: tables[party].remarks[len(table.remarks) :] for party, table in self.tables.items()}
+        notes = (*self.notes, *(f"{party}: {line}" for party, lines in noted.items() for line in lines))
+        return replace(self, tables=tables, notes=notes)
+
     def sums(self, recipe: Preprocessor, *, centred: bool) -> NDArray[np.float64]:
         """Return this site's (count, sum) for each feature and then each target, over the training rows.
 
@@ -260,6 +267,10 @@ def fit_preprocessing(
         tables.require_shareable_classes()
     outcomes = agree_on_rules(tables.rules, [*tables.tables.values()], joint, complete=complete)
     summaries = joint.types(described)
+    if measured := [one.name for one in summaries if one.mixes_measurements and not one.target]:
+        tables = tables.with_numbers(measured)
+        described = tables.describe()
+        summaries = joint.types(described)
     if text_columns := [normalise_name(one.name) for one in summaries if one.as_words]:
         tables = tables.with_words(text_columns)
         described = tables.describe()
@@ -269,6 +280,7 @@ def fit_preprocessing(
     for one in summaries:
         require_one_hot_fits(one.name, len(one.words) * (not one.target), rows)
     recipe = fit(summaries, joint, [*training.values()], tables.task, outcomes).for_site(tables.rules)
+    tables = replace(tables, shared=[*map(recipe.as_fitted, tables.shared)])
     data, findings = tables._checked_samples(recipe)
     for party, finding in compare_tables(training, described, recipe, joint.sites, targets=outcomes.alike):
         findings[party].append(finding)

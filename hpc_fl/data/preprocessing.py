@@ -123,6 +123,7 @@ class Preprocessor:
             data.
         rules: How this site reads its tables, which may differ between sites.
         target_values: The declared values of the targets, if ``rules`` reduce them to two classes.
+        keeps_bands: Whether classes such as "<5" and "5" differ. Earlier releases read both as 5.
     """
 
     features: tuple[Feature, ...]
@@ -133,6 +134,7 @@ class Preprocessor:
     declared: bool = False
     rules: ColumnRules = field(default=NO_RULES, compare=False)
     target_values: tuple[str, ...] = field(default=(), compare=False)
+    keeps_bands: bool = field(default=True, compare=False)
 
     @property
     def targets(self) -> tuple[Feature, ...]:
@@ -168,6 +170,16 @@ class Preprocessor:
                 f"of {self.target.name!r}; remove it, or start a new run"
             )
         return own
+
+    def as_fitted(self, table: RawTable) -> RawTable:
+        """Return a table whose columns are categories or numbers as those of the fitted tables were."""
+        as_text = {column_key(one.name) for one in self.features if one.kind == "text"}
+        others = [
+            one.name for one in table.features if one.kind != "text" and column_key(one.name) in as_text
+        ]
+        table = table.again(others) if others and table.again else table
+        numbers = [one.name for one in self.features if one.kind != "text"]
+        return table.with_numbers(numbers if self.keeps_bands else [*numbers, *table.target_names])
 
     def x(self, table: RawTable, rows: Int64Array | None = None) -> Array:
         """Encode a table's features as a float32 array (n, inputs), matching columns by name.
@@ -245,7 +257,7 @@ class Preprocessor:
         features, more = ([*map(vars, of)] for of in (self.features, self.more))
         tree = {"features": features, "target": vars(self.target), "task": self.task, "remarks": self.remarks}
         rest = {"more": more, "declared": self.declared, "rules": self.rules.as_options()}
-        return json.dumps({**tree, **rest}, indent=2)
+        return json.dumps({**tree, **rest, "keeps_bands": self.keeps_bands}, indent=2)
 
     @classmethod
     def loads(cls, text: str) -> Self:
@@ -257,7 +269,8 @@ class Preprocessor:
         )
         more = tuple(map(_feature_from_json, tree.get("more", ())))
         declared, rules = tree.get("declared", False), ColumnRules.from_options(tree.get("rules", {}))
-        return cls(features, target, tree["task"], tuple(tree["remarks"]), more, declared, rules)
+        remarks, keeps_bands = tuple(tree["remarks"]), tree.get("keeps_bands", False)
+        return cls(features, target, tree["task"], remarks, more, declared, rules, keeps_bands=keeps_bands)
 
 
 def _feature_from_json(tree: dict[str, Any]) -> Feature:

@@ -195,15 +195,18 @@ class VerticalTable:
         """The task and the target column, or a regression on zeros if another site owns the target."""
         if self.target is None:
             return "regression", RawColumn(self.wanted, "number", np.zeros(len(self.ids)))
-        return self.task, self.target
+        return self.task, (self.task == "regression" and self.target.numbers) or self.target
 
     def _unprepared(
         self, rows: NDArray[np.int64], sides: NDArray[np.int8], recipe: Preprocessor | None = None
     ) -> RawSiteTables:
         task, target = self._task_and_target
+        whole = RawTable(tuple(self.features), target)
+        whole = whole if recipe is None else recipe.as_fitted(whole)
         kept = None if recipe is None else {column_key(one.name) for one in recipe.features}
-        screened = replace(self.screening, kept=kept).screen(self.features, [target], self.subjects)
-        table = RawTable(tuple(one.rows(rows) for one in self.features), target.rows(rows), names=self.names)
+        screened = replace(self.screening, kept=kept).screen(whole.features, [whole.target], self.subjects)
+        features = tuple(one.rows(rows) for one in whole.features)
+        table = RawTable(features, whole.target.rows(rows), names=self.names)
         rules = self.rules.within(self.names)
         return RawSiteTables(
             self.name,

@@ -9,6 +9,8 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_fl.data.tables.names import column_key
+
 Kind = Literal["number", "date", "text"]
 DateOrder = Literal["ymd", "dmy", "mdy", ""]
 """The order of year, month and day in a column's dates, or "" if it is unknown."""
@@ -27,6 +29,8 @@ class RawColumn:
         order: The order in which its dates were written.
         remark: What was assumed to parse it.
         warning: What may have been misread, as the rest of a sentence that begins with the column's name.
+        numbers: The same cells as numbers, if they are text only to keep bands such as "<65" and ">=65"
+            apart. A regression, or another table with measurements in this column, needs that reading.
     """
 
     name: str
@@ -36,6 +40,7 @@ class RawColumn:
     order: DateOrder = ""
     remark: str = ""
     warning: str = ""
+    numbers: RawColumn | None = None
 
     @property
     def gaps(self) -> NDArray[np.bool_]:
@@ -53,7 +58,7 @@ class RawColumn:
 
     def rows(self, kept: NDArray[Any]) -> RawColumn:
         """Return a column with only the rows that the indices or mask ``kept`` select."""
-        return replace(self, values=self.values[kept])
+        return replace(self, values=self.values[kept], numbers=self.numbers and self.numbers.rows(kept))
 
 
 @dataclass(frozen=True)
@@ -84,10 +89,32 @@ class RawTable:
         return self.target, *self.more
 
     @property
+    def target_names(self) -> list[str]:
+        """The names of all target columns."""
+        return [one.name for one in self.targets]
+
+    @property
     def unlabelled(self) -> NDArray[np.bool_]:
         """A boolean mask of the rows in which any target is missing."""
         found: NDArray[np.bool_] = np.any([one.gaps for one in self.targets], 0)
         return found
+
+    def with_numbers(self, names: Collection[str]) -> RawTable:
+        """Return the table with the named columns' :attr:`RawColumn.numbers`, also when it is read again."""
+        keys, again = {*map(column_key, names)}, self.again
+
+        def read(column: RawColumn) -> RawColumn:
+            return column.numbers if column.numbers and column_key(column.name) in keys else column
+
+        changed = [read(one) for one in (*self.features, *self.targets) if read(one) is not one]
+        return replace(
+            self,
+            features=tuple(map(read, self.features)),
+            target=read(self.target),
+            more=tuple(map(read, self.more)),
+            remarks=(*self.remarks, *(f"{one.name!r}: {one.remark}" for one in changed if one.remark)),
+            again=None if again is None else lambda as_text: again(as_text).with_numbers(names),
+        )
 
 
 @dataclass(frozen=True)

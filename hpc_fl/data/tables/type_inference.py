@@ -30,6 +30,14 @@ _MAX_CODES: Final = 20
 _LEGACY_LIMIT: Final = re.compile(r"[<>≤≥~]=?\s*(?=[\d.,])")
 _LIMIT: Final = re.compile(rf"^{_LEGACY_LIMIT.pattern}")
 _UNIT: Final = re.compile(r"(?P<number>[-+]?[\d.,' ]*\d)\s*(?P<unit>[^\W\d_][\w/²³°]*)")
+_COMPARED: Final = re.compile(r"(?:[<>≤≥]|=[<>])")
+"""The start of a cell that is a bound, such as "<=50K"."""
+_BOUND: Final = r"[-+$€£]?\d[\d.,']* ?[^\W\d_]{0,8}%?"
+_RANGE: Final = re.compile(
+    rf"{_BOUND} ?(?:(?:[-\u2013\u2014]|to|\.\.) ?<?{_BOUND}|\+)|[(\[]{_BOUND}[,;] ?{_BOUND}[)\]]"
+)
+"""A range such as "18-64", "10 to 19", "65+" or "(0, 5]"."""
+_LONGEST_RANGE: Final = 50
 _WHOLE: Final = re.compile(r"(\d+)\.0")
 """An integer written as a float, as programs do in columns with missing values."""
 
@@ -78,7 +86,8 @@ class UntypedColumn:
         are_dates = not self.legacy and 2 * len(named.days) > len(present)
         try_numbers = kind == "number" or (kind is None and not are_dates)
         if try_numbers and (found := self._numbers(present, required=kind == "number")):
-            return found
+            are_bands = kind is None and not self.legacy and self._are_bands(present, found.values)
+            return replace(self._text(), numbers=found) if are_bands else found
         if found := self._dates(present, named, "" if known is None else known.order):
             return found
         if kind is not None:
@@ -124,6 +133,30 @@ class UntypedColumn:
                 "column out by data.exclude"
             )
         return None
+
+    def _are_bands(self, present: Sequence[str], values: NDArray[np.float64]) -> bool:
+        """Return whether cells such as "<65" or "18-64" are categories, and not limits among measurements.
+
+        ``values`` holds each cell's number without its comparison sign, or NaN.
+        """
+        bounds = {word for word in present if _COMPARED.match(word)}
+        unparsed = {self.words[place] for place in np.unique(self.places[np.isnan(values)]).tolist()}
+        ranges = {word for word in unparsed if len(word) <= _LONGEST_RANGE and _RANGE.fullmatch(word)}
+        if not (bands := bounds | ranges):
+            return False
+        if self.is_target or {*present} <= bands | unparsed:
+            return True
+        if len(present) > _MAX_CODES:
+            return False
+        by_word = np.full(len(self.words), np.nan)
+        by_word[self.places] = values
+        signs: dict[float, set[str]] = {}
+        for word, value in zip(self.words, by_word.tolist(), strict=True):
+            if word not in unparsed:
+                signs.setdefault(value, set()).add(word if word in bounds else "")
+        loses_some = bool(bands & unparsed) or any(len(found) > 1 for found in signs.values())
+        # In a short table, measurements have few distinct values too, but seldom repeat.
+        return loses_some and 2 * len(present) <= self._filled(present).sum()
 
     def _parse_numbers(self, present: Sequence[str]) -> tuple[list[float], list[str], str]:
         """Return the values of cells without their limits, currencies and units, remarks, and a warning."""
