@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
@@ -25,6 +26,16 @@ pytree.register_pytree_node(
     lambda keywords: (list(keywords.values()), list(keywords)),
     lambda values, names: Keywords(zip(names, values, strict=True)),
 )
+
+
+class Labelled(NamedTuple):
+    """A batch's inputs with targets that are not one tensor, such as a dictionary of boxes for each image.
+
+    Only a model's own loss can use such targets, so all other code treats the pair as the batch's inputs.
+    """
+
+    inputs: Any
+    targets: Any
 
 
 def split_keywords(arguments: Arguments) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -52,9 +63,16 @@ def read_output(returned: object) -> Output:
 
     A mapping or an object has them under the names ``logits`` and ``loss``. In a tuple, the first tensor with
     dimensions is the logits, and the first scalar tensor is the loss. A lone tensor counts as a tuple of one.
+    A mapping of nothing but scalar tensors, as torchvision's detectors return, holds the terms of the loss.
     """
     if isinstance(returned, Mapping):
         logits, loss = returned.get("logits"), returned.get("loss")
+        if (
+            loss is None
+            and returned
+            and all(isinstance(v, Tensor) and not v.dim() for v in returned.values())
+        ):
+            loss = sum(returned.values())
     else:
         logits, loss = getattr(returned, "logits", None), getattr(returned, "loss", None)
     if logits is None and loss is None:
@@ -106,6 +124,8 @@ class ModelCall:
         unused_labels: Why the module does not get the targets, although ``forward`` names them.
         preshifted: Whether a causal language model gets no targets because they already are the next tokens.
         task: The name of the built-in loss that the module's own one corresponds to, if any.
+        classes_first: Whether logits (b, C, ...) were found to have the classes in their second dimension.
+        trains_for_loss: Whether the module returns its loss only in training mode.
     """
 
     entries: Literal["keywords", "positional", "whole"] = "keywords"
@@ -120,6 +140,8 @@ class ModelCall:
     unused_labels: str | None = None
     preshifted: bool = False
     task: str | None = None
+    classes_first: bool = False
+    trains_for_loss: bool = False
 
     @property
     def plain(self) -> bool:
@@ -129,6 +151,8 @@ class ModelCall:
     def arguments(self, inputs: Any, targets: Tensor | None, dtype: torch.dtype) -> Arguments:
         """Return the module's arguments for a batch, with floating-point inputs cast to ``dtype``."""
         labels = {}
+        if isinstance(inputs, Labelled):
+            inputs, targets = inputs
         if self.label_key is not None and targets is not None:
             labels[self.label_key] = targets.squeeze(1) if self.flat_labels else targets
         if isinstance(inputs, Tensor):
@@ -147,13 +171,32 @@ class ModelCall:
         """Call ``module`` on a batch, and return what it returns."""
         return invoke(module, self.arguments(inputs, targets, next(module.parameters()).dtype))
 
+    @contextmanager
+    def scoring(self, module: torch.nn.Module) -> Iterator[None]:
+        """Make a module that is in evaluation mode return its loss.
+
+        With ``trains_for_loss``, the modules that hold others are told that they train. Single layers, such
+        as BatchNorm and dropout, stay in evaluation mode.
+        """
+        layers = module.modules() if self.trains_for_loss else ()
+        modes = {one: one.training for one in layers if one is module or any(True for _ in one.children())}
+        try:
+            for layer in modes:
+                layer.training = True
+            yield
+        finally:
+            for layer, training in modes.items():
+                layer.training = training
+
     def predicted(self, targets: Tensor) -> Tensor:
         """Return the targets that the module predicts: all, or all but the first of each sample."""
         return targets[:, 1:] if self.shifted else targets
 
     def align(self, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Return float32 logits and targets such that each position's logits predict its target."""
-        return (logits[:, :-1] if self.shifted else logits).float(), self.predicted(targets)
+        if self.shifted:
+            logits = logits[..., :-1] if self.classes_first else logits[:, :-1]
+        return logits.float(), self.predicted(targets)
 
 
 PLAIN_CALL: Final = ModelCall()

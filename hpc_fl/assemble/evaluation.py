@@ -24,12 +24,13 @@ from hpc_fl.config.modes import Mode
 from hpc_fl.data.on_demand import example_of
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.flat import FlatModel
+from hpc_fl.forward import ModelCall
 from hpc_fl.strategies import Ensemble, Strategy
 from hpc_fl.telemetry.units import format_bytes
 from hpc_fl.training.ensemble import EnsembleEvaluator
 from hpc_fl.training.evaluate import Evaluator, Scores
 from hpc_fl.training.executor import LocalBuffers
-from hpc_fl.training.losses import LOSSES, Loss
+from hpc_fl.training.losses import LOSSES, CustomLoss, Loss
 from hpc_fl.training.objective import OwnLoss, reads_batches, standard_loss
 from hpc_fl.training.targets import Target
 from hpc_fl.training.user_metrics import Metric, UserMetrics, is_stateful
@@ -184,7 +185,8 @@ def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: User
     loss = standard_loss(evaluation_loss(context.work.loss))
     if strategy.combine == "vote" and loss is not LOSSES["cross_entropy"]:
         raise ConfigError(
-            "strategy.combine: got 'vote', which needs cross-entropy over classes; expected mean"
+            "strategy.combine: got 'vote', which needs cross-entropy over classes in the logits' last "
+            "dimension; expected mean"
         )
     ranks, memory = context.world.local_size, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     needed = 4 * context.model.n * context.config.parties * ranks
@@ -232,18 +234,12 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
             f"warning: training uses a built-in loss and does not pass the targets, because "
             f"{call.unused_labels}. If that is intended, name the loss in training.loss."
         )
+    if isinstance(loss, CustomLoss) and loss.notice:
+        yield loss.notice
     if call.own_loss and config.training.balance_classes:
         yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
     if isinstance(loss, OwnLoss):
-        shift = ", in which each position predicts the next label" if call.shifted else ""
-        yield f"training uses the model's own loss{shift}"
-        if not call.additive:
-            yield (
-                "warning: the model's loss is not a plain mean over samples or labels, so the reported loss "
-                "and training.accumulate weight its batch means, and depend a little on the batches"
-            )
-        if call.task is None:
-            yield "no accuracy is measured, because the model's logits are not class scores for its targets"
+        yield from _own_loss_notices(call)
     elif call.shifted:
         yield "the model shifts its labels, so training.loss gets logits and labels that are already aligned"
     if config.evaluate.parties and judged.on_demand:
@@ -254,3 +250,20 @@ def evaluation_notices(context: RunContext) -> Iterator[str]:
                 "each evaluation also reads all training samples to score every party: set "
                 "evaluate.parties=false to save that time"
             )
+
+
+def _own_loss_notices(call: ModelCall) -> Iterator[str]:
+    shift = ", in which each position predicts the next label" if call.shifted else ""
+    yield f"training uses the model's own loss{shift}"
+    if call.trains_for_loss:
+        yield (
+            "the model returns its loss only in training mode, so evaluation uses that mode too, except "
+            "in single layers such as BatchNorm and dropout"
+        )
+    if not call.additive:
+        yield (
+            "warning: the model's loss is not a plain mean over samples or labels, so the reported loss "
+            "and training.accumulate weight its batch means, and depend a little on the batches"
+        )
+    if call.task is None:
+        yield "no accuracy is measured, because the model's logits are not class scores for its targets"

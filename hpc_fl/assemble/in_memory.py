@@ -5,14 +5,17 @@ All such options are declared here, and each is rejected by name before training
 
 from collections.abc import Mapping
 
+import torch
 from torch import Tensor
 
 from hpc_fl.assemble.parts import make_strategy
 from hpc_fl.config import Config
 from hpc_fl.config.modes import Mode
 from hpc_fl.data.batch import Batch
+from hpc_fl.data.on_demand import example_of
+from hpc_fl.data.source import BatchSource, Source
 from hpc_fl.errors import ConfigError
-from hpc_fl.forward import ModelCall
+from hpc_fl.forward import Labelled, ModelCall
 from hpc_fl.strategies import Distil, Ensemble, Strategy
 
 
@@ -46,7 +49,20 @@ def options_needing_random_access(config: Config) -> list[str]:
     )
 
 
-def require_supported_batches(config: Config, example: Batch, call: ModelCall, *, collated: bool) -> None:
+def require_splittable_batches(config: Config, source: Source) -> None:
+    """Raise ConfigError if the model is to be split, but its trace would be fixed to one batch's samples."""
+    if config.parallel.total > 1 and isinstance(source, BatchSource):
+        inputs = example_of(source, 2, torch.device("cpu")).inputs
+        if isinstance(inputs, Labelled) and isinstance(inputs.targets, list):
+            raise ConfigError(
+                "parallel: a split model needs batches of tensors, but these hold a list with each sample's "
+                "targets. Do not split the model, or let collate_fn pad and stack the targets."
+            )
+
+
+def require_supported_batches(
+    config: Config, example: Batch, call: ModelCall, *, collated: bool, classes_first: bool = False
+) -> None:
     """Raise ConfigError for an option that cannot work with such batches, or with a model that is so called.
 
     Args:
@@ -54,6 +70,7 @@ def require_supported_batches(config: Config, example: Batch, call: ModelCall, *
         example: A batch of the training data.
         call: How the model takes a batch.
         collated: Whether a ``collate_fn`` makes the batches, so that their shapes may vary.
+        classes_first: Whether a cross-entropy takes the classes from the logits' second dimension.
     """
     strategy, inputs = _strategy(config), example.inputs
     distilling = _chosen({"strategy: distil": isinstance(strategy, Distil), "student": bool(config.student)})
@@ -65,6 +82,7 @@ def require_supported_batches(config: Config, example: Batch, call: ModelCall, *
         if not call.plain
         else [],
         "inputs that are one tensor of a fixed shape": [] if stacks else distilling,
+        "logits with the classes last, such as logits.movedim(1, -1)": distilling if classes_first else [],
         "logits for a built-in loss, which the model's own loss does not match": (
             combining if call.own_loss and call.task is None else []
         ),

@@ -32,7 +32,7 @@ from hpc_fl.data.fingerprint import ANY, Fingerprint, checksum, content, disagre
 from hpc_fl.data.people import RunPeople
 from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
 from hpc_fl.data.pytorch.columns import same_class_names
-from hpc_fl.data.source import BatchSource
+from hpc_fl.data.source import BatchSource, has_flat_targets
 from hpc_fl.data.streams import StreamSource
 from hpc_fl.errors import DataError, few
 
@@ -153,9 +153,9 @@ def _example(parties: Sequence[Metadata], at_hand: Sequence[data.Source | None])
     shapes = parties[0]["layout"]
     if any(party["layout"]["shape of x"] == ANY for party in parties):
         return next(source for source in at_hand if source is not None)
-    return data.ArraySource(
-        *(np.zeros((1, *shapes[f"shape of {part}"]), shapes[f"type of {part}"]) for part in "xy")
-    )
+    x, y = (np.zeros((1, *shapes[f"shape of {part}"]), shapes[f"type of {part}"]) for part in "xy")
+    flat = any(source is not None and has_flat_targets(source) for source in at_hand)
+    return data.ArraySource(x, y[:, 0] if flat else y)
 
 
 def _facts(

@@ -68,7 +68,7 @@ def require_known_shapes(config: Config, dataset: data.Dataset) -> None:
             f"model: {config.model.name} takes one tensor, but a batch has {source.form()}. Remove the other "
             "columns, or pass from_torch a collate_fn that returns (x, y)."
         )
-    if dataset.classes is None and source.one_class_per_sample:
+    if dataset.classes is None and source.one_class_per_sample and config.training.loss not in ("mse", "bce"):
         raise DataError(
             f"model: {config.model.name} needs the number of classes, but the data set declares none and has "
             "no labels to read it from. Pass classes to from_torch."

@@ -17,8 +17,10 @@ import torch
 from hpc_fl import data
 from hpc_fl.assemble.alignment import AlignedTables, align_tables
 from hpc_fl.assemble.data_privacy import is_private, privacy_claim, unbounded_steps
+from hpc_fl.assemble.in_memory import require_splittable_batches
 from hpc_fl.assemble.local_parties import gather_parties
 from hpc_fl.assemble.parties import Parties, make_partition, text_size, tokens_per_byte
+from hpc_fl.assemble.parts import empty_batch
 from hpc_fl.assemble.preprocess import preprocess, require_declared_columns
 from hpc_fl.assemble.resume import NEW_RUN, ResumeInfo
 from hpc_fl.assemble.stores import Stores, is_seldom_needed
@@ -81,6 +83,7 @@ def make_parties(
         made = _with_at_least_two_classes(made)
     stores = stores or Stores(config, made.loading, declare(transport, PARTY_METADATA), device)
     found = _load_parties(config, made, transport, stores, placement, before)
+    require_splittable_batches(config, found.dataset.train)
     found = replace(found, stores=stores, notes=(*found.notes, *stores.notes))
     pooled = not config.data.local and (isinstance(made, data.Dataset) or made.named is None)
     parties = _with_privacy(config, found, before, pooled=pooled)
@@ -89,6 +92,8 @@ def make_parties(
         if classes is None:
             raise ConfigError("simulate.attack: label_flip needs classes, and their number to be known")
         parties = replace(parties, store=mislabelled(parties.store, config.attack.parties, classes))
+    if _learns_labels_as_numbers(config, parties):
+        parties = replace(parties, dataset=replace(parties.dataset, classes=None))
     if config.data.augment is None:
         return parties
     augment = data.Augmentation(**config.data.augment.model_dump(), seed=key(config.seed, Stream.AUGMENT))
@@ -100,6 +105,14 @@ def make_parties(
         store=augment(parties.store),
         notes=(*parties.notes, f"{note}their own, and weigh as much more"),
     )
+
+
+def _learns_labels_as_numbers(config: Config, parties: Parties) -> bool:
+    """Return whether the loss wants one output for the user's integer target, and not one for each class."""
+    dataset = parties.dataset
+    if dataset.provenance.public or parties.recipe is not None or parties.linked is not None:
+        return False
+    return config.training.loss in ("mse", "bce") and empty_batch(dataset)[1].ndim == 1
 
 
 def _with_at_least_two_classes(made: _Data) -> _Data:

@@ -28,7 +28,8 @@ from hpc_fl.models.checks import TrialResult
 from hpc_fl.training import auto
 from hpc_fl.training.batches import LocalSteps
 from hpc_fl.training.executor import LocalWork
-from hpc_fl.training.losses import LOSSES, Loss
+from hpc_fl.training.losses import CLASSES_FIRST, LOSSES, Loss
+from hpc_fl.training.objective import standard_loss
 from hpc_fl.training.optim import OptimizerSpec
 from hpc_fl.training.optimizer_state import state_elements_per_parameter
 from hpc_fl.training.targets import Target
@@ -50,9 +51,17 @@ def make_work(config: Config, trial: TrialResult, parties: Parties, transport: T
     """
     _require_same_call(trial.call, transport)
     example = example_of(parties.dataset.train, 1, torch.device("cpu"))
-    require_supported_batches(config, example, trial.call, collated=parties.store.collated)
     loss = make_loss(config, parties.dataset, trial)
-    check_targets(loss, parties, transport)
+    if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
+        raise ConfigError(
+            f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "
+            "gets an output. Use auto, or set data.task=regression."
+        )
+    first = standard_loss(loss) is CLASSES_FIRST
+    require_supported_batches(
+        config, example, trial.call, collated=parties.store.collated, classes_first=first
+    )
+    check_targets(loss, parties, transport, trial.outputs)
     check_shift(trial.call, parties.store)
     section = config.training
     if section.balance_classes:

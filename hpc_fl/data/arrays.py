@@ -42,13 +42,13 @@ def from_arrays(
     Args:
         name: The data set's name.
         x: The training inputs, of shape (n, ...).
-        y: The training targets: integer labels (n,), integer tokens of the shape of ``x``, multi-label
-            targets (n, k) of 0 and 1, or floating-point regression targets.
+        y: The training targets: integer labels (n,), integer tokens of the shape of ``x``, masks
+            (n, height, width) of classes, multi-label targets (n, k) of 0 and 1, or regression targets.
         x_test: The test inputs.
         y_test: The test targets.
         groups: The owner of each training sample, as integers (n,), for the ``natural`` partition.
         classes: The number of classes, or the vocabulary size. By default the largest label or token plus
-            one. Regression and multi-label data have none.
+            one. Regression and multi-label data have none, and masks need none.
         groups_test: The owner of each test sample. With the ``natural`` partition, each party is then tested
             on its own groups.
 
@@ -79,12 +79,12 @@ def from_arrays(
             )
         return Dataset(name, train, test, None)
     if y.ndim > 1 and (y.shape != x.shape or (x.dtype.kind == "f" and classes is None)):
-        if y.ndim > 2 or classes is not None or not all(_is_binary(part) for part in (y, y_test)):
+        if classes is not None and y.shape[-1] not in x.shape[1:] and y.ndim == 2:
             raise DataError(
                 f"{name}: integer y of shape {y.shape}: labels are (n,), several labels a sample (n, k) of 0 "
-                f"and 1 (without classes), token targets have x's shape {x.shape}"
+                f"and 1 (without classes), and masks or tokens have a label for each position of x {x.shape}"
             )
-        return Dataset(name, train, test, None)
+        return Dataset(name, train, test, classes)
     provenance = AS_GIVEN
     if classes is None:
         in_test_set = _classes_in(x_test, y_test)
@@ -97,10 +97,6 @@ def from_arrays(
 
 def _classes_in(x: Array, y: Array) -> int:
     return 1 + max(int(part.max(initial=0)) for part in ((y, x) if y.ndim > 1 else (y,)))
-
-
-def _is_binary(y: Array) -> bool:
-    return bool(y.min(initial=0) >= 0 and y.max(initial=0) <= 1)
 
 
 def function(fn: Callable[..., Any], args: Mapping[str, Any]) -> Dataset | LocalData:

@@ -71,6 +71,11 @@ class Augmentation:
                 f"data.augment: flip and crop are for images, and a sample has the shape "
                 f"{tuple(store.x.shape[1:])}; use noise or mix"
             )
+        if (self.flip or self.crop) and store.y.dim() > 2:
+            raise DataError(
+                f"data.augment: flip and crop would move an image but not its targets "
+                f"{tuple(store.y.shape[1:])}; use noise, or transform both in a data set for from_torch"
+            )
 
     def _generate(self, x: Array, y: Array, count: int, party: int) -> tuple[Array, Array]:
         """Generate ``count`` augmented samples from one party's ``x`` and ``y``."""

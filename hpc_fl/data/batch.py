@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.errors import DataError
+from hpc_fl.forward import Labelled
 
 Inputs: TypeAlias = Tensor | tuple[Any, ...] | dict[str, Any]
 """A model's one argument, its positional arguments, or its keyword arguments."""
@@ -29,7 +30,7 @@ class Batch:
         inputs: A tensor, a tuple of positional arguments or a dictionary of keyword arguments. Tuples and
             dictionaries may be nested, and may hold values that are not tensors.
         targets: The targets (size, ...) as int64 or float32. None if the model computes its loss from the
-            inputs alone.
+            inputs alone, or from targets of another form, with which the inputs are :class:`Labelled`.
         size: The number of samples.
         target_key: The key under which a collated dictionary held the targets.
         flat_targets: Whether floating-point targets were collated as (size,) and became (size, 1).
@@ -99,7 +100,8 @@ def as_batch(collated: Any, size: int, target_key: str | None = None) -> Batch:
         The batch. Floating-point targets of shape (size,) become (size, 1), to match a model with one output.
 
     Raises:
-        DataError: If ``collated`` has another form, or the targets are not a tensor with one row per sample.
+        DataError: If ``collated`` has another form, or the targets are neither a tensor with one row per
+            sample nor a dictionary or list of such things as tensors and dictionaries.
     """
     inputs, targets = _as_tensors(collated), None
     if isinstance(inputs, tuple | list) and inputs:
@@ -117,8 +119,26 @@ def as_batch(collated: Any, size: int, target_key: str | None = None) -> Batch:
         targets = None if found is None else inputs.pop(found)
     if targets is None:
         return Batch(inputs, None, size)
+    if _is_structured(targets, size):
+        if isinstance(
+            inputs, tuple
+        ):  # tuple(zip(*samples)) gives tuples, which would not be divided by sample.
+            inputs = tuple(_per_sample_list(one, size) for one in inputs)
+        return Batch(Labelled(inputs, _per_sample_list(targets, size)), None, size, found)
     converted = _as_targets(targets, size)
     return Batch(inputs, converted, size, found, converted.dim() != targets.dim())
+
+
+def _is_structured(targets: Any, size: int) -> bool:
+    """Return whether targets are a dictionary, or a list that is more than a number or text per sample."""
+    if isinstance(targets, tuple | list):
+        holds_more = any(isinstance(one, Tensor | dict | list | tuple) for one in targets)
+        return holds_more and (len(targets) == size or all(isinstance(one, Tensor) for one in targets))
+    return isinstance(targets, dict)
+
+
+def _per_sample_list(value: Any, size: int) -> Any:
+    return list(value) if type(value) is tuple and len(value) == size else value
 
 
 def _as_targets(targets: Any, size: int) -> Tensor:

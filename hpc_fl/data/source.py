@@ -78,6 +78,7 @@ class BatchSource(ABC):
         shape: The shape of one sample's input in an example batch, or () if there are several inputs.
         plain_inputs: Whether the inputs are a bare tensor, rather than a tuple or a dictionary.
         one_class_per_sample: Whether the targets are integers (n,).
+        flat_targets: Whether the targets were collated as floats (n,), which batches hold as (n, 1).
         labels: See :class:`Source`.
         groups: See :class:`Source`.
         labels_are_targets: Whether ``labels`` are what the model learns, rather than only a partition's key.
@@ -90,6 +91,7 @@ class BatchSource(ABC):
     groups: Int64Array | None = None
     plain_inputs = True
     one_class_per_sample = False
+    flat_targets = False
     labels_are_targets = False
     sequential = False
     class_names: list[str] | None = None
@@ -148,7 +150,8 @@ class ArraySource:
                 f"x has {len(x)} rows and y has the shape {y.shape}: they need one row per sample each"
             )
         self._x = x
-        self._y = y if y.dtype.kind != "f" or y.ndim > 1 else y[:, None]
+        self.flat_targets = y.dtype.kind == "f" and y.ndim == 1
+        self._y = y[:, None] if self.flat_targets else y
         self._x_dtype = np.dtype(np.float32) if transform else _input_dtype(x.dtype)
         self._y_dtype = _target_dtype(y.dtype)
         self._transform = transform
@@ -272,6 +275,13 @@ def target_labels(source: Source) -> Int64Array | None:
     return None if isinstance(source, BatchSource) and not source.labels_are_targets else source.labels
 
 
+def has_flat_targets(source: Source) -> bool:
+    """Return whether the source serves targets (n, 1) that the user gave as (n,)."""
+    if isinstance(source, ConcatSource):
+        return all(map(has_flat_targets, source.parts))
+    return isinstance(source, ArraySource | BatchSource) and source.flat_targets
+
+
 def is_lazy(source: Source) -> bool:
     """Return whether reading runs the user's code, which may be slow or random and so runs for each batch.
 
@@ -288,6 +298,13 @@ def mapped_bytes(source: Source) -> int:
     if isinstance(source, ConcatSource):
         return sum(mapped_bytes(part) for part in source.parts)
     return source.mapped_bytes if isinstance(source, ArraySource) else 0
+
+
+def overlap_bytes(source: Source) -> int:
+    """Return the bytes that the source's overlapping windows of text would take in memory."""
+    if isinstance(source, ConcatSource):
+        return sum(overlap_bytes(part) for part in source.parts)
+    return getattr(source, "overlap_bytes", 0)
 
 
 def check_indices(indices: Int64Array, n: int) -> Int64Array:
@@ -321,7 +338,10 @@ def _target_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
 def _labels(y: Array) -> Int64Array:
     labels = np.array(y, np.int64)
     if len(labels) and labels.min() < 0:
-        raise DataError(f"label {labels.min()} is negative: number the classes 0, 1, 2, ...")
+        raise DataError(
+            f"label {labels.min()} is negative: number the classes 0, 1, 2, ..., or give the targets of a "
+            "regression as floats"
+        )
     return labels
 
 

@@ -43,7 +43,10 @@ class EnsembleEvaluator(Evaluator):
         if not reads_batches(self.model, self._share):
             return torch.cat(list(self._measure.outputs(self._share.x))), self._share.y
         found: list[tuple[Tensor, Tensor]] = []
-        self._measure.total(self._share, observe=lambda *batch: found.append(by_position(*batch)))
+        first = self.loss.classes_first
+        self._measure.total(
+            self._share, observe=lambda logits, y: found.append(by_position(logits, y, first))
+        )
         outputs, targets = map(torch.cat, zip(*found, strict=True))
         return outputs, targets
 

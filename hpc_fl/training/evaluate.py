@@ -90,6 +90,8 @@ class Evaluator:
         self.pooling = Pooling(
             self._measure, self.transport, self.ledger, self.targets, self.loss.classifies, self.masking
         )
+        if self.metrics is not None:
+            self.metrics.classes_first = self.loss.classes_first
         self._share, self._part = self._held_out_share()
         if self.targets or self.masking is not None or self.local:
             self._target_share, self._people = self._share_by_person()

@@ -7,6 +7,7 @@ loss).
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import prod
 from typing import Final
 
@@ -30,6 +31,8 @@ class Loss(ABC):
 
     classifies: bool = False
     """Whether the task is classification, so that accuracy can be measured."""
+    classes_first: bool = False
+    """Whether class scores are (b, C, ...), as torch's losses take them, and not (b, ..., C)."""
 
     @abstractmethod
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -91,6 +94,8 @@ class CrossEntropy(Loss):
     classifies = True
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        if outputs.shape[:-1] != targets.shape:
+            raise ValueError("one target for each position is expected")
         losses = F.cross_entropy(
             outputs.flatten(0, -2), targets.flatten(), reduction="none", ignore_index=IGNORED
         )
@@ -120,6 +125,26 @@ class CrossEntropy(Loss):
         return _sum_per_party(kept.gather(-1, index).mul_(minus_weight))
 
 
+class ClassesFirstCrossEntropy(CrossEntropy):
+    """Softmax cross-entropy in torch's layout, as for segmentation: logits (b, C, ...), targets (b, ...)."""
+
+    classes_first = True
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return super().per_sample(outputs.movedim(1, -1), targets)
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        log_p, gradient = super().gradient(outputs.movedim(2, -1), *prepared)
+        return log_p, gradient.movedim(-1, 2)
+
+
+def scores_classes(outputs: Tensor, targets: Tensor, dim: int) -> bool:
+    """Return whether the outputs have the shape of integer targets, plus several classes in ``dim``."""
+    if targets.is_floating_point() or not targets.dim() or outputs.dim() != targets.dim() + 1:
+        return False
+    return outputs.shape[dim] > 1 and outputs.select(dim, 0).shape == targets.shape
+
+
 class BalancedCrossEntropy(CrossEntropy):
     """Cross-entropy weighted by inverse class frequency, given the sample ``counts`` (C,) of the classes.
 
@@ -147,7 +172,7 @@ class BalancedCrossEntropy(CrossEntropy):
 
 
 class MeanSquaredError(Loss):
-    """Mean over the outputs of (output - target)^2; a last dimension of 1 may be missing from the targets."""
+    """Mean over the outputs of (output - target)^2. Their shapes may differ in dimensions of size 1."""
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return _mean_over_positions((outputs - _match_shape(targets, outputs)).square(), 1)
@@ -170,16 +195,20 @@ class MeanSquaredError(Loss):
         return _expand_weights(weights / outputs, difference)
 
 
+def one_output_each(outputs: Tensor, targets: Tensor) -> bool:
+    """Return whether the shapes of outputs and targets differ at most in dimensions of size 1."""
+    one, other = ([size for size in part.shape if size != 1] for part in (outputs, targets))
+    return one == other
+
+
 def _match_shape(targets: Tensor, outputs: Tensor) -> Tensor:
-    """Reshape the targets like the outputs, from which they may differ only by a last dimension of 1."""
-    shapes = [shape[:-1] if shape[-1:] == (1,) else shape for shape in (targets.shape, outputs.shape)]
-    if shapes[0] != shapes[1]:
+    if not one_output_each(outputs, targets):
         raise ValueError("one target for each output is expected")
     return targets.reshape(outputs.shape)
 
 
 class BinaryCrossEntropy(Loss):
-    """Binary cross-entropy, averaged over k labels: logits (b, k) and targets (b, k) in [0, 1]."""
+    """Binary cross-entropy, averaged over k labels: a logit for each target in [0, 1], as in (b, k)."""
 
     classifies = True
 
@@ -190,16 +219,17 @@ class BinaryCrossEntropy(Loss):
         return targets.float(), _expand_weights(weights / prod(targets.shape[weights.dim() :]), targets)
 
     def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
-        targets, weights = prepared
+        targets, weights = (_match_shape(one, outputs) for one in prepared)
         return outputs, outputs.sigmoid().sub(targets).mul(weights)
 
     def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
-        targets, weights = prepared
+        targets, weights = (_match_shape(one, kept) for one in prepared)
         return _sum_per_party(_binary_cross_entropy(kept, targets).mul_(weights))
 
 
 def _binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    return F.binary_cross_entropy_with_logits(outputs, targets.to(outputs.dtype), reduction="none")
+    targets = _match_shape(targets, outputs).to(outputs.dtype)
+    return F.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
 
 
 def _sum_per_party(values: Tensor) -> Tensor:
@@ -221,15 +251,29 @@ class Hinge(Loss):
         return F.multi_margin_loss(outputs, targets, reduction="none")
 
 
+@dataclass(eq=False)
 class CustomLoss(Loss):
-    """A user's function (outputs (b, ...), targets (b, ...)) -> (b,): one loss a sample, no reduction."""
+    """A user's function (outputs (b, ...), targets (b, ...)) -> (b,): one loss a sample, no reduction.
 
-    def __init__(self, function: Callable[[Tensor, Tensor], Tensor], classifies: bool = False) -> None:
-        self.function = function
-        self.classifies = classifies
+    Attributes:
+        function: The function.
+        classifies: See :class:`Loss`.
+        classes_first: See :class:`Loss`.
+        flat_targets: Whether the function gets targets (b, 1) as (b,).
+        notice: Why it gets that shape, if the user may expect the other one.
+    """
+
+    function: Callable[[Tensor, Tensor], Tensor]
+    classifies: bool = False
+    classes_first: bool = False
+    flat_targets: bool = False
+    notice: str = ""
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        losses = self.function(outputs, targets)
+        losses = self.function(outputs, targets.squeeze(1) if self.flat_targets else targets)
+        # In a batch of one, squeeze() removes the batch's dimension too.
+        if losses.shape == (len(outputs), 1) or (len(outputs) == 1 and not losses.dim()):
+            return losses.reshape(len(outputs))
         if losses.shape != outputs.shape[:1]:
             raise ModelError(
                 f"the loss function returned shape {tuple(losses.shape)} for a batch of {outputs.shape[0]}: "
@@ -245,6 +289,9 @@ LOSSES: Final[dict[str, Loss]] = {
     "bce": BinaryCrossEntropy(),
 }
 """Losses by the names that a configuration uses."""
+
+CLASSES_FIRST: Final = ClassesFirstCrossEntropy()
+"""The loss ``cross_entropy`` for logits (b, C, ...)."""
 
 ONE_CLASS: Final = ("cross_entropy", "hinge")
 """The names of the losses for single-label classification."""

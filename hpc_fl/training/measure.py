@@ -18,8 +18,15 @@ from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.forward import logits_of, read_output
 from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.training.losses import IGNORED, Loss
-from hpc_fl.training.objective import loss_weight, naming_failures, party_name, reads_batches, summed_loss
+from hpc_fl.training.losses import IGNORED, BinaryCrossEntropy, Loss
+from hpc_fl.training.objective import (
+    loss_weight,
+    naming_failures,
+    party_name,
+    reads_batches,
+    standard_loss,
+    summed_loss,
+)
 from hpc_fl.training.rows import Rows
 
 Values = NDArray[np.float64]
@@ -101,7 +108,8 @@ class Measure:
     def _add_terms(self, sums: Tensor, batch: Batch, observe: Observer | None) -> None:
         """Add a batch to ``sums`` (3, 2). Every label counts equally, however long its batch is padded."""
         call, loss = self._model.call, self._loss
-        returned = self._model.run(batch.inputs, batch.targets)
+        with call.scoring(self._model.module):
+            returned = self._model.run(batch.inputs, batch.targets)
         if weight := loss_weight(call, loss, batch):
             sums[0, 0] += summed_loss(call, loss, returned, batch, weight)
             sums[0, 1] += weight
@@ -111,7 +119,7 @@ class Measure:
             raise ModelError("metrics need logits and targets, but the model or its batches have none")
         outputs, targets = call.align(logits_of(returned), batch.targets)
         if loss.classifies and targets.numel():
-            sums[1:] += _accuracy_and_f1_terms(outputs, targets).sum(0) * targets[0].numel()
+            sums[1:] += _accuracy_and_f1_terms(loss, outputs, targets).sum(0) * targets[0].numel()
         if observe is not None:
             observe(outputs, targets)
 
@@ -236,7 +244,7 @@ def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     found[:, 0, 0] = loss.per_sample(outputs, targets)
     found[:, 0, 1] = 1.0 if shares is None else shares
     if loss.classifies:
-        found[:, 1:] = _accuracy_and_f1_terms(outputs, targets)
+        found[:, 1:] = _accuracy_and_f1_terms(loss, outputs, targets)
     return found
 
 
@@ -247,18 +255,18 @@ def ratios(sums: Values) -> Values:
     return found
 
 
-def _accuracy_and_f1_terms(outputs: Tensor, targets: Tensor) -> Tensor:
+def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return each sample's numerator and denominator (b, 2, 2) of accuracy and F1.
 
-    For class targets (b, ...) the prediction is the argmax of the outputs (b, ..., C). For multi-label
-    targets (b, k) it is the labels whose output is above 0.
+    For class targets (b, ...) the prediction is the argmax of the outputs (b, ..., C) or (b, C, ...). For
+    binary targets, each of which has one output, it is the labels whose output is above 0.
     """
-    if targets.dim() < outputs.dim():
+    if targets.dim() < outputs.dim() and not isinstance(standard_loss(loss), BinaryCrossEntropy):
         counted = targets != IGNORED
-        right = (outputs.argmax(-1) == targets) & counted
+        right = (outputs.argmax(1 if loss.classes_first else -1) == targets) & counted
         columns = [right, counted, torch.zeros_like(right), torch.zeros_like(right)]
     else:
-        predicted, actual = outputs > 0, targets > 0.5
+        predicted, actual = outputs.reshape(targets.shape) > 0, targets > 0.5
         both, either = 2 * (predicted & actual), predicted.int() + actual.int()
         columns = [predicted == actual, torch.ones_like(actual), both, either]
     parts = [column.double().reshape(len(targets), -1).mean(1) for column in columns]

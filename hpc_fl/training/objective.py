@@ -13,14 +13,15 @@ from hpc_fl.data.parties import PartyStore
 from hpc_fl.errors import HpcFlError, ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.forward import ModelCall, logits_of, read_output
-from hpc_fl.training.losses import IGNORED, LOSSES, CrossEntropy, CustomLoss, Loss, batch_loss
+from hpc_fl.training.losses import CLASSES_FIRST, IGNORED, LOSSES, CrossEntropy, CustomLoss, Loss, batch_loss
 
 
 class OwnLoss(Loss):
-    """Stands for the mean loss that a model computes itself. ``task`` is that of its :class:`ModelCall`."""
+    """Stands for the mean loss that a model computes itself, as its :class:`ModelCall` describes it."""
 
-    def __init__(self, task: str | None) -> None:
-        self.standard = None if task is None else LOSSES[task]
+    def __init__(self, task: str | None, classes_first: bool = False) -> None:
+        self.classes_first = classes_first and task == "cross_entropy"
+        self.standard = CLASSES_FIRST if self.classes_first else None if task is None else LOSSES[task]
         self.classifies = self.standard is not None and self.standard.classifies
 
     def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:

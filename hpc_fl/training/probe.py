@@ -6,8 +6,9 @@ labels, and the loss's response to chosen labels shows whether they are shifted 
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from inspect import Parameter, signature
 from math import isclose, isfinite, nan
@@ -19,13 +20,22 @@ from torch.nn.parameter import is_lazy
 
 from hpc_fl.data.batch import TARGET_KEYS, Batch
 from hpc_fl.data.reading import describe
-from hpc_fl.errors import DataError
-from hpc_fl.forward import PLAIN_CALL, ModelCall, Output, read_output
+from hpc_fl.errors import DataError, ModelError
+from hpc_fl.forward import PLAIN_CALL, Labelled, ModelCall, Output, read_output
 from hpc_fl.models.preserve import preserved_buffers
 from hpc_fl.rng import GLOBAL_GENERATORS
-from hpc_fl.training.losses import IGNORED, LOSSES, batch_loss
+from hpc_fl.training.losses import IGNORED, LOSSES, batch_loss, scores_classes
+from hpc_fl.training.target_shapes import BROADCAST_ADVICE, BroadcastWatch, is_column
 
 _NAMED: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+_CONVOLUTIONS: Final = (
+    nn.Conv1d,
+    nn.Conv2d,
+    nn.Conv3d,
+    nn.ConvTranspose1d,
+    nn.ConvTranspose2d,
+    nn.ConvTranspose3d,
+)
 _ROUNDINGS: Final = 4
 """Two losses count as equal within this many epsilons of the model's dtype, or within ``_TOLERANCE``."""
 _TOLERANCE: Final = 1e-4
@@ -42,9 +52,12 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
     Args:
         module: The module.
         batch: Two or more samples on the module's device.
+
+    Raises:
+        ModelError: If the module's loss compares each sample's output with the targets of all samples.
     """
     candidates = list(_candidates(module, batch))
-    if candidates == [PLAIN_CALL] and batch.targets is not None:
+    if candidates == [PLAIN_CALL] and batch.targets is not None and not _may_hide_classes(module, batch):
         return PLAIN_CALL
     modes = {layer: layer.training for layer in module.modules()}
     with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
@@ -52,6 +65,13 @@ def find_call(module: nn.Module, batch: Batch) -> ModelCall:
         lazy = any(map(is_lazy, module.buffers()))  # Such buffers have no values to preserve yet.
         with nullcontext() if lazy else preserved_buffers(module):
             call = _first_working(module, batch, candidates)
+            if isinstance(batch.inputs, Labelled) and not call.own_loss:
+                in_training = [replace(one, trains_for_loss=True) for one in candidates]
+                call = found if (found := _first_working(module, batch, in_training)).own_loss else call
+            if call.own_loss and call.label_key is not None and is_column(batch.targets):
+                call = _without_broadcast(module, call, batch)
+            if _may_hide_classes(module, batch):
+                call = replace(call, classes_first=_convolves_classes(module, call, batch))
             if call.own_loss:
                 call = _LossProbe(module, call, batch).described()
             elif call.label_key is None:
@@ -87,11 +107,14 @@ def _parameters(module: nn.Module) -> list[Parameter]:
 
 def _candidates(module: nn.Module, batch: Batch) -> Iterator[ModelCall]:
     """Yield the conventions that the signature of ``forward`` allows, the most likely first."""
-    parameters = _parameters(module)
+    parameters, labelled = _parameters(module), batch.targets is not None
+    if isinstance(batch.inputs, Labelled):
+        batch, labelled = replace(batch, inputs=batch.inputs.inputs), True
     for call, taken in _ways_to_pass_inputs(parameters, batch):
-        key = None if batch.targets is None else _label_key(parameters, batch, call, taken)
-        if key is not None:
+        if labelled and (key := _label_key(parameters, batch, call, taken)) is not None:
             yield replace(call, label_key=key, flat_labels=batch.flat_targets)
+            if is_column(batch.targets):
+                yield replace(call, label_key=key, flat_labels=not batch.flat_targets)
         yield call
 
 
@@ -150,6 +173,61 @@ def _first_working(module: nn.Module, batch: Batch, candidates: Sequence[ModelCa
     return candidates[0]
 
 
+def _without_broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> ModelCall:
+    """Return the convention whose shape of targets, (b,) or (b, 1), the module's loss does not broadcast."""
+    # In a larger batch too, since another dimension may have the size of the batch.
+    doubled = batch.map(lambda one: torch.cat([one, one]) if one.shape[:1] == (len(batch),) else one)
+    if (found := _broadcast(module, call, batch)) is None or (
+        _broadcast(module, call, doubled) is None and _attempt(module, call, doubled).loss is not None
+    ):
+        return call
+    other = replace(call, flat_labels=not call.flat_labels)
+    if _broadcast(module, other, batch) is not None or _attempt(module, other, batch).loss is None:
+        raise ModelError(f"the model's own loss cannot be used: {found}. {BROADCAST_ADVICE}")
+    return other
+
+
+def _broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> str | None:
+    assert batch.targets is not None
+    watch = BroadcastWatch(batch.targets)
+    with watch:
+        _attempt(module, call, batch)
+    return watch.found
+
+
+def _may_hide_classes(module: nn.Module, batch: Batch) -> bool:
+    """Return whether logits (b, C, C, ...) of a convolution could have their classes first or last."""
+    targets = batch.targets
+    square = targets is not None and not targets.is_floating_point() and len({*targets.shape[1:]}) == 1
+    return square and any(isinstance(layer, _CONVOLUTIONS) for layer in module.modules())
+
+
+def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether the channels of the last convolution become the second dimension of square logits.
+
+    Raising its first channel changes the logits of one class at all positions, whichever way they lie.
+    """
+    layers = [one for one in module.modules() if isinstance(one, (*_CONVOLUTIONS, nn.Linear))]
+    called: list[nn.Module] = []
+    with ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_hook(lambda one, *_: called.append(one)))
+        logits = _attempt(module, call, batch).logits
+    if logits is None or batch.targets is None or not called or isinstance(called[-1], nn.Linear):
+        return False
+    if not all(scores_classes(logits, batch.targets, dim) for dim in (1, -1)):
+        return False
+    with called[-1].register_forward_hook(
+        lambda _layer, _given, made: torch.cat([made[:, :1] + 1, made[:, 1:]], 1)
+    ):
+        raised = _attempt(module, call, batch).logits
+    if raised is None:
+        return False
+    change = (raised - logits).float()
+    first, last = (float((change.select(dim, 0).mean() - change.mean()).abs()) for dim in (1, -1))
+    return first > last
+
+
 def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
     """Return whether the loss changes without the targets or with others, unlike an auxiliary penalty."""
     if call.label_key is None or batch.targets is None:
@@ -180,7 +258,7 @@ def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequenc
 def _output(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
     """Return the module's output for a copy of the batch. Every such call draws the same random numbers."""
     batch = batch.map(torch.clone)
-    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
+    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)), call.scoring(module):
         return read_output(call(module, batch.inputs, batch.targets))
 
 
@@ -191,7 +269,8 @@ def _gpus(batch: Batch) -> list[torch.device]:
 def _attempt(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
     """Like :func:`_output`, but return an empty output if the call fails."""
     try:
-        return _output(module, call, batch)
+        with warnings.catch_warnings(action="ignore"):  # They would be about calls that the run never makes.
+            return _output(module, call, batch)
     except Exception:
         return Output(None, None)
 
@@ -211,10 +290,12 @@ class _LossProbe:
         if targets is None or call.label_key is None:
             return replace(call, additive=self._is_mean(targets, [1, len(self._batch) - 1]))
         call = replace(call, task=self._task(targets))
-        if call.task == "cross_entropy" and self._output.logits is not None:
+        if call.task == "cross_entropy" and (logits := self._output.logits) is not None:
+            first = call.classes_first or not scores_classes(logits, targets, -1)
+            call = replace(call, classes_first=first)
             # Labels that differ from each other reveal class weights, which equal ones would hide.
             places = torch.arange(targets.numel(), device=targets.device).view(targets.shape)
-            targets = places % self._output.logits.shape[-1]
+            targets = places % logits.shape[1 if first else -1]
         if targets.is_floating_point() or call.task in ("bce", "mse"):
             return replace(call, additive=self._is_mean(targets, [1, len(targets) - 1]))
         if not isfinite(self._loss(targets, (0, 1)) + self._loss(targets, (1, len(targets)))):
@@ -238,7 +319,7 @@ class _LossProbe:
         logits, loss = self._output
         if logits is None or loss is None:
             return None
-        if not targets.is_floating_point() and logits.shape[:-1] == targets.shape and logits.shape[-1] > 1:
+        if any(scores_classes(logits, targets, dim) for dim in (1, -1)):
             return "cross_entropy"
         for name in ("mse", "bce") if logits.numel() == targets.numel() else ():
             standard = batch_loss(LOSSES[name], logits.float(), targets.reshape(logits.shape).float())
@@ -255,7 +336,7 @@ class _LossProbe:
         first[:, 0], rest[:, 0] = targets[:, 0].clamp(min=0), IGNORED
         if isfinite(self._loss(rest)):
             return not self._loss(first) > 0  # A mean over no labels is NaN, or 0 if it is guarded.
-        if logits is None or logits.shape[:-1] != targets.shape:
+        if logits is None or logits.shape[:-1] != targets.shape or self._call.classes_first:
             return False
         # The module cannot ignore labels, so its loss is compared with both readings.
         own, loss = self._loss(targets), LOSSES["cross_entropy"]

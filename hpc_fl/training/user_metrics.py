@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
+from functools import partial
 from inspect import signature
 from io import BytesIO
 from math import prod
@@ -29,6 +30,7 @@ from hpc_fl.errors import ConfigError, HpcFlError
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.losses import IGNORED
 from hpc_fl.training.measure import Sum, ring_bytes
+from hpc_fl.training.target_shapes import is_column, metric_target_shape
 
 _log = logging.getLogger(__name__)
 
@@ -36,9 +38,12 @@ Metric: TypeAlias = Any
 """A function of (outputs, targets), or an object with ``update(outputs, targets)`` and ``compute()``."""
 
 
-def by_position(outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Flatten class predictions to logits (n, C) and labels (n,), and drop those that are ignored."""
-    if targets.is_floating_point() or outputs.shape[:-1] != targets.shape:
+def by_position(outputs: Tensor, targets: Tensor, classes_first: bool = False) -> tuple[Tensor, Tensor]:
+    """Flatten class predictions to logits (n, C) and labels (n,), and drop those that are ignored.
+
+    Logits with ``classes_first`` keep their shape, which metrics of segmentation expect.
+    """
+    if classes_first or targets.is_floating_point() or outputs.shape[:-1] != targets.shape:
         return outputs, targets
     counted = targets != IGNORED
     return outputs[counted], targets[counted]
@@ -96,6 +101,15 @@ def _pristine(name: str, metric: Metric) -> Metric:
     return metric
 
 
+def _computed(metric: Metric, outputs: Tensor, targets: Tensor) -> Any:
+    """Return a metric's result for these predictions alone. An object with a state is not changed."""
+    if not is_stateful(metric):
+        return metric(outputs, targets)
+    metric = deepcopy(metric)
+    metric.update(outputs, targets)
+    return metric.compute()
+
+
 class UserMetrics:
     """Computes named metrics from the batches that the ranks observe.
 
@@ -108,6 +122,7 @@ class UserMetrics:
     Attributes:
         unsummable: The names of the metrics that need all predictions in one place.
         replicated: Set this if every rank observes all test samples, so that nothing has to be sent.
+        classes_first: Set this if the logits are (b, C, ...).
         names: The names of the scores. A metric that returns a mapping has ``metric/key`` for each entry.
 
     Raises:
@@ -126,7 +141,8 @@ class UserMetrics:
         self._transport, self._ledger = declare(transport, METRIC_RESULTS), ledger
         self._add = secure_sum or self._plain_sum
         self.unsummable = [name for name in metrics if name not in self._sums]
-        self.replicated = False
+        self.replicated = self.classes_first = False
+        self._flat: dict[str, bool] = {}
         self.names = tuple(metrics)
         self._reset()
 
@@ -143,7 +159,7 @@ class UserMetrics:
 
     def observe(self, outputs: Tensor, targets: Tensor) -> None:
         """Add a batch of this rank. A metric's failure is raised by :meth:`compute`, on all ranks."""
-        outputs, targets = (part.cpu() for part in by_position(outputs, targets))
+        outputs, targets = (part.cpu() for part in by_position(outputs, targets, self.classes_first))
         if not len(targets):
             return
         self._observed = True
@@ -151,7 +167,16 @@ class UserMetrics:
             self._kept.append((outputs, targets))
         for name, metric in self._running.items():
             with self._guard(name):
-                metric.update(outputs.clone(), targets.clone())
+                metric.update(outputs.clone(), self._targets_for(name, outputs, targets))
+
+    def _targets_for(self, name: str, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return a copy of the targets, as (n,) instead of (n, 1) if the metric was written for that."""
+        if is_column(targets) and name not in self._flat:
+            metric = partial(_computed, self._metrics[name])
+            self._flat[name], notice = metric_target_shape(name, metric, outputs, targets)
+            if notice:
+                _log.info(notice)
+        return (targets.squeeze(1) if self._flat.get(name) else targets).clone()
 
     def compute(self) -> dict[str, float]:
         """Return the scores of all batches since the last call. Every rank must call this, and gets the same.
@@ -283,11 +308,7 @@ class UserMetrics:
         if not self._kept:
             raise ValueError("no test sample has a label that is not ignored")
         outputs, targets = (torch.cat(part) for part in zip(*self._kept, strict=True))
-        if not is_stateful(self._metrics[name]):
-            return self._metrics[name](outputs, targets)
-        metric = deepcopy(self._metrics[name])
-        metric.update(outputs, targets)
-        return metric.compute()
+        return _computed(self._metrics[name], outputs, self._targets_for(name, outputs, targets))
 
 
 def _like(state: Any, total: Tensor) -> Any:

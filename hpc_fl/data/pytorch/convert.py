@@ -293,8 +293,9 @@ def _in_memory(source: BatchSource, *, collated: bool) -> ArraySource:
             together |= has_drawn(start)
     if len({(x.shape[1:], y.shape[1:]) for x, y in parts}) > 1:
         raise DataError("on_demand=False needs samples of one shape. Pad them all to the same size.")
+    x, y = (np.concatenate(column) for column in zip(*parts, strict=True))
     arrays = (_ReadTogether if together else ArraySource)(
-        np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts]), source.groups
+        x, y[:, 0] if source.flat_targets else y, source.groups
     )
     if source.labels is not None and (arrays.labels is None or not source.labels_are_targets):
         raise DataError(

@@ -31,7 +31,7 @@ class _Probed(BatchSource):
 
     def _learn(self, example: Batch, names: list[str] | None) -> None:
         inputs, targets = example.inputs, example.targets
-        self.class_names = names
+        self.class_names, self.flat_targets = names, example.flat_targets
         self._form = f"inputs {_structure(inputs)}, targets {_structure(targets)}"
         self.plain_inputs = isinstance(inputs, Tensor)
         self.one_class_per_sample = (
@@ -102,7 +102,7 @@ class MapSource(_Probed):
         if self.labels.min() < 0:
             raise DataError(
                 f"sample {self.labels.argmin()} has the label {self.labels.min()}. Number the classes "
-                "from 0, and leave out samples without a label."
+                "from 0, and leave out samples without a label. Give the targets of a regression as floats."
             )
 
     def __len__(self) -> int:

@@ -129,6 +129,6 @@ def test_the_number_of_classes_is_inferred_from_the_labels() -> None:
     with pytest.raises(DataError, match="same dtype"):
         from_arrays("d", x, y, x_test, y_test.astype(float))
     with pytest.raises(DataError, match=r"labels are \(n,\)"):
-        from_arrays("d", x, y[:, None], x_test, y_test[:, None])
+        from_arrays("d", x, y[:, None], x_test, y_test[:, None], classes=4)
     with pytest.raises(DataError, match="leave classes out"):
         from_arrays("d", x, y.astype(float), x_test, y_test.astype(float), classes=4)

@@ -180,8 +180,12 @@ def test_invalid_labels_are_rejected(tmp_path: Path) -> None:
     training = {"loss": "bce"}
     with pytest.raises(DataError, match="label 2 among the training samples; expected 0 to 1"):
         run(from_arrays("tags", x, y, x, y), tagger, tmp_path, training=training)
+    with pytest.raises(
+        DataError, match=r"expected 0 to 1 for bce\. For a regression, set training\.loss=mse"
+    ):
+        run(from_arrays("tags", x, y.astype(int), x, y.astype(int)), tagger, tmp_path)
     with pytest.raises(DataError, match="several labels a sample"):
-        from_arrays("tags", x, y.astype(int), x, y.astype(int))
+        from_arrays("tags", x, y.astype(int), x, y.astype(int), classes=3)
     one = np.zeros(len(x), int)
     with pytest.raises(ConfigError, match=r"training\.loss: got 'bce', but single has one class a sample"):
         run(from_arrays("single", x, one, x, one), tagger, tmp_path, training=training)
