@@ -19,7 +19,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.loader import Loader
 from hpc_fl.data.on_demand import OnDemandStore, column_mask
-from hpc_fl.data.source import BatchSource, is_lazy, mapped_bytes
+from hpc_fl.data.source import BatchSource, is_lazy, mapped_bytes, overlap_bytes
 from hpc_fl.data.streams import StreamSource, StreamStore
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.parallel.capacity import free_bytes
@@ -33,6 +33,8 @@ _LAZY_COHORT_RATIO: Final = 20
 """Larger arrays are read party by party if a round needs less than one party in this many."""
 _MAPPED_SHARE: Final = 0.5
 """Memory maps are read on demand if a host's part of them exceeds this share of its free memory."""
+_OVERLAP_BYTES: Final = 16 << 20
+"""Overlapping windows of text are cut on demand if all of them together would take more than this."""
 _CPU: Final = torch.device("cpu")
 
 Role = Literal["training", "test", "shared test"]
@@ -75,7 +77,7 @@ class Stores:
         """
         if role not in self._access:
             found = _Access(int(allgather_integers(self._transport, self._wanted(role, sources)).max()))
-            self._access[role] = self._allowed(role, found)
+            self._access[role] = self._allowed(role, found, sources)
         return self._access[role] > _Access.IN_MEMORY
 
     def of_partition(
@@ -161,9 +163,10 @@ class Stores:
         if not self._config.data.local:
             on_host //= self._transport.size
         too_large = on_host > _IN_MEMORY_BYTES and on_host > _MAPPED_SHARE * free_bytes(_CPU)
+        too_large |= sum(map(overlap_bytes, sources)) > _OVERLAP_BYTES
         return _Access.PREFERABLY_ON_DEMAND if too_large or any(map(is_lazy, sources)) else _Access.IN_MEMORY
 
-    def _allowed(self, role: Role, wanted: _Access) -> _Access:
+    def _allowed(self, role: Role, wanted: _Access, sources: Sequence[data.Source]) -> _Access:
         """Return the access that the run's options allow, or raise ConfigError if the data lack it."""
         if wanted is _Access.SEQUENTIAL:
             _check_streams(self._config)
@@ -172,9 +175,13 @@ class Stores:
             return wanted
         if wanted is _Access.PREFERABLY_ON_DEMAND:
             if role == "training":
-                self.notes.append(
-                    f"{options} needs the samples in memory, so augmentation by the source is not renewed"
+                windows = sum(map(overlap_bytes, sources))
+                effect = (
+                    f"the overlapping windows take {format_bytes(windows)}; without it they are cut on demand"
+                    if windows
+                    else "augmentation by the source is not renewed"
                 )
+                self.notes.append(f"{options} needs the samples in memory, so {effect}")
             return _Access.IN_MEMORY
         if role == "shared test":
             return wanted

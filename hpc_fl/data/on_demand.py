@@ -14,7 +14,7 @@ from hpc_fl.data.batch import Batch
 from hpc_fl.data.loader import LoadedSource, Loader
 from hpc_fl.data.parties import PartyStore, Request
 from hpc_fl.data.reading import Job, read_example
-from hpc_fl.data.source import BatchSource, Int64Array, Source, target_labels
+from hpc_fl.data.source import BatchSource, Int64Array, Source, is_lazy, target_labels
 from hpc_fl.errors import DataError
 
 Locate = Callable[[int], tuple[LoadedSource, Int64Array | None]]
@@ -114,6 +114,9 @@ class OnDemandStore(PartyStore):
         if labels is None:
             return None
         return self._relabel(party_id, torch.tensor(labels if rows is None else labels[rows])).numpy()
+
+    def repeats(self, party_id: int) -> bool:
+        return not self.samples(party_id) or not is_lazy(self._locate(party_id)[0].source)
 
     def _jobs(self, requests: Iterable[Request]) -> Iterator[Job]:
         located = None

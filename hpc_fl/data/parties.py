@@ -294,6 +294,10 @@ class PartyStore:
         party = self.party_ids[int(self.counts.argmax())]
         return next(self.batches([Request(party, np.arange(min(size, self.samples(party))), 0)]))
 
+    def repeats(self, party_id: int) -> bool:
+        """Return whether the party's samples are the same in every batch that they are read in."""
+        return not self.sequential
+
     def labels(self, party_id: int) -> Int64Array | None:
         """Return each of the party's samples' class (n,), or None if that is not known without decoding."""
         y = self[party_id][1]

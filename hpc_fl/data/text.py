@@ -55,7 +55,8 @@ class TextSource:
 
     A window starts every ``stride`` tokens of each of ``documents``, which are indices into the corpus and
     serve as groups. A document's last window is padded with ignored labels. The attributes ``tokens`` and
-    ``text_bytes`` are the total size of these documents.
+    ``text_bytes`` are the total size of these documents. ``overlap_bytes`` is the size of all samples if
+    windows overlap, and otherwise 0.
     """
 
     labels: Int64Array | None = None
@@ -72,6 +73,7 @@ class TextSource:
         self.shape: tuple[int, ...] = (length,)
         self.vocabulary = vocabulary
         self.tokens, self.text_bytes = int(sizes.sum()), int(corpus.lengths[documents].sum())
+        self.overlap_bytes = 2 * len(self) * length * np.dtype(np.int64).itemsize if stride < length else 0
 
     def __len__(self) -> int:
         return len(self._starts)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 import numpy as np
 import torch
@@ -253,6 +253,10 @@ def samples_of(
     return np.array([0.0 if share is None else float(share.sum()) for share in shares])
 
 
+_COUNTED_BYTES: Final = 1 << 20
+"""The size of the batches in which labels are counted, unless the samples depend on their batch."""
+
+
 class OnDemandSamples:
     """Counts a party's samples like :func:`samples_of`, for a store that is read on demand.
 
@@ -265,6 +269,9 @@ class OnDemandSamples:
         self._counts, self._counted = store.counts, dict[int, float]()
         example = None if store.collated else store.example(1)
         self._may_ignore = example is not None and self._shares(example) is not None
+        self._at_once = (
+            1 if example is None else _COUNTED_BYTES // sum(one.nbytes for one in example.tensors())
+        )
 
     def __call__(self, party: int) -> NDArray[np.int64] | NDArray[np.float64]:
         """Return the party's sample count, with shape (1,)."""
@@ -274,7 +281,8 @@ class OnDemandSamples:
         if store.counts is not self._counts:  # The samples have been replaced.
             self._counts, self._counted = store.counts, {}
         if party not in self._counted:
-            batches = store.scan([party], self._batch_size or max(1, store.samples(party)))
+            size = self._at_once if store.repeats(party) else self._batch_size or store.samples(party)
+            batches = store.scan([party], max(1, size))
             shares = [share for _, batch in batches if (share := self._shares(batch)) is not None]
             self._counted[party] = float(torch.cat(shares).sum()) if shares else 0.0
         return np.array([self._counted[party]])

@@ -8,18 +8,22 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from laws import batch_runs
 from laws.training_laws import config, params_of, run
 from rich.console import Console
 
+from hpc_fl.assemble import stores
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import text
-from hpc_fl.data.source import Source
+from hpc_fl.data.source import Source, repeatable
+from hpc_fl.data.text import TextSource
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.report.comparison import table
 from hpc_fl.report.folder import read_run
 from hpc_fl.report.groups import read_groups
 from hpc_fl.session import Session
+from hpc_fl.training import executor
 
 MODEL = {"name": "transformer", "width": 8, "depth": 1, "heads": 1}
 
@@ -215,3 +219,33 @@ def test_parties_count_by_their_tokens_that_have_a_label(tmp_path: Path) -> None
     assert not torch.allclose(found["tokens"][1], found["equal"][1])
     with pytest.raises(ConfigError, match=r"strategy.weighting: got 'tokens', which synthetic does not have"):
         run(solo(), tmp_path / "none", strategy={"name": "fedavg", "weighting": "tokens"})
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_overlapping_windows_are_cut_on_demand_with_the_same_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ranks: int
+) -> None:
+    words = np.random.default_rng(0).integers(97, 105, 400, np.uint8).tobytes()
+    pattern = write(tmp_path / "train", a=words[:250], b=words[250:370], short=words[:5])
+    dataset = text(pattern, test=write(tmp_path / "test", t=words[370:]), length=8, stride=1)
+    sizes, rows = [], TextSource.rows
+
+    @repeatable
+    def counted(source: TextSource, indices: np.ndarray) -> Any:
+        sizes.append(len(indices))
+        return rows(source, indices)
+
+    def trained(name: str) -> Any:
+        sizes.clear()
+        options = {"model": MODEL, "training": {"steps": 3, "batch_size": 16}}
+        return batch_runs.train(tmp_path / name, None, lambda _: dataset, ranks=ranks, **options)
+
+    monkeypatch.setattr(TextSource, "rows", counted)
+    expanded = trained("expanded")
+    assert max(sizes) > 100
+    monkeypatch.setattr(stores, "_OVERLAP_BYTES", 1000)
+    monkeypatch.setattr(executor, "_COUNTED_BYTES", 2000)
+    found = trained("on demand")
+    assert max(sizes) <= 16
+    assert torch.equal(batch_runs.weights(found), batch_runs.weights(expanded))
+    assert (found.loss, found.accuracy) == (expanded.loss, expanded.accuracy)
