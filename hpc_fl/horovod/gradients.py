@@ -77,6 +77,7 @@ class GradientReducer:
         self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
         self.weight: float | None = None
         self.sees_steps = self._synchronized = False
+        self._layouts: int = 0
         self._parameters_at_exchange = self._gradients_at_exchange = 0
         self.buckets = Buckets(self, passes)
         self.buckets.watch(parameters)

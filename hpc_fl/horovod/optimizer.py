@@ -150,7 +150,8 @@ class _WithAdasum(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step locally, then replace the update by the Adasum of all ranks'. Every rank must call this."""
-        parameters = trainable_parameters(self)
+        # torch also steps a frozen parameter that still has a gradient.
+        parameters = [one for one in parameters_of(self) if one.requires_grad or one.grad is not None]
         before = [parameter.detach().clone() for parameter in parameters]
         loss = super().step(closure)
         compression = self._wrapper_args[0] if self._wrapper_args else Compression.none

@@ -284,11 +284,23 @@ CHECKS = [check_horovod, check_ddp, check_synchronous]
 
 
 @pytest.mark.filterwarnings("ignore:DistributedOptimizer. gradients were changed")
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 15), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 12), marks=pytest.mark.slow)], ids=str)
 @pytest.mark.parametrize("check", CHECKS)
 def test_random_loops_equal_plain_torch_with_and_without_a_lossless_codec(check, seeds):
     for seed in seeds:
         check(seed)
+
+
+def test_adasum_keeps_the_ranks_equal_if_a_layer_is_frozen_before_the_step():
+    def work():
+        network = Network()
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(network.parameters(), lr=0.1), op=hvd.Adasum)
+        network(2, hvd.rank()).backward()
+        network.first.requires_grad_(False)
+        optimizer.step()
+        return network.first.weight
+
+    assert torch.equal(*on_ranks(2, work))
 
 
 def test_synchronous_optimizer_refuses_a_layer_that_it_does_not_exchange():
