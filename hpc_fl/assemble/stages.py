@@ -12,7 +12,6 @@ from typing import Final
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
 from hpc_fl.assemble.fit import materialized, single_layers_fit
 from hpc_fl.assemble.model import BuiltModule, flatten_whole, initial_values
@@ -33,7 +32,6 @@ from hpc_fl.parallel import Split
 from hpc_fl.parallel.memory import Footprint
 from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.planner import free_per_group, make_plan
-from hpc_fl.parallel.shapes import require_traced_shapes
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.slots import as_bytes, cast_input
 from hpc_fl.training.executor import LocalWork
@@ -97,7 +95,7 @@ def unsharded_warning(plan: Plan) -> str | None:
         return None
     return (
         f"warning: parallel.shards leaves {plan.unsharded_share:.0%} of the weights on the first device, "
-        "because it divides only the parameters of linear and embedding layers. Use parallel.stages to "
+        "because it divides only the linear layers, embeddings and experts. Use parallel.stages to "
         "spread other layers."
     )
 
@@ -251,8 +249,6 @@ def _backward_batches(
     if not counted:
         return torch.zeros((), device=model.device)
     calls = [model.arguments(part.inputs, part.targets) for part, _ in counted]
-    if options.collated:
-        require_traced_shapes(stages.plan.capture.inputs, pytree.tree_leaves(calls[0]))
     targets = [None if part.targets is None else part.targets.to(stages.loss_device) for part, _ in counted]
     with model.casting():
         total = stages.step(

@@ -1,4 +1,4 @@
-"""Tensor-parallel linear and embedding layers.
+"""Tensor-parallel linear layers, embeddings and mixtures of experts.
 
 A weight is either a :class:`MultiDeviceTensor` split by rows, whose shards are used where they are, or a
 plain tensor, whose shards are sent to the devices in each pass.
@@ -71,6 +71,22 @@ def row_parallel(bias: Tensor, x: Tensor, weight: MultiDeviceTensor) -> Tensor:
     for part, shard in zip(slices, others, strict=True):
         total = total + (part.to(shard.device) @ shard).to(first.device)
     return total
+
+
+def expert_parallel(x: Tensor, shards: Sequence[Tensor], offsets: Tensor) -> Tensor:
+    """Multiply the rows of ``x`` by their experts' matrices, on the devices of these.
+
+    Args:
+        x: The tokens (n, inputs), sorted by expert. The result (n, outputs) is on their device.
+        shards: The matrices (experts, inputs, outputs) that each device has.
+        offsets: The index after the last token of each expert. Later tokens get zeros.
+    """
+    ends, matrices = offsets.tolist(), [matrix for shard in shards for matrix in shard.unbind()]
+    *groups, rest = x.tensor_split(ends)
+    products = [
+        (rows.to(matrix.device) @ matrix).to(x) for rows, matrix in zip(groups, matrices, strict=True)
+    ]
+    return torch.cat([*products, x.new_zeros(len(rest), matrices[0].shape[1])])
 
 
 def vocabulary_parallel(devices: Devices, weight: Tensor, ids: Tensor, padding: int | None) -> Tensor:

@@ -77,5 +77,6 @@ def batch_norm(
 
 def add_(context: Any, number: int, x: Tensor, other: Any, **options: Any) -> Tensor:
     """Replace ``aten.add_``, so that BatchNorm's ``num_batches_tracked`` advances once per batch."""
-    may_increment = context.statistics is None or context.statistics.may_increment(number, x)
-    return x.add_(other, **options) if may_increment else x
+    if context.statistics is not None and not context.statistics.may_increment(number, x):
+        context.skipped.add(number)
+    return x if number in context.skipped else x.add_(other, **options)

@@ -6,25 +6,32 @@ inputs of the operations, so an operation depends only on its arguments.
 """
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from inspect import Parameter, Signature, signature
 from typing import Any, Final
 
 import torch
 from torch import Tensor, fx, nn
+from torch.autograd.function import BackwardCFunction
 from torch.export import Dim, ShapesCollection, export
 from torch.export.graph_signature import InputKind
 from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_fl.errors import ModelError
 from hpc_fl.forward import Arguments, split_keywords
+from hpc_fl.models.compiled import disable_compilation, uncompiled_name
 from hpc_fl.models.deferred import deferred_tensors
+from hpc_fl.parallel.aliases import reached_by_gradients
+from hpc_fl.parallel.python_state import PythonState, Snapshot, comparable
+from hpc_fl.parallel.randomness import is_random
 from hpc_fl.parallel.rewrite import disable_metadata_checks, inline_no_grad_blocks
 from hpc_fl.parallel.samples import batch_symbols, divide, find_batched_inputs, microbatch_sizes
 from hpc_fl.rng import GLOBAL_GENERATORS
-from hpc_fl.slots import named_tensors, replace_tensors
+from hpc_fl.slots import named_tensors, named_weights, replace_tensors
 
 _IMAGE_DIMENSIONS: Final = 4
 
@@ -43,6 +50,11 @@ class Capture:
         tensors: For each other input node, the name of its parameter or buffer, or a constant tensor.
         outputs: The module's return value, with nodes in place of tensors.
         root: The graph module that owns the nodes.
+        python: The Python values that the pass read, which are constants of the trace.
+        untraced: The kinds of code in the pass whose gradients a trace may get wrong.
+        snapshot: The values of ``python`` for which the trace holds.
+        constants: For each input, a copy of its value, or None if it is a tensor.
+        collated: Whether the trace was made for sequences of any length.
         lengths: The size of each example input's first dimension, or 0 if it has none.
         samples: The names of the inputs that have a batch dimension, if the user gave them.
         device: The device on which the module was traced.
@@ -53,6 +65,11 @@ class Capture:
     tensors: dict[fx.Node, str | Tensor]
     outputs: Any
     root: fx.GraphModule
+    python: PythonState
+    untraced: frozenset[str] = frozenset()
+    snapshot: Snapshot = field(default_factory=dict)
+    constants: tuple[Any, ...] = ()
+    collated: bool = False
     lengths: tuple[int, ...] = ()
     samples: tuple[str, ...] = ()
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
@@ -60,11 +77,16 @@ class Capture:
     def path(self, node: fx.Node) -> str:
         """Return the name of the innermost submodule that contains the operation; "" for the root module."""
         stack = [str(path) for path, _ in (node.meta.get("nn_module_stack") or {}).values()]
-        return stack[-1] if stack and not stack[-1].startswith("_") else ""
+        path = uncompiled_name(stack[-1]) if stack else ""
+        return "" if path.startswith("_") else path
 
     def uses_weights(self, node: fx.Node) -> bool:
         """Return whether the operation uses a parameter or buffer of the module."""
-        return any(isinstance(self.tensors.get(given), str) for given in node.all_input_nodes)
+        return bool(self.weights_of(node))
+
+    def weights_of(self, node: fx.Node) -> list[str]:
+        """Return the names of the parameters and buffers that the operation uses."""
+        return [name for given in node.all_input_nodes if isinstance(name := self.tensors.get(given), str)]
 
     def named(self, arguments: Arguments) -> Iterator[tuple[str, Any]]:
         """Pair the flattened arguments of a call with the names of their input nodes."""
@@ -109,16 +131,28 @@ class Capture:
     def differentiable(self, module: nn.Module) -> frozenset[str]:
         """Return the names of the values that depend on a parameter that currently requires gradients."""
         parameters = module.named_parameters(remove_duplicate=False)
-        trained = {name for name, parameter in parameters if parameter.requires_grad}
-        found = {node for node, which in self.tensors.items() if isinstance(which, str) and which in trained}
-        for node in self.operations:
-            if not found.isdisjoint(node.all_input_nodes):
-                found.add(node)
-        return frozenset(node.name for node in found)
+        trained = frozenset(name for name, parameter in parameters if parameter.requires_grad)
+        if trained not in self._differentiable:
+            nodes = [
+                node for node, which in self.tensors.items() if isinstance(which, str) and which in trained
+            ]
+            reached = reached_by_gradients(self.operations, nodes)
+            self._differentiable[trained] = frozenset(node.name for node in reached)
+        return self._differentiable[trained]
+
+    @cached_property
+    def _differentiable(self) -> dict[frozenset[str], frozenset[str]]:
+        return {}
 
 
 def capture(
-    module: nn.Module, example: Arguments, samples: Sequence[str] = (), *, collated: bool = False
+    module: nn.Module,
+    example: Arguments,
+    samples: Sequence[str] = (),
+    *,
+    collated: bool = False,
+    any_shape: bool = False,
+    placed: bool = False,
 ) -> Capture:
     """Trace ``module`` in its current mode (training or evaluation), for any batch size.
 
@@ -128,6 +162,9 @@ def capture(
         samples: The names of the arguments that have a batch dimension, if tracing cannot tell.
         collated: Whether all tensors as long as the first have a batch dimension, and the trace should also
             hold for other sequence lengths, as far as the module's code allows.
+        any_shape: Whether the trace should hold for other sizes in all dimensions, as far as the code allows.
+        placed: Whether the module's tensors are on several devices or ranks. It is then traced as if all were
+            on the device of the example.
 
     Raises:
         ModelError: If both torch.export and torch.fx fail. The message quotes both errors.
@@ -137,19 +174,27 @@ def capture(
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Tensor)), torch.device("cpu"))
     reasons = []
     traces: list[Callable[[nn.Module, Arguments], Capture]] = [_trace_with_export, _trace_with_fx]
-    if collated:
-        traces.insert(0, partial(_trace_with_export, any_length=True))
+    if collated or any_shape:
+        traces.insert(0, partial(_trace_with_export, any_length=True, any_image=any_shape))
     for trace in traces:
         try:
-            with TRACING, _placeholders(module):
+            with TRACING, without_compilation(module), _placeholders(module, device if placed else None):
                 traced = trace(module, example)
         except Exception as error:  # tracing raises many types; the user sees the message
             reasons.append(str(error).strip().partition("\n")[0])
             continue
-        if collated:
+        if collated and not samples:
             size = next(filter(None, lengths))
             samples = [node.name for node, rows in zip(traced.inputs, lengths, strict=True) if rows == size]
-        return replace(traced, lengths=lengths, samples=tuple(samples), device=device)
+        return replace(
+            traced,
+            snapshot=traced.python.snapshot(),
+            constants=tuple(None if isinstance(leaf, Tensor) else comparable(leaf) for leaf in leaves),
+            collated=collated,
+            lengths=lengths,
+            samples=tuple(samples),
+            device=device,
+        )
     if "Cache'> in output" in reasons[-2]:
         raise ModelError("the model cannot be split while it returns a key-value cache: set use_cache=False")
     raise ModelError(
@@ -159,25 +204,57 @@ def capture(
 
 
 @contextmanager
-def _placeholders(module: nn.Module) -> Iterator[None]:
-    """Replace deferred tensors with plain tensors that take no memory; a trace reads only their shapes."""
-    deferred = deferred_tensors(module)
-    zeros = {k: torch.zeros((), dtype=p.dtype, device=p.device).expand(p.shape) for k, p in deferred.items()}
+def without_compilation(module: nn.Module) -> Iterator[None]:
+    """Run compiled modules and functions as the Python code that they are. Hold :data:`TRACING` meanwhile."""
+    with ExitStack() as stack:
+        stack.callback(disable_compilation(module))
+        stack.enter_context(torch.compiler.set_stance("force_eager"))
+        yield
+
+
+@contextmanager
+def _placeholders(module: nn.Module, device: torch.device | None) -> Iterator[None]:
+    """Replace tensors with plain ones that take no memory; a trace reads only their shapes.
+
+    These are the deferred tensors, or all tensors if they are to appear on one ``device``.
+    """
+    originals: Mapping[str, Tensor] = deferred_tensors(module) if device is None else named_tensors(module)
+    weights = named_weights(module)
+    zeros = {
+        name: torch.zeros(
+            () if name in weights else one.shape, dtype=one.dtype, device=device or one.device
+        ).expand(one.shape)
+        for name, one in originals.items()
+    }
     replace_tensors(module, zeros)
     try:
         yield
     finally:
-        replace_tensors(module, deferred)
+        replace_tensors(module, originals)
 
 
-def _trace_with_export(module: nn.Module, example: Arguments, *, any_length: bool = False) -> Capture:
+def _trace_with_export(
+    module: nn.Module, example: Arguments, *, any_length: bool = False, any_image: bool = False
+) -> Capture:
     positional, keywords = split_keywords(example)
     shapes: Any = ShapesCollection()  # type: ignore[no-untyped-call]
     for x in pytree.tree_leaves(example):
         if isinstance(x, Tensor) and x.dim() and len(x) > 1:
-            free = x.dim() if any_length and x.dim() < _IMAGE_DIMENSIONS else 1
+            free = x.dim() if any_image or (any_length and x.dim() < _IMAGE_DIMENSIONS) else 1
             shapes[x] = {dim: Dim.AUTO for dim in range(free) if x.shape[dim] > 1}
-    with warnings.catch_warnings():
+    python, untraced = PythonState(module), set[str]()
+
+    def end(_: nn.Module, __: Any, outputs: Any) -> None:
+        python.end()
+        untraced.update(_custom_backward_passes(outputs))
+
+    with (
+        warnings.catch_warnings(),
+        _named_keywords(module, len(positional), keywords),
+        python.record(),
+        module.register_forward_pre_hook(lambda *_: python.begin(), prepend=True),
+        module.register_forward_hook(end),
+    ):
         warnings.simplefilter("ignore")  # export warns about its temporary changes to recurrent layers
         program = export(
             module, positional, keywords, dynamic_shapes=shapes, strict=False
@@ -210,7 +287,58 @@ def _trace_with_export(module: nn.Module, example: Arguments, *, any_length: boo
     returned: Any = nodes[-1].args[0]
     assert program.call_spec.out_spec is not None
     outputs = pytree.tree_unflatten(list(returned), program.call_spec.out_spec)
-    return Capture(operations, tuple(inputs), tensors, outputs, program.graph_module)
+    return Capture(
+        operations, tuple(inputs), tensors, outputs, program.graph_module, python, frozenset(untraced)
+    )
+
+
+@contextmanager
+def _named_keywords(module: nn.Module, positional: int, keywords: Collection[str]) -> Iterator[None]:
+    """Name the keywords in the signature of a ``forward(**kwargs)``, as wrappers such as PEFT's have it.
+
+    torch.export cannot give a variable batch size to what ``**kwargs`` collects.
+    """
+    forward, attributes = module.forward, vars(module)
+    if not keywords or set(keywords) <= set(signature(forward).parameters):
+        yield
+        return
+    names = [*(f"input_{place}" for place in range(positional)), *keywords]
+    named: Any = partial(forward)
+    named.__signature__ = Signature([Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names])
+    own = {"forward": forward} if "forward" in attributes else {}
+    attributes["forward"] = named
+    try:
+        yield
+    finally:
+        del attributes["forward"]
+        attributes.update(own)
+
+
+def _custom_backward_passes(outputs: Any) -> Iterator[str]:
+    """Yield the names of the autograd functions written in Python from which ``outputs`` come."""
+    seen: set[Any] = {None}
+    pending: list[Any] = [one.grad_fn for one in pytree.tree_leaves(outputs) if isinstance(one, Tensor)]
+    while pending:
+        if (step := pending.pop()) not in seen:
+            seen.add(step)
+            pending += [earlier for earlier, _ in step.next_functions]
+            # A trace keeps the operators of torch.library, and with them their generated functions.
+            if isinstance(step, BackwardCFunction) and not type(step).__name__.startswith("Generated"):
+                yield f"the autograd function {type(step).__name__.removesuffix('Backward')}"
+
+
+class _NoDraws(TorchDispatchMode):
+    """Rejects the random numbers that torch.fx would compute once, because they depend on no input."""
+
+    def __torch_dispatch__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if is_random(func):
+            raise ModelError(
+                f"a random number from {func} would be the same in every step (to skip a layer at random, "
+                "multiply its output by a random mask)"
+            )
+        return func(*args, **(kwargs or {}))
 
 
 class _InliningTracer(fx.Tracer):
@@ -225,7 +353,11 @@ class _InliningTracer(fx.Tracer):
 def _trace_with_fx(module: nn.Module, example: Arguments) -> Capture:
     if split_keywords(example)[1]:
         raise ModelError("it cannot trace a call with keyword arguments")
-    graph = _InliningTracer().trace(module)
+    python = PythonState(module)
+    with python.record(), _NoDraws():  # type: ignore[no-untyped-call]
+        python.begin()
+        graph = _InliningTracer().trace(module)
+        python.end()
     nodes, names = list(graph.nodes), _first_names(module)
     held = [node for node in nodes if node.op == "get_attr"]
     return Capture(
@@ -234,6 +366,8 @@ def _trace_with_fx(module: nn.Module, example: Arguments) -> Capture:
         {node: names[str(node.target)] for node in held},
         nodes[-1].args[0],
         fx.GraphModule(module, graph),
+        python,
+        frozenset({"code that only torch.fx can trace"}),
     )
 
 

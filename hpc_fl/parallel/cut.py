@@ -16,6 +16,8 @@ from torch import Tensor, fx
 from torch.utils import _pytree as pytree
 
 from hpc_fl.errors import ModelError
+from hpc_fl.models.compiled import uncompiled_name
+from hpc_fl.parallel.aliases import mutated_values
 from hpc_fl.parallel.capture import Capture
 
 Rewrites = Callable[[Sequence[fx.Node]], Mapping[Any, Callable[..., Any]]]
@@ -96,17 +98,22 @@ def layers_of(capture: Capture) -> list[Layer]:
     places = [place for place in with_weights if not barred[place]]
     is_peak = _local_maxima([crossing[place] for place in places])
     narrow = [place for place, wide in zip(places, is_peak, strict=True) if not wide]
-    return _layers_between(capture, [0, *narrow, len(capture.operations)])
+    return layers_between(capture, [0, *narrow, len(capture.operations)])
 
 
-def _layers_between(capture: Capture, ends: Sequence[int]) -> list[Layer]:
+def layers_between(capture: Capture, ends: Sequence[int]) -> list[Layer]:
     """Return the layers between consecutive ``ends``, each named after its first submodule with weights."""
     layers = []
     for begin, end in pairwise(ends):
         nodes = capture.operations[begin:end]
-        first = next((node for node in nodes if capture.uses_weights(node)), nodes[0])
-        layers.append(Layer(capture.path(first), begin, end))
+        first = next((node for node in nodes if capture.uses_weights(node)), nodes[0] if nodes else None)
+        layers.append(Layer("" if first is None else capture.path(first), begin, end))
     return layers
+
+
+def barred_places(capture: Capture) -> list[int]:
+    """Return a count for each position between operations, which is positive where no cut may be."""
+    return _count_live_values(capture)[1]
 
 
 def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
@@ -116,27 +123,13 @@ def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
     """
     number = {node: place for place, node in enumerate(capture.operations)}
     crossing, barred = ([0] * (len(number) + 1) for _ in range(2))
+    last_change = {value: place for node, place in number.items() for value in mutated_values(node)}
     for node, place in number.items():
         uses = [number[user] for user in node.users if user in number]
-        changes = [number[user] for user in node.users if node in _mutated_arguments(user)]
-        for counts, last in ((crossing, max(uses, default=place)), (barred, max(changes, default=place))):
+        for counts, last in ((crossing, max(uses, default=place)), (barred, last_change.get(node, place))):
             counts[place + 1] += 1
             counts[last + 1] -= 1
     return list(accumulate(crossing)), list(accumulate(barred))
-
-
-def _mutated_arguments(node: fx.Node) -> list[Any]:
-    """Return the arguments that the operation modifies in place."""
-    schema = getattr(node.target, "_schema", None)
-    if schema is None:
-        name = str(getattr(node.target, "__name__", node.target))
-        return list(node.args[:1]) if name.endswith("_") or node.kwargs.get("inplace") else []
-    pairs = zip(node.args, schema.arguments, strict=False)
-    return [
-        argument
-        for argument, declared in pairs
-        if declared.alias_info is not None and declared.alias_info.is_write
-    ]
 
 
 def _local_maxima(heights: Sequence[int]) -> list[bool]:
@@ -155,10 +148,10 @@ def layers_at_cuts(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
     Raises:
         ModelError: If a submodule does not start after the previous cut, or modifies its input in place.
     """
-    barred, ends = _count_live_values(capture)[1], [0]
+    barred, ends = barred_places(capture), [0]
     paths = [capture.path(node) + "." for node in capture.operations]
     for name in cuts:
-        place = next((at for at, path in enumerate(paths) if path.startswith(f"{name}.")), 0)
+        place = next((at for at, path in enumerate(paths) if path.startswith(f"{uncompiled_name(name)}.")), 0)
         if place <= ends[-1]:
             known = dict.fromkeys(path.partition(".")[0] for path in paths)
             raise ModelError(
@@ -169,7 +162,7 @@ def layers_at_cuts(capture: Capture, cuts: Sequence[str]) -> list[Layer]:
                 f"parallel.cuts: {name} changes its input in place: cut elsewhere, or use inplace=False"
             )
         ends.append(place)
-    return _layers_between(capture, [*ends, len(paths)])
+    return layers_between(capture, [*ends, len(paths)])
 
 
 def compile_stages(
@@ -199,10 +192,14 @@ def _compile_part(
     graph, replacements = fx.Graph(), rewrites(list(nodes))
     context = graph.placeholder("context")
     copies = {node: graph.placeholder(node.name) for node in (*takes, *tensors)}
+    mutated = {value for node in nodes for value in mutated_values(node)}
+    for node in takes:
+        if node in mutated:  # A recomputation needs the module's argument as it was.
+            copies[node] = graph.call_function(torch.clone, (copies[node],))
     for number, node in enumerate(nodes, bounds[0]):
         copy = graph.node_copy(node, copies.__getitem__)
         if replacement := replacements.get(node, replacements.get(node.target)):
-            copy.target, copy.args = replacement, (context, number, *copy.args)
+            copy.op, copy.target, copy.args = "call_function", replacement, (context, number, *copy.args)
         copies[node] = copy
     graph.output(tuple(copies[node] for node in gives))
     return StageGraph(

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from threading import Condition
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +11,9 @@ from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Buffer, Request, Transport
 from hpc_fl.errors import HpcFlError
 from hpc_fl.parallel.messages import receive_value, send_value
+
+OWNERSHIP_TAG: Final = 0
+"""The tag of tied weights and their gradients. Activations use the tags above it."""
 
 
 class MessageKey(NamedTuple):
@@ -107,7 +110,7 @@ class RankLinks(Links):
     ) -> None:
         super().__init__(devices)
         self._transport, self._rank_of = transport, rank_of
-        self._tags = {stream: 2 * number for number, stream in enumerate(streams)}
+        self._tags = {stream: OWNERSHIP_TAG + 1 + 2 * number for number, stream in enumerate(streams)}
         self._nccl = uses_nccl(transport)
         self._sent: list[tuple[Request, Buffer]] = []
 

@@ -1,7 +1,6 @@
 """Replacements for traced operations inside a pipeline stage.
 
-Random operations get their own seeds, so that they do not depend on the order in which devices run. Linear
-and
+Dropout and attention draw their masks from the pass's seed; see :mod:`hpc_fl.parallel.randomness`. Linear and
 convolution layers can postpone their weight gradients, which the zero-bubble schedule needs.
 """
 
@@ -28,6 +27,7 @@ class PassContext:
         devices: The stage's devices for tensor parallelism, its main device first.
         placed: Whether the weights are stored on ``devices``, so that an unsharded one is used where it is.
         deferred: The postponed computations of weight gradients.
+        skipped: The operations that did not advance a counter, because an earlier micro-batch had.
     """
 
     def __init__(
@@ -39,11 +39,16 @@ class PassContext:
     ) -> None:
         self.seed, self.statistics, self.devices, self.placed = seed, statistics, devices, placed
         self.deferred: list[Callable[[], None]] = []
+        self.skipped: set[int] = set()
+
+    def seed_of(self, number: int) -> int:
+        """Return the seed of operation ``number`` in this pass."""
+        return key(self.seed, number) >> 1
 
     def dropout_mask(self, number: int, like: Tensor, p: float) -> Tensor:
         """Return the scaled dropout mask of operation ``number``: each element is 0 or 1 / (1 - p)."""
-        generator = torch.Generator(like.device).manual_seed(key(self.seed, number) >> 1)
-        return torch.empty_like(like).bernoulli_(1 - p, generator=generator).div_(1 - p)
+        generator = torch.Generator(like.device).manual_seed(self.seed_of(number))
+        return torch.empty_like(like).bernoulli_(1 - p, generator=generator).div_(1 - p or 1)
 
 
 def _dropout(
@@ -75,7 +80,7 @@ def attention(
         mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=scores.device).tril()
     if mask is not None:
         scores = scores.masked_fill(~mask, -math.inf) if mask.dtype == torch.bool else scores + mask
-    weights = scores.softmax(-1)
+    weights = aten._safe_softmax(scores, -1)  # zeros where every key is masked, as in torch's kernel
     return weights * context.dropout_mask(number, weights, dropout) @ value
 
 
@@ -181,9 +186,7 @@ Replacements = Mapping[Any, Callable[..., Any]]
 
 RANDOM: Final[Replacements] = {
     aten.dropout.default: _dropout,
-    functional.dropout: _dropout,
     aten.scaled_dot_product_attention.default: attention,
-    functional.scaled_dot_product_attention: attention,
 }
 DEFERRED_WEIGHT_GRADIENTS: Final[Replacements] = {
     aten.linear.default: _linear,

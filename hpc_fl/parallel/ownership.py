@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from hpc_fl.comm.buffers import is_split
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Transport
+from hpc_fl.errors import ModelError
 from hpc_fl.multidevice import place_like
 from hpc_fl.parallel.messages import receive_value, send_value
 from hpc_fl.slots import Slot, as_bytes, named_tensors, named_weights
@@ -19,7 +20,8 @@ from hpc_fl.slots import Slot, as_bytes, named_tensors, named_weights
 class TensorOwnership:
     """The owners of a module's tensors. Every rank of the party must make the same calls.
 
-    A tensor belongs to the rank of the first stage that uses it, and to rank 0 if no stage does.
+    A tensor belongs to the rank of the first stage that uses it. If no stage does, it belongs
+    to rank 0, except that a buffer stays with the other tensors of its layer.
 
     Args:
         module: The module that is split.
@@ -37,14 +39,28 @@ class TensorOwnership:
     ) -> None:
         self._module, self._party, self._tag = module, party, tag
         users = {
-            name: list(dict.fromkeys(rank for rank, names in stages if name in names)) or [0]
+            name: list(dict.fromkeys(rank for rank, names in stages if name in names))
             for name in named_tensors(module)
         }
+        by_layer = {name.rpartition(".")[0]: ranks[:1] for name, ranks in users.items() if ranks}
+        for name, _ in module.named_buffers():  # BatchNorm does not use its counter in evaluation mode.
+            users[name] = users[name] or by_layer.get(name.rpartition(".")[0], [])
+        self.users = users = {name: ranks or [0] for name, ranks in users.items()}
+        """The ranks that have the current value of each tensor."""
         self.owners = {name: ranks[0] for name, ranks in users.items()}
         self._tied = {name: users[name] for name, _ in module.named_parameters() if len(users[name]) > 1}
         parameters, weights = dict(module.named_parameters()), named_weights(module)
         self.exclusive = frozenset(name for name in weights if name in parameters or len(users[name]) == 1)
         """The tensors that a placed module has only on the ranks that use them; all ranks keep the others."""
+
+    def require_available(self, stages: Sequence[tuple[int, frozenset[str]]]) -> None:
+        """Raise ModelError if one of ``stages``, given as above, uses a tensor that its rank lacks."""
+        for rank, names in stages if self._party is not None else ():
+            if missing := [name for name in names if rank not in self.users.get(name, ())]:
+                raise ModelError(
+                    f"the model has changed since it was split, and now needs {min(missing)} on rank "
+                    f"{rank} of its party, which lacks it: split the model while it uses all of its layers"
+                )
 
     def lend_to_idle_ranks(self, trained: Collection[str]) -> frozenset[str]:
         """Make each rank without a trainable parameter the owner of a small one, and return their names.

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.multidevice import place_like
-from hpc_fl.parallel.links import Links, MessageKey, RankLinks
+from hpc_fl.parallel.links import OWNERSHIP_TAG, Links, MessageKey, RankLinks
 from hpc_fl.parallel.operations import add_gradient
 from hpc_fl.parallel.ownership import TensorOwnership
 from hpc_fl.parallel.plan import Checkpointing, recomputes_activations
@@ -57,6 +57,8 @@ class Pipeline:
         schedule: The name of the schedule.
         checkpointing: The micro-batches whose activations are recomputed in the backward pass.
         party: The ranks that share the stages, or None if this rank has all of them.
+        ownership: The owners of the tensors, if an earlier pipeline of the module has settled them.
+        checksum: A number that identifies the stages' operations, which the ranks compare in each step.
     """
 
     def __init__(
@@ -69,9 +71,11 @@ class Pipeline:
         schedule: str = "1f1b",
         checkpointing: Checkpointing = "never",
         party: Transport | None = None,
+        ownership: TensorOwnership | None = None,
+        checksum: int = 0,
     ) -> None:
         self.stages, self.workers, self._returned, self._party = stages, workers, returned, party
-        self._schedule, self._checkpointing = schedule, checkpointing
+        self._schedule, self._checkpointing, self._checksum = schedule, checkpointing, checksum
         self._producer = {name: number for number, stage in enumerate(stages) for name in stage.part.gives}
         takes = [*(stage.part.takes for stage in stages), returned]
         self._consumers = {
@@ -94,9 +98,8 @@ class Pipeline:
             for consumer in consumers
         ]
         uses = [(rank, stage.part.named) for rank, stage in zip(rank_of, stages, strict=True)]
-        self.ownership = TensorOwnership(
-            module, uses, party, tag=2 * len(streams)
-        )  # the links use the tags below
+        self.ownership = ownership or TensorOwnership(module, uses, party, tag=OWNERSHIP_TAG)
+        self.ownership.require_available(uses)
         self.owner = self.ownership.owners
         self._last_rank = rank_of[-1]
         devices = [*(stage.device for stage in stages), stages[-1].device]
@@ -123,9 +126,7 @@ class Pipeline:
         Returns:
             The sum of the micro-batches' losses, on every rank.
         """
-        step = _Step(
-            batches, loss, differentiable, int(self._broadcast_scalar(torch.randint(1 << 62, (1,)), 0))
-        )
+        step = _Step(batches, loss, differentiable, self._agree_on_step())
         schedule = make_schedule(self._schedule, len(self.stages), self._devices, len(batches))
         self.ownership.send_tied_weights()
         for stage in self.here:
@@ -152,13 +153,26 @@ class Pipeline:
         whole = len(self.workers.devices) * (max(ends) - min(begins))
         return float(1 - (sum(ends) - sum(begins)) / whole)
 
+    def _agree_on_step(self) -> int:
+        """Return the first rank's seed for a step, once the ranks are known to run the same operations."""
+        seed = int(torch.randint(1 << 62, (1,)))
+        if self._party is None:
+            return seed
+        # The largest of the negated checksums is the smallest checksum.
+        numbers = torch.tensor([seed * (self._party.rank == 0), self._checksum, -self._checksum])
+        self._party.allreduce(numbers, "max")
+        if numbers[1] != -numbers[2]:
+            raise ModelError(
+                "the ranks of a party have traced different forward passes: call train() or eval(), and "
+                "change the model's attributes, in the same way on every rank"
+            )
+        return int(numbers[0])
+
     def _broadcast_scalar(self, value: Tensor, root: int) -> Tensor:
         """Return the scalar ``value`` of the party's rank ``root`` on all of its ranks."""
         if self._party is None:
             return value
-        number = (
-            value.detach().to("cpu", torch.float64 if value.is_floating_point() else torch.int64).reshape(1)
-        )
+        number = value.detach().to("cpu", torch.float64).reshape(1)
         self._party.broadcast(number, root)
         return number[0]
 

@@ -6,7 +6,8 @@ from typing import Final
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
@@ -21,7 +22,7 @@ from hpc_fl.parallel.plan import PipelineOptions, Plan, activation_bytes
 from hpc_fl.parallel.profile import Cost, measure_layers
 from hpc_fl.parallel.schedule import make_schedule
 from hpc_fl.parallel.tensor_parallel import shardable
-from hpc_fl.parallel.trace_check import require_same_gradients
+from hpc_fl.parallel.trace_check import require_same_gradients, settle_python_state, warn_of_stored_tensors
 from hpc_fl.parallel.workers import Workers
 
 _ATTEMPTS: Final = 3
@@ -69,8 +70,14 @@ def make_plan(
         raise ConfigError(f"parallel.cuts: {len(options.cuts)} cuts make {len(options.cuts) + 1} stages")
     with TRACING:
         traced = capture(module, example, options.samples, collated=options.collated)
+        # Copies, because the module may change its inputs in place.
+        microbatch = pytree.tree_map_only(
+            Tensor, torch.clone, traced.divide(example, options.microbatches)[1][0]
+        )
+        if settle_python_state(traced, module, microbatch):
+            traced = capture(module, example, options.samples, collated=options.collated)
+        warn_of_stored_tensors(traced)
         layers = layers_at_cuts(traced, options.cuts) if options.cuts else layers_of(traced)
-        microbatch = traced.divide(example, options.microbatches)[1][0]
         require_same_gradients(traced, module, microbatch)
         costs = _costs_by_device(traced, layers, module, microbatch, workers)
     sizes = tensor_sizes(module, shardable(traced, module, workers.shards) if workers.sharded else ())

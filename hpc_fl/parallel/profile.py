@@ -17,10 +17,10 @@ from hpc_fl.multidevice.layers import split_rows
 from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.cut import Layer, StageGraph, compile_stages
-from hpc_fl.parallel.operations import RANDOM
+from hpc_fl.parallel.randomness import seeded
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
-from hpc_fl.slots import named_tensors
+from hpc_fl.slots import named_tensors, named_weights
 
 _REPEATS: Final = 5
 
@@ -33,7 +33,7 @@ class Cost:
         layer: The layer.
         forward: The seconds of the forward pass.
         backward: The seconds of the backward pass.
-        parameters: The number of trainable elements that no earlier layer uses.
+        parameters: The number of parameters, trainable or frozen, that no earlier layer uses.
         weights: The bytes of the parameters and buffers that no earlier layer uses.
         kept: The bytes of the activations saved for the backward pass.
         given: The bytes of the outputs that later layers use.
@@ -74,12 +74,13 @@ def measure_layers(
     so that timing noise does not split a stack of equal blocks unevenly.
     """
     needed, tensors = capture.differentiable(module), named_tensors(module)
+    weights = named_weights(module)  # with large buffers, which is how quantised weights are stored
     by_rows = shardable(capture, module, len(devices)) if len(devices) > 1 else frozenset()
     parts = compile_stages(
         capture,
         layers,
         range(1, len(layers) + 1),
-        lambda nodes: {**RANDOM, **(sharded(nodes) if by_rows else {})},
+        lambda nodes: {**seeded(nodes), **(sharded(nodes) if by_rows else {})},
     )
     last_use = {name: number for number, part in enumerate(parts) for name in part.takes}
     values, seen = dict(capture.named(example)), set[str]()
@@ -91,10 +92,10 @@ def measure_layers(
         values.update(zip(part.gives, outputs, strict=True))
         values = {name: value for name, value in values.items() if last_use.get(name, -1) > number}
         new = [tensors[name] for name in part.named - seen]
+        count = sum(tensors[name].numel() for name in (part.named - seen) & weights.keys())
         seen |= part.named
-        trainable = sum(tensor.numel() for tensor in new if tensor.requires_grad)
         cost = Cost(
-            layer, forward, backward, trainable, _bytes(new), sum(kept), _bytes(outputs), part.named, kept
+            layer, forward, backward, count, _bytes(new), sum(kept), _bytes(outputs), part.named, kept
         )
         group = similar.setdefault(_structure(part, tensors, inputs), [])
         group.append(cost)

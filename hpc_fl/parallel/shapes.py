@@ -10,18 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor, fx
 
-from hpc_fl.errors import ModelError
 
-
-def require_traced_shapes(inputs: Sequence[fx.Node], values: Sequence[Any]) -> None:
-    """Raise ModelError unless the trace with these input nodes is valid for ``values``.
+def traced_shapes_hold(inputs: Sequence[fx.Node], values: Sequence[Any]) -> bool:
+    """Return whether the trace with these input nodes is valid for ``values``.
 
     The first dimension is not checked: micro-batches of any size take the path of the example.
     """
-    if len(inputs) != len(values):
-        raise ModelError(
-            f"the split model was traced with {len(inputs)} inputs, but a batch has {len(values)}"
-        )
     sizes: dict[Any, int] = {}
     environment, valid = None, True
     for node, value in zip(inputs, values, strict=True):
@@ -36,12 +30,7 @@ def require_traced_shapes(inputs: Sequence[fx.Node], values: Sequence[Any]) -> N
                 valid &= sizes.setdefault(size.node.expr, actual) == actual
             else:
                 valid &= int(size) == actual
-    if not valid or (environment is not None and not _guards_hold(environment, sizes)):
-        shapes = ", ".join(str(tuple(value.shape)) for value in values if isinstance(value, Tensor))
-        raise ModelError(
-            f"parallel.stages: the model's code takes another path for inputs of shapes {shapes} than for "
-            "the batch with which it was split. Pad all batches to one length, or train without splitting."
-        )
+    return valid and (environment is None or _guards_hold(environment, sizes))
 
 
 def _guards_hold(environment: Any, sizes: dict[Any, int]) -> bool:

@@ -3,29 +3,38 @@
 import itertools
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.errors import ModelError
+from hpc_fl.forward import Arguments
+from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred
 from hpc_fl.multidevice.forward import DeviceDispatcher
-from hpc_fl.parallel.cut import compile_stages
+from hpc_fl.parallel.capture import Capture
+from hpc_fl.parallel.cut import Layer, compile_stages
 from hpc_fl.parallel.loss_weights import BatchLoss
-from hpc_fl.parallel.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS, RANDOM
+from hpc_fl.parallel.operations import DEFERRED_BATCHNORM, DEFERRED_WEIGHT_GRADIENTS
 from hpc_fl.parallel.pipeline import Pipeline
 from hpc_fl.parallel.placement import place_tensors
 from hpc_fl.parallel.plan import Checkpointing, PipelineOptions, Plan
 from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.profile import planning_device
+from hpc_fl.parallel.randomness import seeded
 from hpc_fl.parallel.remote import RankDispatcher
+from hpc_fl.parallel.retrace import checksum, layers_of_stages, outdated, require_one_path, trace_again
 from hpc_fl.parallel.samples import divide
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
 from hpc_fl.slots import Slot, named_tensors
+
+_KEPT_TRACES: Final = 8
+"""A script that alternates between this many modes is traced once for each."""
 
 
 class Split:
@@ -33,6 +42,9 @@ class Split:
 
     Parameter names and ``state_dict()`` do not depend on the stages. Until :meth:`place` is called, the
     parameters stay where they are, and stages on other devices copy them in each step.
+
+    The stages replay a trace of the module. A step traces the module again if the mode of a layer, or another
+    Python value that the forward pass reads, has changed.
 
     Args:
         module: The module to train.
@@ -45,34 +57,79 @@ class Split:
         self, module: nn.Module, plan: Plan, workers: Workers, party: Transport | None = None
     ) -> None:
         self.module, self.plan, self.party = module, plan, party
-        options, capture = plan.options, plan.capture
+        self._workers, self._placed, self._by_rows = workers, False, frozenset[str]()
+        self.pipeline = self._compile(plan.capture, [cost.layer for cost in plan.costs], plan.ends)
+        self._first = self.pipeline
+        self._traces = [(plan.capture, self.pipeline)]  # the most recently used comes first
+        self._retraced = 0
+
+    def _compile(
+        self, trace: Capture, layers: Sequence[Layer], ends: Sequence[int], first: Pipeline | None = None
+    ) -> Pipeline:
+        """Return the pipeline of a trace. A later one leaves each tensor where the ``first`` has it."""
+        module, workers, options = self.module, self._workers, self.plan.options
         replacements: dict[Any, Callable[..., Any]] = {
-            **RANDOM,
             **(DEFERRED_WEIGHT_GRADIENTS if options.schedule == "zero_bubble" else {}),
             **(DEFERRED_BATCHNORM if options.deferred_batchnorm else {}),
         }
         parts = compile_stages(
-            capture,
-            [cost.layer for cost in plan.costs],
-            plan.ends,
-            lambda operations: {**replacements, **(sharded(operations) if workers.shards > 1 else {})},
+            trace,
+            layers,
+            ends,
+            lambda nodes: {**seeded(nodes), **replacements, **(sharded(nodes) if workers.shards > 1 else {})},
         )
         trained = {name for name, _ in module.named_parameters()}
         shared = frozenset(name for name in trained if sum(name in part.named for part in parts) > 1)
-        groups = itertools.cycle(workers.groups)
-        self._placed = False
-        self.pipeline = Pipeline(
+        shared |= first.stages[0].shared if first else frozenset()
+        stages = [
+            Stage(part, lambda name: Slot(module, name).tensor, devices, shared)
+            for part, devices in zip(parts, itertools.cycle(workers.groups), strict=False)
+        ]
+        for stage, earlier in zip(stages, first.stages if first else (), strict=False):
+            stage.placed = earlier.placed
+        return Pipeline(
             module,
-            [
-                Stage(part, lambda name: Slot(module, name).tensor, devices, shared)
-                for part, devices in zip(parts, groups, strict=False)
-            ],
+            stages,
             workers,
-            capture.returned,
+            trace.returned,
             schedule=options.schedule,
             checkpointing=options.checkpointing,
-            party=party,
+            party=self.party,
+            ownership=first.ownership if first else None,
+            checksum=checksum(trace),
         )
+
+    def _select_trace(self, batches: Sequence[Arguments]) -> Capture:
+        """Return a trace that holds for the module as it is now, and make its pipeline the current one."""
+        traces, arguments = self._traces, batches[0]
+        found = next((one for one in traces if not outdated(one[0], arguments)), None)
+        if found is None:
+            self._retraced += 1
+            if self._retraced == _KEPT_TRACES:
+                warnings.warn(
+                    f"the split model has been traced {_KEPT_TRACES} more times, last because of "
+                    f"{outdated(traces[0][0], arguments)[0]}. Tracing is slow: keep a number that changes in "
+                    "every step in a buffer (register_buffer), and update that in place.",
+                    RuntimeWarning,
+                    stacklevel=2,
+                )
+            found = self._trace_again(arguments)
+        self._traces = [found, *(one for one in traces if one is not found)][:_KEPT_TRACES]
+        trace, self.pipeline = found
+        require_one_path(trace, batches)
+        return trace
+
+    def _trace_again(self, arguments: Arguments) -> tuple[Capture, Pipeline]:
+        trace = trace_again(self.module, self.plan.capture, arguments, placed=self._placed)
+        layers = layers_of_stages(trace, [stage.part.named for stage in self._first.stages])
+        pipeline = self._compile(trace, layers, range(1, len(layers) + 1), self._first)
+        used = {name for stage in pipeline.stages for name in stage.part.named}
+        if whole := (self._by_rows & used) - shardable(trace, self.module, self._workers.shards):
+            raise ModelError(
+                f"the model has changed since it was split, and now needs all of {min(whole)} on one device, "
+                "which parallel.shards has divided: make that change before the model is split"
+            )
+        return trace, pipeline
 
     def place(self, values: Iterable[tuple[str, Tensor]] | None = None) -> None:
         """Move each parameter to the device of its stage or shard, and drop those of other ranks.
@@ -83,10 +140,13 @@ class Split:
         Args:
             values: The name and initial value of every parameter and buffer; by default the module's own.
         """
-        workers = self.pipeline.workers
-        by_rows = shardable(self.plan.capture, self.module, workers.shards) if workers.sharded else ()
+        workers, self.pipeline = self._workers, self._first
+        self._traces = [(self.plan.capture, self._first)]
+        if workers.sharded:
+            self._by_rows = shardable(self.plan.capture, self.module, workers.shards)
         values = named_tensors(self.module).items() if values is None else values
-        place_tensors(self.module, self.pipeline, values, by_rows)
+        place_tensors(self.module, self.pipeline, values, self._by_rows)
+        disable_compilation(self.module)  # Compiled code expects all weights on one device.
         self._placed = True
 
     @property
@@ -108,11 +168,11 @@ class Split:
         Returns:
             The scalar loss of the batch.
         """
-        capture, arguments = self.plan.capture, _arguments(x)
-        sizes, batches = capture.divide(arguments, self.plan.options.microbatches)
+        sizes, batches = self.plan.capture.divide(_arguments(x), self.plan.options.microbatches)
+        trace = self._select_trace(batches)
         y = pytree.tree_map_only(Tensor, lambda target: target.to(self.loss_device), y)
         targets = divide(y, [True] * len(pytree.tree_leaves(y)), sizes) if len(sizes) > 1 else [y]
-        return self.step(batches, BatchLoss(loss, targets, sizes, capture.batched_outputs))
+        return self._step(trace, batches, BatchLoss(loss, targets, sizes, trace.batched_outputs))
 
     def accumulate(self, x: Any, microbatches: int, loss: Callable[[Any, int], Tensor]) -> Tensor:
         """Like :meth:`backward`, for a batch loss that is the plain sum of per-micro-batch losses.
@@ -137,7 +197,11 @@ class Split:
         Returns:
             The sum of the losses.
         """
-        capture = self.plan.capture
+        return self._step(self._select_trace(batches), batches, loss)
+
+    def _step(
+        self, capture: Capture, batches: Sequence[Arguments], loss: Callable[[Any, int], Tensor]
+    ) -> Tensor:
         return self.pipeline.step(
             [dict(capture.named(batch)) for batch in batches],
             lambda values, microbatch: loss(capture.outputs_of(values), microbatch),
@@ -204,6 +268,17 @@ def host_memory_warning(reason: str) -> str:
     )
 
 
+def _for_training(module: nn.Module) -> nn.Module:
+    """Put ``module`` in training mode, except for the layers that were singled out for evaluation mode."""
+    evaluating = [layer for layer in module.modules() if not layer.training]
+    if len(evaluating) == len(list(module.modules())):  # as after from_pretrained, or after an evaluation
+        return module.train()
+    module.train()
+    for layer in evaluating:
+        layer.training = False
+    return module
+
+
 def _arguments(x: Any) -> tuple[Any, ...]:
     return x if isinstance(x, tuple) else (x,)
 
@@ -226,6 +301,9 @@ def split(
     peers: Transport | None = None,
 ) -> Split:
     """Split a model into pipeline stages, and put it in training mode.
+
+    If only some layers are in evaluation mode, such as frozen BatchNorm layers, they stay in it. Calls of
+    ``train()`` and ``eval()`` after this one take effect in the next step.
 
     Args:
         module: A function that builds the model: it is built layer by layer and each parameter is stored only
@@ -275,14 +353,16 @@ def split(
     groups = [group for group in (peers, party) if group is not None]
     arguments = _arguments(example)
     if isinstance(module, nn.Module):
-        return Split(module, make_plan(module.train(), arguments, options, workers, groups), workers, party)
+        return Split(
+            module, make_plan(_for_training(module), arguments, options, workers, groups), workers, party
+        )
     built, reason = build_deferred(module, workers.devices[0])
     if reason is not None:
         warnings.warn(host_memory_warning(reason), RuntimeWarning, stacklevel=2)
     device = planning_device(built, workers.devices[0], workers.sharded)
     arguments = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(device), arguments)
     model = Split(
-        built, make_plan(built.to(device).train(), arguments, options, workers, groups), workers, party
+        built, make_plan(_for_training(built.to(device)), arguments, options, workers, groups), workers, party
     )
     model.place()
     return model

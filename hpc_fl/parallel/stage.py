@@ -12,6 +12,7 @@ from hpc_fl.multidevice.layers import split_rows
 from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics
 from hpc_fl.parallel.cut import StageGraph
 from hpc_fl.parallel.operations import PassContext
+from hpc_fl.slots import LARGE_BUFFER
 
 Values = Sequence[Any]
 """Tensors, or integers that depend on the batch size."""
@@ -19,11 +20,15 @@ Values = Sequence[Any]
 
 @dataclass
 class _Pass:
-    """A micro-batch's saved state: its inputs as autograd leaves, and its outputs (None if recomputed)."""
+    """A micro-batch's saved state: its inputs as autograd leaves, and its outputs (None if recomputed).
+
+    A pass that will be recomputed also has ``buffers``: their values before it, by place among the tensors.
+    """
 
     context: PassContext
     inputs: Values
     outputs: Values | None
+    buffers: dict[int, Tensor]
 
 
 class Stage:
@@ -50,6 +55,7 @@ class Stage:
         """Whether the weights are stored on the stage's devices."""
         self._passes: dict[int, _Pass] = {}
         self._tensors: list[Tensor] = []
+        self._constant: set[int] = set()
 
     def begin(self, differentiable: frozenset[str]) -> None:
         """Start a step with the current weights; ``differentiable`` names the values that need gradients."""
@@ -91,9 +97,16 @@ class Stage:
             _leaf(value, self.device, needed) for value, needed in zip(values, self._needs_grad, strict=True)
         ]
         context = PassContext(seed, self._statistics, self.devices, self.placed)
+        buffers = {} if keep else self._copy_buffers()
         with torch.set_grad_enabled(keep and torch.is_grad_enabled()):
             outputs = self.part.run(context, *map(_alias, inputs), *self._tensors)
-        self._passes[microbatch] = _Pass(context, inputs, outputs if keep else None)
+        for place in list(buffers):
+            tensor = self._tensors[place]
+            # Only a large buffer is spared, because batch_norm writes its statistics without a new version.
+            if tensor.nbytes >= LARGE_BUFFER and tensor._version == self._versions[place]:
+                self._constant.add(place)
+                del buffers[place]
+        self._passes[microbatch] = _Pass(context, inputs, outputs if keep else None, buffers)
         return [value.detach() if isinstance(value, Tensor) else value for value in outputs]
 
     def backward(self, microbatch: int, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
@@ -112,21 +125,25 @@ class Stage:
             tensors_out, grad_outputs = zip(*pairs, strict=True)
             torch.autograd.backward(tensors_out, grad_outputs)
         input_gradients = [value.grad if isinstance(value, Tensor) else None for value in saved.inputs]
-        saved.inputs, saved.outputs = (), ()
+        saved.inputs, saved.outputs, saved.buffers = (), (), {}
         return input_gradients
 
     def _recompute(self, saved: _Pass) -> Values:
-        """Repeat the forward pass with the same random numbers, without updating buffers or statistics."""
-        tensors = [
-            tensor.clone() if isinstance(which, str) and self._is_buffer(which) else tensor
-            for which, tensor in zip(self.part.tensors, self._tensors, strict=True)
-        ]
-        saved.context = PassContext(saved.context.seed, None, self.devices, self.placed)
+        """Repeat the forward pass with the random numbers and buffers that it had, and update no buffer."""
+        tensors = [saved.buffers.get(place, tensor) for place, tensor in enumerate(self._tensors)]
+        first, saved.context = saved.context, PassContext(saved.context.seed, None, self.devices, self.placed)
+        saved.context.skipped = first.skipped
         recomputed: Values = self.part.run(saved.context, *map(_alias, saved.inputs), *tensors)
         return recomputed
 
-    def _is_buffer(self, name: str) -> bool:
-        return not isinstance(self.tensor(name), torch.nn.Parameter)
+    def _copy_buffers(self) -> dict[int, Tensor]:
+        """Copy the buffers that a pass may change, as spectral normalisation does, by their places."""
+        return {
+            place: self._tensors[place].clone()
+            for place, which in enumerate(self.part.tensors)
+            if place not in self._constant and isinstance(which, str)
+            if not isinstance(self.tensor(which), torch.nn.Parameter)
+        }
 
     @torch.no_grad()
     def weights(self, microbatch: int) -> None:

@@ -1,4 +1,4 @@
-"""Tensor parallelism: split linear layers, embeddings and attention heads over the devices of one rank.
+"""Tensor parallelism: split linear layers, embeddings, attention heads and experts over a rank's devices.
 
 ::
 
@@ -12,6 +12,7 @@ contiguous in the flat buffer. The hidden units are then gathered before W2, and
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any, Final
 
 import torch
@@ -21,6 +22,7 @@ from torch.nn import functional
 from hpc_fl.multidevice import MultiDeviceTensor
 from hpc_fl.multidevice.layers import (
     column_parallel,
+    expert_parallel,
     join_on,
     row_parallel,
     scatter,
@@ -38,6 +40,8 @@ ELEMENTWISE: Final = frozenset(
         *(aten.tanh.default, aten.sigmoid.default, aten.mul.Tensor),
     )
 )
+_GROUPED_PRODUCTS: Final = ("aten._grouped_mm.default", "transformers.grouped_mm_fallback.default")
+"""The operators that multiply groups of rows by one matrix each; by name, as they need not be registered."""
 
 
 class ShardedValue(list[Tensor]):
@@ -59,7 +63,32 @@ def sharded(operations: Sequence[fx.Node]) -> Mapping[Any, Callable[..., Any]]:
                 sharded_nodes.remove(node)
     linear = {node: _columns for node in sharded_nodes if node.target == aten.linear.default}
     each = {node: _PER_SHARD[node.target] for node in sharded_nodes if node.target in ELEMENTWISE}
-    return {**_GATHERED, **linear, **each}
+    return {**_GATHERED, **linear, **each, **_expert_replacements(operations)}
+
+
+def _expert_replacements(operations: Sequence[fx.Node]) -> dict[fx.Node, Callable[..., Any]]:
+    """Return replacements for the products with stacked weights (experts, ...), and for their transposes."""
+    products = [
+        node for node in operations if len(node.args) > 1 and _multiplies_by_experts(node, node.args[1])
+    ]
+    transposes = [node for node in operations if _transposes_experts(node) and set(node.users) <= {*products}]
+    return {node: _by_experts(node.target) for node in products} | dict.fromkeys(transposes, _transposed)
+
+
+def _multiplies_by_experts(operation: fx.Node, weight: object) -> bool:
+    if operation.args[1:2] != (weight,) or operation.args[0] is weight or operation.kwargs:
+        return False
+    if str(operation.target) in _GROUPED_PRODUCTS:
+        dimensions = [one.meta["val"].dim() for one in operation.all_input_nodes]
+        return dimensions == [2, 3, 1] and len(operation.args) == 3
+    return bool(operation.target == aten.bmm.default)
+
+
+def _transposes_experts(node: fx.Node) -> bool:
+    """Return whether the node swaps the last dimensions of stacked weights, only to multiply by them."""
+    if node.target != aten.transpose.int or set(node.args[1:]) not in ({1, 2}, {-1, -2}):
+        return False
+    return all(_multiplies_by_experts(user, node) for user in node.users)
 
 
 def _can_stay_sharded(node: fx.Node, sharded_nodes: set[fx.Node]) -> bool:
@@ -94,6 +123,8 @@ def shardable(capture: Capture, module: nn.Module, shards: int = 2) -> frozenset
 def _takes_shards(operation: fx.Node, parameter: fx.Node) -> bool:
     if operation.target == aten.embedding.default:
         return not any(operation.args[3:])
+    if _transposes_experts(operation) or _multiplies_by_experts(operation, parameter):
+        return True
     if operation.target == aten.addmm.default:
         return parameter not in operation.args[:2] and not operation.kwargs
     return operation.target == aten.linear.default and operation.args[0] is not parameter
@@ -136,6 +167,28 @@ def _addmm(_: PassContext, __: int, bias: Tensor, x: Tensor, weight: Tensor, **s
     if isinstance(weight, MultiDeviceTensor):
         return row_parallel(bias, x, weight)
     return torch.addmm(bias, x, weight, **scales)
+
+
+def _transposed(_: PassContext, __: int, weight: Tensor, *dimensions: int) -> Tensor | list[Tensor]:
+    if isinstance(weight, MultiDeviceTensor):
+        return [shard.transpose(*dimensions) for shard in shards_of(weight)]
+    return weight.transpose(*dimensions)
+
+
+@cache
+def _by_experts(product: Any) -> Callable[..., Any]:
+    """Wrap a batched or grouped product so that each device computes it for its own experts."""
+
+    def apply(_: PassContext, __: int, x: Tensor, weight: Tensor | list[Tensor], *offsets: Tensor) -> Any:
+        shards = shards_of(weight) if isinstance(weight, MultiDeviceTensor) else weight
+        if isinstance(shards, Tensor):
+            return product(x, shards, *offsets)
+        if offsets:
+            return expert_parallel(x, shards, *offsets)
+        pairs = zip(x.split([len(shard) for shard in shards]), shards, strict=True)  # type: ignore[no-untyped-call]
+        return join_on([product(rows.to(shard.device), shard) for rows, shard in pairs], 0, x.device)
+
+    return apply
 
 
 def _embedding(

@@ -4,7 +4,8 @@
 straight-through estimator would silently stop learning.
 """
 
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
@@ -16,13 +17,57 @@ from torch.utils import _pytree as pytree
 from hpc_fl.errors import ModelError
 from hpc_fl.forward import Arguments, invoke
 from hpc_fl.models.preserve import preserved_buffers
-from hpc_fl.parallel.capture import Capture
+from hpc_fl.parallel.capture import Capture, without_compilation
 from hpc_fl.parallel.cut import Layer, compile_stages
+from hpc_fl.parallel.python_state import differences, global_generators
 
 _TOLERANCE: Final = 1e-2
 _ROUNDINGS: Final = 32
 """The tolerance for 16-bit weights in units of their epsilon, as a trace may use other kernels."""
 _ROUNDING: Final = 1e-3
+
+
+def settle_python_state(capture: Capture, module: nn.Module, example: Arguments) -> bool:
+    """Run the module if the traced pass changed a Python value that it reads, as one that fills a cache does.
+
+    Returns:
+        Whether the module has changed, and needs another trace.
+
+    Raises:
+        ModelError: If every pass changes such a value, as counting calls or drawing from NumPy does.
+    """
+    if not capture.python.changed:
+        return False
+    before = capture.python.snapshot() | global_generators()
+    for passes in range(2):
+        with without_compilation(module), preserved_buffers(module):
+            _seeded_outputs(torch.no_grad()(lambda: invoke(module, example)), capture.device)
+        after = capture.python.snapshot() | global_generators()
+        if not (changing := differences(before, after)):
+            return passes > 0
+        before = after
+    raise changing_state_error(changing)
+
+
+def changing_state_error(labels: Sequence[str]) -> ModelError:
+    """Return the error for a forward pass that changes the Python values ``labels`` in every call."""
+    return ModelError(
+        f"the model cannot be split: its forward pass changes {' and '.join(labels[:3])}, but the stages "
+        "replay its tensor operations without running its Python code. Draw random numbers from torch's "
+        "default generator and use them as tensors, as in x * (torch.rand(()) < p). Keep other state in a "
+        "buffer (register_buffer), or change it between steps."
+    )
+
+
+def warn_of_stored_tensors(capture: Capture) -> None:
+    """Warn if the forward pass leaves tensors on its layers, such as an auxiliary loss."""
+    if stored := capture.python.stored:
+        warnings.warn(
+            f"the model's forward pass stores a tensor in {min(stored)}, which the steps of a split model do "
+            "not update. If the loss or your script needs that tensor, return it from forward.",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def require_same_gradients(capture: Capture, module: nn.Module, example: Arguments) -> None:
@@ -43,7 +88,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
 
     with preserved_buffers(module):
         actual = _gradient_sketches(captured, module)
-    with preserved_buffers(module):
+    with without_compilation(module), preserved_buffers(module):
         expected = _gradient_sketches(lambda: invoke(module, example), module)
     total = torch.stack([sketch.norm().double() for sketch in expected.values()]).norm()
     # The second term tolerates gradients that are zero up to rounding, such as a bias before BatchNorm has.
@@ -59,7 +104,8 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
     if worst and errors[worst] > max(_TOLERANCE, _ROUNDINGS * epsilon):
         raise ModelError(
             f"the model cannot be split: the gradients of {worst} would differ. The backward pass of a "
-            "custom autograd.Function is lost, and no_grad() may be: use torch's own operations and detach()"
+            "custom autograd.Function is lost, and no_grad() may be: use torch's own operations and "
+            "detach(). Random numbers must come from torch's default generator."
         )
 
 

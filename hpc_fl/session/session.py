@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import torch
 from torch import nn
 
 from hpc_fl.assemble import make_context, make_rounds
@@ -324,7 +325,8 @@ class Session:
             self._notes.append(
                 f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
             )
-        n, facts = self.site.model.n, describe_run(self.site)
+        model, facts = self.site.model, describe_run(self.site)
+        n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
         self._recorder.emit(
             RunStarted(
                 config.name,

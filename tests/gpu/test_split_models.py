@@ -3,6 +3,7 @@
 import gc
 import math
 from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 
 import pytest
 import standin
@@ -297,3 +298,63 @@ PLANNED = {
 @pytest.mark.parametrize("name", PLANNED)
 def test_the_plan_follows_the_phase_that_takes_most_memory(name, tmp_path):
     checked_peaks(case_of({"rounds": 2}, PLANNED[name]), tmp_path / "run")
+
+
+def test_the_experts_of_a_mixtral_are_spread_over_the_shards():
+    from transformers import MixtralConfig, MixtralForCausalLM
+
+    sizes = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 32, "num_local_experts": 5}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    mixtral = MixtralConfig(**sizes, **heads, num_hidden_layers=1, use_cache=False, initializer_range=0.3)
+    torch.manual_seed(0)
+    module, x = MixtralForCausalLM(mixtral), torch.randint(16, (4, 3))
+    whole = deepcopy(module)
+    model = split(module, x, **SHARDS, microbatches=4)  # so few tokens that some experts get none
+    model.place()
+    assert model.plan.unsharded_share < 0.02
+    assert [len(part) for part in parts_of(module.model.layers[0].mlp.experts.down_proj)] == [3, 2]
+
+    def loss(outputs, targets):
+        return functional.cross_entropy(outputs.logits.mT, targets)
+
+    loss(whole(x), x).backward()
+    model.backward(x, x, loss)
+    assert_same_gradients(module, whole)
+    with torch.no_grad():
+        torch.testing.assert_close(model(x).logits, whole(x).logits)
+
+
+def assert_same_gradients(module, whole):
+    for found, wanted in zip(module.parameters(), whole.parameters(), strict=True):
+        torch.testing.assert_close(torch.cat([part.cpu() for part in parts_of(found.grad)]), wanted.grad)
+
+
+class Stacked(nn.Module):
+    """Three experts that all get every sample."""
+
+    def __init__(self):
+        super().__init__()
+        self.experts = nn.Parameter(torch.randn(3, 5, 5) / 3)
+
+    def forward(self, x):
+        return torch.bmm(x.expand(3, -1, -1), self.experts).mean(0)
+
+
+@pytest.mark.parametrize(
+    "options", [{"devices": GPUS, "balance": "layers"}, SHARDS], ids=["stages", "shards"]
+)
+def test_a_placed_model_repeats_its_draws_and_follows_its_modes(options):
+    torch.manual_seed(0)
+    noise = nn.Sequential(nn.Unflatten(1, (5, 1)), nn.Dropout1d(), nn.Flatten())
+    module = nn.Sequential(nn.Linear(5, 5, False), noise, Stacked(), deepcopy(noise), nn.Linear(5, 5, False))
+    whole, x = deepcopy(module).eval(), torch.randn(8, 5)
+    model = split(module, x, **options, checkpointing="always")
+    model.place()
+    loss = model.accumulate(x, 2, lambda outputs, _: outputs.sum())
+    first = module[0].weight  # The loss is linear in it.
+    implied = sum((w * g).sum().cpu() for w, g in zip(parts_of(first), parts_of(first.grad), strict=True))
+    torch.testing.assert_close(implied, loss.cpu())
+    module.eval().zero_grad()
+    model.accumulate(x, 2, lambda outputs, _: outputs.sum())
+    whole(x).sum().backward()
+    assert_same_gradients(module, whole)

@@ -1,5 +1,6 @@
 """Whole runs with tensor parallelism and with parties of several ranks, and the choice of devices."""
 
+import re
 import threading
 
 import pytest
@@ -152,3 +153,11 @@ def test_gpus_are_dealt_to_ranks_in_order(monkeypatch, gpus, local_rank, device,
 def test_a_missing_gpu_is_named():
     with pytest.raises(ConfigError, match="cuda:99 is not there"):
         main_device(config(parallel={"devices": ["cuda:0", "cuda:99"]}), 0)
+
+
+def test_the_header_counts_the_parameters_of_all_ranks_of_a_party(tmp_path, capsys):
+    def build():
+        return nn.Sequential(nn.Linear(5, 6), nn.Linear(6, 3))
+
+    train(tmp_path / "run", 2, build, rounds=1, parallel={"party_ranks": 2}, telemetry={"progress": True})
+    assert re.search(r"parameters +57\b", "".join(capsys.readouterr()))

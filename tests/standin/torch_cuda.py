@@ -122,6 +122,8 @@ def _properties(device=None):
         major=8,
         minor=0,
         multi_processor_count=1,
+        memory_clock_rate=1_000_000,
+        memory_bus_width=256,
         total_memory=usage(device).capacity,
         uuid=UUID(int=os.getpid() << 8 | device_index(device)),  # Processes do not share their devices.
     )

@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpc_fl.errors import HpcFlError
+from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred.dispatch import MIN_ELEMENTS, Cache, dispatch, is_dense
 from hpc_fl.models.deferred.graph import Geometry, HostData, steps_for
 from hpc_fl.models.deferred.operators import Operator, tensors_in
@@ -59,6 +60,7 @@ def build_deferred(
     if reason is not None:
         recorder.reset_generators()
         module = factory()
+    disable_compilation(module)  # The compiler cannot work with deferred tensors.
     _defer_weights(module)
     _materialize_other_tensors(module)
     for layer in module.modules():

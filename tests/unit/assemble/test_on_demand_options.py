@@ -8,7 +8,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.data.on_demand import OnDemandStore
-from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
+from hpc_fl.errors import ConfigError, DataError, HpcFlError
 
 TRAIN, TEST = points(41, 0), points(13, 1)
 NO_NOISE = {"norm": 0.3, "multiplier": 1e-6}
@@ -116,10 +116,11 @@ class LengthDependent(Tagger):
         return super().logits(tokens) * (2 if tokens.shape[1] > 5 else 1)
 
 
-def test_a_split_model_whose_code_depends_on_the_length_is_stopped(tmp_path):
-    parallel = {"stages": 2, "microbatches": 1, "balance": "layers"}
-    with pytest.raises(ModelError, match="the model's code takes another path"):
-        train(tmp_path, LengthDependent, dictionaries, parallel=parallel, training={"batch_size": 2})
+def test_a_split_model_whose_code_depends_on_the_length_takes_each_path(tmp_path):
+    parallel, training = {"stages": 2, "microbatches": 1, "balance": "layers"}, {"batch_size": 2}
+    expected = train(tmp_path / "whole", LengthDependent, dictionaries, training=training)
+    found = train(tmp_path / "split", LengthDependent, dictionaries, parallel=parallel, training=training)
+    torch.testing.assert_close(weights(found), weights(expected), rtol=0, atol=1e-5)
 
 
 def test_dp_sgd_clips_each_sample_as_if_it_were_collated_alone(tmp_path):

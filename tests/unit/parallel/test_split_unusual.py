@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
 from hpc_fl.errors import ModelError
+from hpc_fl.forward import Keywords
 from hpc_fl.parallel import capture, split
 
 
@@ -108,3 +109,13 @@ def test_a_buffer_that_torch_fx_would_differentiate_is_named(monkeypatch: pytest
     monkeypatch.setattr(capture, "_trace_with_export", lambda *_: 1 / 0)
     with pytest.raises(ModelError, match=r"the gradients of first\.(weight|bias) would differ"):
         split(Moving(), torch.randn(12, 6))
+
+
+def test_a_wrapper_that_passes_on_any_keywords_is_split() -> None:
+    class Wrapper(Looped):
+        def forward(self, *arguments: Tensor, **keywords: Tensor) -> Tensor:
+            return super().forward(*arguments, **keywords)
+
+    module, x = Wrapper(), torch.randn(6, 6)
+    loss = split(module, (Keywords(x=x),)).backward((Keywords(x=x),), x, lambda outputs, _: outputs.sum())
+    torch.testing.assert_close(loss, module(x).sum())

@@ -1,0 +1,68 @@
+"""Follow in-place operations and gradients through the values of a trace."""
+
+import operator
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+from torch import Tensor, fx
+from torch.utils import _pytree as pytree
+
+
+def mutated_values(node: fx.Node) -> Iterator[fx.Node]:
+    """Yield the values that the operation modifies in place, and the values of which these are views."""
+    pending = pytree.tree_leaves(_mutated_arguments(node))
+    while pending:
+        if isinstance(value := pending.pop(), fx.Node):
+            yield value
+            pending += value.args[:1] if _may_return_its_argument(value) else ()
+
+
+def _mutated_arguments(node: fx.Node) -> list[Any]:
+    schema = getattr(node.target, "_schema", None)
+    if schema is None:
+        name = _name(node)
+        in_place = name == "setitem" or (name.endswith("_") and not hasattr(operator, name))
+        return list(node.args[:1]) if in_place or node.kwargs.get("inplace") else []
+    pairs = zip(node.args, schema.arguments, strict=False)
+    return [
+        argument
+        for argument, declared in pairs
+        if declared.alias_info is not None and declared.alias_info.is_write
+    ]
+
+
+def _may_return_its_argument(node: fx.Node) -> bool:
+    """Return whether the result may share memory with the first argument, as a view does."""
+    if node.target is operator.getitem:  # one of the results of, for example, chunk
+        return True
+    if _name(node).endswith("dropout"):  # in evaluation mode
+        return node.args[2:3] == (False,) or node.args[1:2] == (0,)
+    returns = getattr(getattr(node.target, "_schema", None), "returns", ())
+    return any(one.alias_info is not None for one in returns)
+
+
+def reached_by_gradients(operations: Sequence[fx.Node], trained: Collection[fx.Node]) -> set[fx.Node]:
+    """Return the ``trained`` inputs, and the results of ``operations`` whose gradients reach them."""
+    found, size = set(trained), 0
+    passing = [node for node in operations if _passes_gradients(node)]
+    while size < len(found):
+        size = len(found)
+        for node in passing:
+            if not found.isdisjoint(node.all_input_nodes):
+                # Writing to a view makes its base differentiable, as in out[:, :2] = layer(x).
+                found.update((node, *(one for one in mutated_values(node) if one.op != "placeholder")))
+    return found
+
+
+def _passes_gradients(node: fx.Node) -> bool:
+    name, value = _name(node), node.meta.get("val")
+    if isinstance(value, Tensor) and not (value.is_floating_point() or value.is_complex()):
+        return False
+    if name == "wrap_with_set_grad_enabled":
+        return bool(node.args[0])
+    return name not in ("detach", "sym_size") and not name.endswith("_like") and not name.startswith("new_")
+
+
+def _name(node: fx.Node) -> str:
+    """Return the name of the node's function or method, without that of an overload."""
+    return str(getattr(node.target, "__name__", node.target)).partition(".")[0]

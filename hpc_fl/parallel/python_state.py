@@ -1,0 +1,276 @@
+"""Find the Python values that a traced forward pass depends on, and notice when they change.
+
+A trace records tensor operations. Whatever else ``forward`` reads becomes a constant in it: the mode of each
+layer, attributes such as a dropout probability, global variables, and Python's or NumPy's random numbers.
+"""
+
+import itertools
+import logging
+import pickle
+import random
+import sysconfig
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+from threading import get_ident
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+Snapshot = dict[str, Any]
+"""Comparable copies of values, by a label that tells the user which value it is."""
+
+_PLAIN: Final = (int, str, bytes, type(None), Enum, torch.dtype, torch.device, range)
+_DEPTH: Final = 5
+"""How many levels of a value are compared, as in ``self.config.rope["factor"]``."""
+_LONGEST: Final = 10_000
+"""Longer containers are compared by their length alone, so that a step does not walk a data set."""
+_BOOKKEEPING: Final = frozenset({*vars(nn.Module()), "_flat_weights", "_flat_weight_refs"}) - {"training"}
+"""The attributes in which torch keeps a layer's tensors, sublayers and hooks."""
+_HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+
+
+class PythonState:
+    """The Python values that a forward pass of ``module`` reads; :meth:`record` finds them.
+
+    Attributes:
+        changed: The labels of the values that the recorded pass read and then changed.
+        stored: The labels of the attributes in which the pass left a differentiable tensor for its caller.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module, self._recording = module, False
+        self._getters: dict[str, Callable[[], Any]] = {}
+        self._when_read: Snapshot = {}
+        self._written: set[str] = set()
+        self._followed: set[FunctionType] = set()
+        self.changed: list[str] = []
+        self.stored: set[str] = set()
+
+    def snapshot(self) -> Snapshot:
+        """Return the current values, and the hooks and the kinds of tensors that each layer has."""
+        layers = self._module.named_modules(remove_duplicate=False)
+        return {f"the layer {path or 'model'}": _structure(layer) for path, layer in layers} | self._values()
+
+    def _values(self) -> Snapshot:
+        copies: dict[tuple[int, int], Any] = {}
+        return {label: comparable(get(), copies) for label, get in self._getters.items()}
+
+    def begin(self) -> None:
+        """Mark the start of the pass within :meth:`record`; the tracer itself reads attributes before it."""
+        self._when_read |= global_generators()
+        self._watch_variables(type(self._module).forward)  # torch.fx takes it from the class
+        for layer in self._module.modules():
+            for hook in (*layer._forward_pre_hooks.values(), *layer._forward_hooks.values()):
+                self._watch_variables(hook)
+        self._recording = True
+
+    def end(self) -> None:
+        """Mark the end of the pass."""
+        self._recording = False
+        self.changed = differences(self._when_read, self._values() | global_generators())
+
+    @contextmanager
+    def record(self) -> Iterator[None]:
+        """Note what this thread reads from the layers between :meth:`begin` and :meth:`end`.
+
+        Like tracing, this patches all modules of the process. The layers' attributes are restored afterwards.
+        """
+        # By dictionary, because a tracer may stand in for a layer with a proxy that shares it.
+        layers = {id(vars(one)): (path or "model", one) for path, one in self._module.named_modules()}
+        thread, get, assign = get_ident(), object.__getattribute__, nn.Module.__setattr__
+
+        def find(layer: nn.Module, name: str) -> tuple[str, nn.Module] | None:
+            if not self._recording or name in _BOOKKEEPING or name.startswith("__") or get_ident() != thread:
+                return None
+            return layers.get(id(get(layer, "__dict__")))
+
+        def read(layer: nn.Module, name: str) -> Any:
+            if found := find(layer, name):
+                self._watch_attribute(*found, name)
+            return get(layer, name)
+
+        def write(layer: nn.Module, name: str, value: Any) -> None:
+            if found := find(layer, name):
+                self._written.add(label := f"{found[0]}.{name}")
+                if isinstance(value, Tensor) and value.grad_fn is not None:
+                    self.stored.add(label)
+            assign(layer, name, value)
+
+        with _restored_attributes(self._module):
+            nn.Module.__getattribute__, nn.Module.__setattr__ = read, write  # type: ignore[method-assign, assignment]
+            try:
+                yield
+            finally:
+                del nn.Module.__getattribute__
+                nn.Module.__setattr__ = assign  # type: ignore[method-assign]
+                self._recording = False
+
+    def _watch(self, label: str, get: Callable[[], Any]) -> None:
+        if label not in self._getters:
+            self._getters[label], self._when_read[label] = get, comparable(get())
+            self._watch_variables(get())
+
+    def _watch_attribute(self, path: str, layer: nn.Module, name: str) -> None:
+        label, attributes = f"{path}.{name}", vars(layer)
+        self.stored.discard(label)
+        registered = any(name in attributes[one] for one in ("_parameters", "_buffers", "_modules"))
+        if not registered and label not in self._written:
+            self._watch(label, partial(_attribute, layer, name))
+
+    def _watch_variables(self, function: Any) -> None:
+        """Watch the global and enclosed variables of a function that is not part of an installed package."""
+        for wrapped in ("fget", "__func__", "func"):
+            if isinstance(function, property | MethodType | staticmethod | classmethod | partial):
+                function = getattr(function, wrapped, function)
+        if not isinstance(function, FunctionType) or function in self._followed:
+            return
+        self._followed.add(function)
+        self._watch_variables(vars(function).get("__wrapped__"))
+        code = function.__code__
+        if _is_installed(code.co_filename) or function.__globals__.get("__package__") == __package__:
+            return
+        names, scopes = _names_in(code), [function.__globals__]
+        imported = (scopes[0].get(name) for name in names)
+        scopes += [vars(one) for one in imported if isinstance(one, ModuleType) and _is_own_module(one)]
+        for scope in scopes:
+            for name in sorted(names & scope.keys()):
+                self._watch(f"the variable {scope.get('__name__')}.{name}", partial(scope.get, name))
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            # Each closure of one function has its own variables.
+            label = f"the variable {name} of {function.__qualname__} (#{len(self._followed)})"
+            self._watch(label, partial(_contents, cell))
+
+
+def differences(before: Snapshot, after: Snapshot) -> list[str]:
+    """Return the labels of the values that differ between two snapshots."""
+    return [label for label in before | after if before.get(label) != after.get(label)]
+
+
+def global_generators() -> Snapshot:
+    """Return the states of the generators behind the functions of ``random`` and ``numpy.random``."""
+    return {
+        "the state of Python's random module": random.getstate(),
+        "the state of numpy.random": pickle.dumps(np.random.get_state(legacy=False)),  # noqa: NPY002
+    }
+
+
+@dataclass(frozen=True, eq=False)
+class _Identity:
+    """Compares an object by identity, and keeps it alive so that no other object gets its address."""
+
+    value: object
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and other.value is self.value
+
+    def __hash__(self) -> int:
+        return id(self.value)
+
+
+_COPIES: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
+    (float | complex, repr),  # NaN is unequal to itself.
+    (nn.Parameter | weakref.ref | logging.Logger, lambda _: "ignored"),  # Placing replaces parameters.
+    (Tensor, lambda one: (_Identity(one), 0 if one.is_inference() else one._version)),
+    (np.ndarray, lambda one: _Identity(one) if one.size > _LONGEST else (one.shape, one.tobytes())),
+    (np.generic | np.random.Generator | np.random.RandomState | np.random.BitGenerator, pickle.dumps),
+    (torch.Generator, lambda one: one.get_state().tolist()),
+    (random.SystemRandom, lambda _: object()),  # It has no state, and never repeats itself.
+    (random.Random, random.Random.getstate),
+    (itertools.count, repr),
+)
+
+
+def comparable(value: Any, copies: dict[tuple[int, int], Any] | None = None, depth: int = _DEPTH) -> Any:
+    """Return a copy of ``value`` that ``==`` can compare. ``copies`` caches objects that layers share."""
+    if isinstance(value, _PLAIN):
+        return type(value), value
+    for kinds, copy_of in _COPIES:
+        if isinstance(value, kinds):
+            return copy_of(value)
+    if not depth or isinstance(value, nn.Module | ModuleType | FunctionType | torch.SymInt | torch.fx.Proxy):
+        return _Identity(value)
+    copies = {} if copies is None else copies
+    if (id(value), depth) not in copies:
+        kind, parts = _parts(value)
+        copy = kind, [(name, comparable(part, copies, depth - 1)) for name, part in parts]
+        copies[id(value), depth] = copy, value
+    return copies[id(value), depth][0]
+
+
+def _parts(value: Any) -> tuple[Any, list[tuple[Any, Any]]]:
+    """Return what identifies a container or an object apart from its contents, and those by name."""
+    if isinstance(value, dict | list | tuple | deque | set | frozenset):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return (type(value), len(value)), list(items) if len(value) <= _LONGEST else []
+    if isinstance(value, MethodType):
+        return value.__func__, [("self", value.__self__)]
+    if isinstance(value, partial):
+        return _Identity(value), [*enumerate(value.args), *value.keywords.items()]
+    attributes = dict(getattr(value, "__dict__", {}))
+    if isinstance(slots := getattr(type(value), "__slots__", None), tuple):
+        attributes |= {name: getattr(value, name, None) for name in slots}
+    named = [(name, part) for name, part in attributes.items() if not str(name).startswith(("__", "_abc_"))]
+    return type(value) if named and not isinstance(value, type) else _Identity(value), named
+
+
+def _structure(layer: nn.Module) -> tuple[Any, ...]:
+    attributes = vars(layer)
+    tensors = (*attributes["_parameters"].items(), *attributes["_buffers"].items())
+    return (
+        _Identity(layer),
+        [(name, one.dtype, one.shape, one.requires_grad) for name, one in tensors if one is not None],
+        [list(attributes[hooks]) for hooks in _HOOKS],
+    )
+
+
+def _attribute(layer: nn.Module, name: str) -> Any:
+    """Return an attribute of a layer or of its class, without calling a property."""
+    attributes = vars(layer)
+    return attributes[name] if name in attributes else getattr(type(layer), name, None)
+
+
+def _contents(cell: CellType) -> Any:
+    with suppress(ValueError):  # The variable has no value yet.
+        return cell.cell_contents
+
+
+def _names_in(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*(_names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
+
+
+def _is_installed(file: str) -> bool:
+    libraries = sysconfig.get_path("stdlib"), "<frozen"
+    return "site-packages" in file or "dist-packages" in file or file.startswith(libraries)
+
+
+def _is_own_module(module: ModuleType) -> bool:
+    file = vars(module).get("__file__")
+    return file is not None and not _is_installed(file)
+
+
+@contextmanager
+def _restored_attributes(module: nn.Module) -> Iterator[None]:
+    """Give the layers their own attributes back after the block.
+
+    A pass may leave traced tensors in a list, and ``torch.export`` replaces lists and dictionaries with
+    copies, which would no longer follow the caller's changes to the originals.
+    """
+    saved = [(vars(layer), dict(vars(layer))) for layer in module.modules()]
+    for attributes, before in saved:
+        own = (name for name in before.keys() - _BOOKKEEPING if type(before[name]) in (list, dict, deque))
+        attributes.update({name: before[name].copy() for name in own})
+    try:
+        yield
+    finally:
+        for attributes, before in saved:
+            for name in attributes.keys() - before.keys():
+                del attributes[name]
+            attributes.update(before)

@@ -1,0 +1,130 @@
+"""Trace a split module again after its Python state has changed, and cut the trace where its weights are."""
+
+import zlib
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+
+from hpc_fl.errors import ModelError
+from hpc_fl.forward import Arguments
+from hpc_fl.parallel.capture import TRACING, Capture, capture
+from hpc_fl.parallel.cut import Layer, barred_places, layers_between
+from hpc_fl.parallel.python_state import comparable, differences
+from hpc_fl.parallel.shapes import traced_shapes_hold
+from hpc_fl.parallel.trace_check import changing_state_error, require_same_gradients
+
+
+def outdated(trace: Capture, arguments: Arguments) -> list[str]:
+    """Return what has changed since ``trace`` was made, in the module or in the arguments of a micro-batch.
+
+    Raises:
+        ModelError: If the arguments have other tensors than those of the example.
+    """
+    leaves, found = pytree.tree_leaves(arguments), differences(trace.snapshot, trace.python.snapshot())
+    if [isinstance(leaf, Tensor) for leaf in leaves] != [one is None for one in trace.constants]:
+        raise ModelError(
+            "the batch has other arguments than the example with which the model was split: pass tensors in "
+            "the same places, or split the model again"
+        )
+    for node, leaf, constant in zip(trace.inputs, leaves, trace.constants, strict=True):
+        if constant is not None and comparable(leaf) != constant:
+            found.append(f"the argument {node.name}")
+    return found if traced_shapes_hold(trace.inputs, leaves) else [*found, "the shape of the inputs"]
+
+
+def require_one_path(trace: Capture, batches: Sequence[Arguments]) -> None:
+    """Raise ModelError unless a trace that holds for the first micro-batch holds for the others too."""
+    by_shapes = {
+        tuple(tuple(leaf.shape[1:]) for leaf in leaves if isinstance(leaf, Tensor)): leaves
+        for leaves in map(pytree.tree_leaves, batches)
+    }
+    first, *others = by_shapes
+    for shapes in others:
+        if not traced_shapes_hold(trace.inputs, by_shapes[shapes]):
+            raise ModelError(
+                f"parallel.stages: the model's code takes another path for samples of shapes {shapes} than "
+                f"for those of shapes {first} in the same step. Pad all batches to one length."
+            )
+
+
+def trace_again(module: nn.Module, first: Capture, arguments: Arguments, *, placed: bool) -> Capture:
+    """Trace ``module`` as it is now. No other rank takes part.
+
+    Args:
+        module: The module.
+        first: The trace with which the module was split.
+        arguments: The arguments of a micro-batch.
+        placed: Whether the module's tensors are on the devices of their stages, so that it cannot be run.
+
+    Raises:
+        ModelError: If the new trace would not compute what the module does.
+    """
+    leaves, spec = pytree.tree_flatten(arguments)
+    samples = [node.name for node, one in zip(first.inputs, first.batched_inputs, strict=True) if one]
+    example = [
+        _like(leaf, rows if batched else 0, first.device)
+        for leaf, rows, batched in zip(leaves, first.lengths, first.batched_inputs, strict=True)
+    ]
+    other_shapes = not traced_shapes_hold(first.inputs, leaves)
+    with TRACING, torch.enable_grad(), torch.autocast(first.device.type, enabled=False):
+        trace = capture(
+            module,
+            pytree.tree_unflatten(example, spec),
+            samples,
+            any_shape=other_shapes,
+            collated=first.collated,
+            placed=placed,
+        )
+        # The first trace's changes were found to be harmless by running the module.
+        if changing := [label for label in trace.python.changed if label not in first.python.changed]:
+            raise changing_state_error(changing)
+        if unchecked := trace.untraced - first.untraced:
+            if placed:
+                raise ModelError(
+                    f"the split model now uses {min(unchecked)}, which a trace may lose: turn that on before "
+                    "the model is split, so that its gradients can be checked"
+                )
+            on_device = pytree.tree_map_only(Tensor, lambda tensor: tensor.to(first.device), arguments)
+            require_same_gradients(trace, module, on_device)
+    return trace
+
+
+def _like(value: Any, rows: int, device: torch.device) -> Any:
+    """Return a tensor like ``value``, with that many ``rows`` unless they are 0; a trace reads no data."""
+    if not isinstance(value, Tensor):
+        return value
+    shape = (rows, *value.shape[1:]) if rows else value.shape
+    return torch.zeros(shape, dtype=value.dtype, device=device)
+
+
+def layers_of_stages(trace: Capture, tensors: Sequence[Collection[str]]) -> list[Layer]:
+    """Return one layer for each stage, which begins where ``trace`` first needs a tensor of that stage.
+
+    Args:
+        trace: The new trace.
+        tensors: The names of the parameters and buffers that each stage used in the first trace.
+    """
+    first_stage = {name: stage for stage, names in reversed(list(enumerate(tensors))) for name in names}
+    needs = [
+        max((first_stage.get(name, 0) for name in trace.weights_of(node)), default=0)
+        for node in trace.operations
+    ]
+    barred, ends = barred_places(trace), [0]
+    for stage in range(1, len(tensors)):
+        place = next((at for at, needed in enumerate(needs) if needed >= stage), len(needs))
+        while barred[place]:
+            place -= 1
+        ends.append(place)
+    return layers_between(trace, [*ends, len(needs)])
+
+
+def checksum(trace: Capture) -> int:
+    """Return a number that ranks have in common if they traced the same operations on the same numbers."""
+    described = [
+        (node.name, [one for one in pytree.tree_leaves(node.args) if isinstance(one, int | float)])
+        for node in trace.operations
+    ]
+    return zlib.crc32(repr(described).encode())
