@@ -69,7 +69,7 @@ class ModuleState:
         self._layers: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._shape_only: set[int] = set()
         for layer in module.modules():
-            lazy = [one for one in (*layer._parameters.values(), *layer._buffers.values()) if is_lazy(one)]
+            lazy = [*filter(is_lazy, (*layer.parameters(recurse=False), *layer.buffers(recurse=False)))]
             if not lazy:  # A lazy layer cannot be taken back to before its first call.
                 self._layers += [(one, dict(one)) for one in (vars(layer), layer._parameters, layer._buffers)]
             elif type(layer).__module__.startswith("torch.nn."):

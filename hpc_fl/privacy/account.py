@@ -36,7 +36,7 @@ class Account:
         self.unbounded = list(dict.fromkeys([*self.unbounded, *reasons]))
 
     def carry_state(self, names: Iterable[str]) -> bool:
-        """Note state that parties carry, and return whether that has raised the charge for earlier calls."""
+        """Note state that parties carry, and return whether that has changed the charge for earlier calls."""
         self.party_state = sorted({*self.party_state, *names})
         before, self.calls = self.calls, self.as_charged(self.calls)
         return self.calls != before

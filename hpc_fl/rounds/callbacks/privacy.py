@@ -308,8 +308,8 @@ class PrivacyCallback(Callback):
         if self.account.carry_state(names):
             self.warn(
                 f"parties carry state between rounds ({', '.join(self.account.party_state)}), so sampling "
-                "does not amplify the guarantee. The earlier rounds are charged again without it, and their "
-                "recorded epsilons were too small."
+                "does not amplify the guarantee. The earlier rounds are charged again without it, which "
+                "replaces their recorded epsilons."
             )
 
     def _update(self) -> None:

@@ -84,5 +84,5 @@ def test_a_stored_run_that_claimed_amplification_is_charged_again(tmp_path, monk
         hpc_fl.train(sampled(**DILOCO), transport=solo(), run_dir=tmp_path)
     assert read_jsonl(tmp_path / "metrics.jsonl")[-1]["epsilon_relation"] == "replace_one"
     hpc_fl.train(sampled(**DILOCO, rounds=3), transport=solo(), run_dir=tmp_path, resume=True)
-    assert "recorded epsilons were too small" in caplog.text
+    assert "earlier rounds are charged again" in caplog.text
     assert_unamplified(tmp_path, 3)
