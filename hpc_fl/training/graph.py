@@ -20,6 +20,7 @@ from hpc_fl.data.parties import PartyStore
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.forward import logits_of
+from hpc_fl.rng import GLOBAL_GENERATORS
 from hpc_fl.training.determinism import default_generators
 from hpc_fl.training.losses import Loss, batch_loss
 from hpc_fl.training.rewrite import Descent, replayable, simplify
@@ -191,9 +192,12 @@ def _reference_step(model: FlatModel, loss: Loss, x: Tensor, y: Tensor) -> Tenso
     """
     model.module.train()
     model(x)  # lets modules create their lazy attributes first
-    rng_before, kept = _rng_states(model.device), [dict(vars(module)) for module in model.module.modules()]
-    value = batch_loss(loss, model(x), y)
-    if _rng_states(model.device) != rng_before:
+    kept = [dict(vars(module)) for module in model.module.modules()]
+    with GLOBAL_GENERATORS:  # Another thread's rank may still be seeding its model.
+        rng_before = _rng_states(model.device)
+        value = batch_loss(loss, model(x), y)
+        drew = _rng_states(model.device) != rng_before
+    if drew:
         raise _refusal("the model draws random numbers in training (dropout), and parties draw their own")
     for (name, module), before in zip(model.module.named_modules(), kept, strict=True):
         for attribute, now in vars(module).items():
