@@ -82,7 +82,7 @@ class IslandStreams(Streams):
 
     def outer_states(self) -> dict[str, OuterState]:
         """Return views of the state by parameter. Only the first replica of a shard has any."""
-        states = {}
+        states: dict[str, OuterState] = {}
         for fragment, names in self.names.items() if self.across.island.leads else ():
             values, momentum = (
                 self.shard.split(names, x[fragment.place]) for x in (self.agreed, self.momentum)

@@ -155,6 +155,19 @@ def follows_frozen_layers(wrap, islands):
     torch.testing.assert_close(found, run_ranks(2, plain_island)[0])
 
 
+def keeps_a_loaded_checkpoint(wrap, islands):
+    number, mesh = find(islands)
+    model, best = wrap(make(), mesh), wrap(make(), mesh)
+    move(best, 7, 0)
+    outer = DiLoCo(model, every=2)
+    for step in range(3):
+        move(model, number, step)
+        outer.step()
+    model.load_state_dict(best.state_dict())
+    outer.finish()
+    assert_equal(whole(model), whole(best))
+
+
 def columns():
     return find(((0, 3), (1, 4), (2, 5)))[1]
 
@@ -273,6 +286,8 @@ CHECKS = {
     ),
     "ddp_follows_frozen_layers": partial(follows_frozen_layers, ddp, UNEQUAL),
     "hsdp_follows_frozen_layers": partial(follows_frozen_layers, fsdp, HSDP),
+    "ddp_keeps_a_loaded_checkpoint": partial(keeps_a_loaded_checkpoint, ddp, UNEQUAL),
+    "hsdp_keeps_a_loaded_checkpoint": partial(keeps_a_loaded_checkpoint, fsdp, HSDP),
     "only_the_first_replica_sends": only_the_first_replica_sends,
     "replicas_that_differ_are_averaged": replicas_that_differ_are_averaged,
     "ddp_statistics_are_averaged": partial(running_statistics_are_averaged, ddp, UNEQUAL),
