@@ -28,7 +28,12 @@ from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.parallel.aliases import reached_by_gradients
 from hpc_fl.parallel.python_state import PythonState, Snapshot, comparable
 from hpc_fl.parallel.randomness import is_random
-from hpc_fl.parallel.rewrite import disable_metadata_checks, inline_no_grad_blocks
+from hpc_fl.parallel.rewrite import (
+    assignments_as_copies,
+    disable_metadata_checks,
+    inline_no_grad_blocks,
+    keep_values_before_assignments,
+)
 from hpc_fl.parallel.samples import batch_symbols, divide, find_batched_inputs, microbatch_sizes
 from hpc_fl.rng import GLOBAL_GENERATORS
 from hpc_fl.slots import named_tensors, named_weights, replace_tensors
@@ -252,6 +257,7 @@ def _trace_with_export(
         warnings.catch_warnings(),
         _named_keywords(module, len(positional), keywords),
         python.record(),
+        assignments_as_copies(module) as assigned,
         module.register_forward_pre_hook(lambda *_: python.begin(), prepend=True),
         module.register_forward_hook(end),
     ):
@@ -272,12 +278,17 @@ def _trace_with_export(
             tensors[node] = names[str(spec.target)]
         else:
             tensors[node] = program.constants[str(spec.target)]
+    if any(isinstance(one, torch.Generator) for one in tensors.values()):
+        raise ModelError("a torch.Generator would be a constant (draw from torch's default generator)")
     if not any(map(batch_symbols, inputs)):
         raise ModelError(
             "the code takes batches of one size only (write x.shape[0] instead of len(x)), or the example "
             "has a single sample"
         )
     held = named_tensors(module)
+    keep_values_before_assignments(
+        program.graph, [n for n, k in tensors.items() if isinstance(k, str) and k in assigned]
+    )
     inline_no_grad_blocks(
         program.graph_module, {n: held[k] for n, k in tensors.items() if isinstance(k, str)}
     )
@@ -327,7 +338,7 @@ def _custom_backward_passes(outputs: Any) -> Iterator[str]:
                 yield f"the autograd function {type(step).__name__.removesuffix('Backward')}"
 
 
-class _NoDraws(TorchDispatchMode):
+class _NoDraws(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Rejects the random numbers that torch.fx would compute once, because they depend on no input."""
 
     def __torch_dispatch__(

@@ -129,6 +129,9 @@ def _count_live_values(capture: Capture) -> tuple[list[int], list[int]]:
         for counts, last in ((crossing, max(uses, default=place)), (barred, last_change.get(node, place))):
             counts[place + 1] += 1
             counts[last + 1] -= 1
+    for buffer in last_change.keys() & capture.tensors.keys():  # Stages run at the same time.
+        barred[min(number[user] for user in buffer.users if user in number) + 1] += 1
+        barred[last_change[buffer] + 1] -= 1
     return list(accumulate(crossing)), list(accumulate(barred))
 
 

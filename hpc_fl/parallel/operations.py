@@ -80,7 +80,7 @@ def attention(
         mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=scores.device).tril()
     if mask is not None:
         scores = scores.masked_fill(~mask, -math.inf) if mask.dtype == torch.bool else scores + mask
-    weights = aten._safe_softmax(scores, -1)  # zeros where every key is masked, as in torch's kernel
+    weights: Tensor = aten._safe_softmax(scores, -1)  # zeros where every key is masked, as in torch
     return weights * context.dropout_mask(number, weights, dropout) @ value
 
 

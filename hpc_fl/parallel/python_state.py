@@ -51,6 +51,7 @@ class PythonState:
         self._when_read: Snapshot = {}
         self._written: set[str] = set()
         self._followed: set[FunctionType] = set()
+        self._new_generators = 0
         self.changed: list[str] = []
         self.stored: set[str] = set()
 
@@ -63,9 +64,36 @@ class PythonState:
         copies: dict[tuple[int, int], Any] = {}
         return {label: comparable(get(), copies) for label, get in self._getters.items()}
 
+    def generators(self) -> Snapshot:
+        """Return the states of the generators that are not reached through an attribute or a variable."""
+        return {
+            "the state of Python's random module": random.getstate(),
+            "the state of numpy.random": pickle.dumps(np.random.get_state(legacy=False)),  # noqa: NPY002
+            "a new Python or NumPy random generator": self._new_generators,
+        }
+
+    @contextmanager
+    def counting_new_generators(self) -> Iterator[None]:
+        """Let :meth:`generators` show that the operating system has seeded one, as for ``default_rng()``."""
+        entropy, seed = vars(random)["_urandom"], random.Random.seed
+
+        def counted_entropy(size: int) -> Any:
+            self._new_generators += 1
+            return entropy(size)
+
+        def counted_seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
+            self._new_generators += a is None
+            seed(generator, a, version)
+
+        vars(random)["_urandom"], random.Random.seed = counted_entropy, counted_seed  # type: ignore[method-assign, assignment]
+        try:
+            yield
+        finally:
+            vars(random)["_urandom"], random.Random.seed = entropy, seed  # type: ignore[method-assign]
+
     def begin(self) -> None:
         """Mark the start of the pass within :meth:`record`; the tracer itself reads attributes before it."""
-        self._when_read |= global_generators()
+        self._when_read |= self.generators()
         self._watch_variables(type(self._module).forward)  # torch.fx takes it from the class
         for layer in self._module.modules():
             for hook in (*layer._forward_pre_hooks.values(), *layer._forward_hooks.values()):
@@ -75,7 +103,7 @@ class PythonState:
     def end(self) -> None:
         """Mark the end of the pass."""
         self._recording = False
-        self.changed = differences(self._when_read, self._values() | global_generators())
+        self.changed = differences(self._when_read, self._values() | self.generators())
 
     @contextmanager
     def record(self) -> Iterator[None]:
@@ -104,7 +132,7 @@ class PythonState:
                     self.stored.add(label)
             assign(layer, name, value)
 
-        with _restored_attributes(self._module):
+        with _restored_attributes(self._module), self.counting_new_generators():
             nn.Module.__getattribute__, nn.Module.__setattr__ = read, write  # type: ignore[method-assign, assignment]
             try:
                 yield
@@ -152,14 +180,6 @@ class PythonState:
 def differences(before: Snapshot, after: Snapshot) -> list[str]:
     """Return the labels of the values that differ between two snapshots."""
     return [label for label in before | after if before.get(label) != after.get(label)]
-
-
-def global_generators() -> Snapshot:
-    """Return the states of the generators behind the functions of ``random`` and ``numpy.random``."""
-    return {
-        "the state of Python's random module": random.getstate(),
-        "the state of numpy.random": pickle.dumps(np.random.get_state(legacy=False)),  # noqa: NPY002
-    }
 
 
 @dataclass(frozen=True, eq=False)

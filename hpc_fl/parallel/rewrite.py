@@ -1,7 +1,9 @@
 """Adapt the graph that ``torch.export`` returns, so that it can be cut and run on other devices."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
+from threading import get_ident
 
 import torch
 from torch import Tensor, fx, nn
@@ -15,6 +17,52 @@ def disable_metadata_checks(root: fx.GraphModule) -> None:
                 if str(node.target) == "aten._assert_tensor_metadata.default":
                     node.args, node.kwargs = node.args[:1], {}
             module.recompile()
+
+
+@contextmanager
+def assignments_as_copies(module: nn.Module) -> Iterator[dict[str, Tensor]]:
+    """Trace ``self.buffer = value`` as a copy into the buffer; torch.export drops it in a submodule.
+
+    Yields:
+        The assigned buffers by name, for :func:`keep_values_before_assignments`.
+    """
+    paths = {id(layer._buffers): path for path, layer in module.named_modules()}
+    thread, first = get_ident(), dict[str, Tensor]()
+
+    def copy(layer: nn.Module, key: str, value: Tensor | None) -> None:
+        old = layer._buffers.get(key)
+        if get_ident() != thread or id(layer._buffers) not in paths or old is None or value is None:
+            return
+        if value is not old and value.shape == old.shape:
+            name = f"{paths[id(layer._buffers)]}.{key}".lstrip(".")
+            first.setdefault(name, old).copy_(value.detach())
+
+    with nn.modules.module.register_module_buffer_registration_hook(copy):
+        yield first
+
+
+def keep_values_before_assignments(graph: fx.Graph, buffers: Iterable[fx.Node]) -> None:
+    """Let operations read a clone of each assigned buffer, since an assignment leaves the old tensor intact.
+
+    Args:
+        graph: The trace, which is changed.
+        buffers: The placeholders of the assigned buffers.
+    """
+    for buffer in buffers:
+        users = sorted(buffer.users)
+        copies = [
+            one for one in users if one.target == torch.ops.aten.copy_.default and one.args[0] is buffer
+        ]
+        if not copies:  # The assignment is inside a block such as no_grad().
+            continue
+        with graph.inserting_before(users[0]):
+            clone = graph.call_function(torch.ops.aten.clone.default, (buffer,))
+        clone.meta.update(val=buffer.meta["val"], nn_module_stack=users[0].meta.get("nn_module_stack"))
+        for user in set(users) - set(copies):
+            user.replace_input_with(buffer, clone)
+        # For a buffer of the root module, torch.export adds a second copy at the end, in the last stage.
+        for repeated in copies[1:]:
+            graph.erase_node(repeated)
 
 
 def inline_no_grad_blocks(root: fx.GraphModule, weights: Mapping[fx.Node, Tensor]) -> None:

@@ -19,7 +19,7 @@ from hpc_fl.forward import Arguments, invoke
 from hpc_fl.models.preserve import preserved_buffers
 from hpc_fl.parallel.capture import Capture, without_compilation
 from hpc_fl.parallel.cut import Layer, compile_stages
-from hpc_fl.parallel.python_state import differences, global_generators
+from hpc_fl.parallel.python_state import differences
 
 _TOLERANCE: Final = 1e-2
 _ROUNDINGS: Final = 32
@@ -36,13 +36,14 @@ def settle_python_state(capture: Capture, module: nn.Module, example: Arguments)
     Raises:
         ModelError: If every pass changes such a value, as counting calls or drawing from NumPy does.
     """
-    if not capture.python.changed:
+    python = capture.python
+    if not python.changed:
         return False
-    before = capture.python.snapshot() | global_generators()
+    before = python.snapshot() | python.generators()
     for passes in range(2):
-        with without_compilation(module), preserved_buffers(module):
+        with without_compilation(module), preserved_buffers(module), python.counting_new_generators():
             _seeded_outputs(torch.no_grad()(lambda: invoke(module, example)), capture.device)
-        after = capture.python.snapshot() | global_generators()
+        after = python.snapshot() | python.generators()
         if not (changing := differences(before, after)):
             return passes > 0
         before = after
@@ -74,7 +75,7 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
     """Run the graph and the module on ``example`` with the same random numbers; the module is unchanged.
 
     Raises:
-        ModelError: If the gradients differ. The message names the parameter where they differ most.
+        ModelError: If the gradients differ, or the graph does not update a buffer. The message names it.
     """
     (part,) = compile_stages(capture, [Layer("", 0, len(capture.operations))], [1], lambda _: {})
     # Detached, so that buffers which the captured operations change do not keep their history.
@@ -86,10 +87,15 @@ def require_same_gradients(capture: Capture, module: nn.Module, example: Argumen
         values = part.run(None, *(named[name] for name in part.takes), *tensors)
         return capture.outputs_of({**named, **dict(zip(part.gives, values, strict=True))})
 
-    with preserved_buffers(module):
+    with preserved_buffers(module) as updated:
         actual = _gradient_sketches(captured, module)
-    with without_compilation(module), preserved_buffers(module):
+    with without_compilation(module), preserved_buffers(module) as changed:
         expected = _gradient_sketches(lambda: invoke(module, example), module)
+    if lost := changed - updated:
+        raise ModelError(
+            f"the model cannot be split: its trace loses the update of the buffer {min(lost)}. Keep the "
+            "buffer's shape, and write to it in place with copy_()."
+        )
     total = torch.stack([sketch.norm().double() for sketch in expected.values()]).norm()
     # The second term tolerates gradients that are zero up to rounding, such as a bias before BatchNorm has.
     errors = {

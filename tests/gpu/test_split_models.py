@@ -300,6 +300,7 @@ def test_the_plan_follows_the_phase_that_takes_most_memory(name, tmp_path):
     checked_peaks(case_of({"rounds": 2}, PLANNED[name]), tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_the_experts_of_a_mixtral_are_spread_over_the_shards():
     from transformers import MixtralConfig, MixtralForCausalLM
 

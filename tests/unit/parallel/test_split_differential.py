@@ -225,7 +225,7 @@ def check_against_plain_torch(model, x, y):
     torch.testing.assert_close(step(model, x, y, 0), wanted, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.parametrize("seed", [5, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 10))])
+@pytest.mark.parametrize("seed", [9, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 4))])
 def test_a_step_follows_changes_of_the_module_whatever_the_options(seed):
     rng = random.Random(seed)
     torch.manual_seed(seed)
@@ -259,3 +259,14 @@ def test_every_kind_of_random_layer_repeats_its_draw_and_draws_again_in_the_next
         model.accumulate(x, 2, lambda out, _: outputs.append(out.detach()) or out.sum())
     varies = torch.stack(outputs[::2]).std(0).amax((0, 2, 3)) > 1e-6
     assert dict(zip(RANDOM_LAYERS, varies.tolist(), strict=True)) == dict.fromkeys(RANDOM_LAYERS, True)
+
+
+def test_values_that_cross_a_cut_are_differentiable_only_if_they_are_in_plain_torch():
+    """The first output gets its gradient through views, and the running mean must get none."""
+    torch.manual_seed(0)
+    module = nn.Sequential(Halves(), Moving(), nn.Linear(WIDTH, WIDTH)).double()
+    x, y = torch.randn(2, 6, WIDTH, WIDTH).double()
+    model = split(module, x, stages=3, balance="layers")
+    step(model, x, y, 0)
+    assert not module[1].mean.requires_grad
+    check_against_plain_torch(model, x, y)

@@ -144,6 +144,8 @@ def remember(self, x):
         (Apply(lambda _, x: x * (random.random() > 1e-9)), "Python's random module"),
         (Apply(lambda _, x: x * (np.random.rand() > 1e-9)), "numpy.random"),  # noqa: NPY002
         (Apply(lambda self, x: x * (self.rng.random() > 1e-9), rng=np.random.default_rng(0)), "1.rng"),
+        (Apply(lambda _, x: x * (np.random.default_rng().random() > 1e-9)), "a new Python or NumPy"),
+        (Apply(lambda _, x: x * torch.rand(4, generator=torch.Generator())), "default generator"),
         (Apply(lambda _, x: x if torch.rand(()) > 1e-9 else -x), "a random number from aten.rand"),
         (Apply(lambda self, x: x * torch.rand(4, generator=self.own), own=torch.Generator()), "generator"),
     ],
@@ -162,6 +164,34 @@ def test_a_cache_that_the_first_pass_fills_is_no_obstacle(traces):
 
     assert_plain_step(split(around(Apply(cached, table=None)), X))
     assert not traces
+
+
+class Averaging(nn.Sequential):
+    """Assigns a new tensor to its buffer, whose old value the backward pass needs."""
+
+    def __init__(self, *layers):
+        super().__init__(*layers)
+        self.register_buffer("mean", torch.ones(4, dtype=torch.float64))
+
+    def forward(self, x):
+        x = self[0](x) * self.mean
+        self.mean = self.mean / 2 + x.detach().mean(0)
+        return self[1](x - self.mean)
+
+
+def test_buffers_that_are_assigned_are_updated_or_named():
+    module = Averaging(Averaging(*around()), around())
+    plain, model = deepcopy(module), split(module, X, checkpointing="always")
+    model.accumulate(X, 3, lambda outputs, _: outputs.square().sum())
+    for part in X.chunk(3):
+        plain(part).square().sum().backward()
+    torch.testing.assert_close(
+        (gradients(module), module.state_dict()), (gradients(plain), plain.state_dict())
+    )
+    queue = Apply(lambda self, x: setattr(self, "seen", torch.cat([self.seen, x.detach()])) or x)
+    queue.register_buffer("seen", X)
+    with pytest.raises(ModelError, match=r"loses the update of the buffer 1\.seen"):
+        split(around(queue), X)
 
 
 def test_a_loss_that_is_left_on_a_layer_is_pointed_out():
