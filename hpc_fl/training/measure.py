@@ -17,7 +17,6 @@ from hpc_fl.data.source import Int64Array, Source
 from hpc_fl.errors import ModelError
 from hpc_fl.flat import FlatModel
 from hpc_fl.forward import logits_of, read_output
-from hpc_fl.rng import GLOBAL_GENERATORS
 from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.losses import IGNORED, BinaryCrossEntropy, Loss
 from hpc_fl.training.objective import (
@@ -231,7 +230,7 @@ def _activation_bytes(model: FlatModel, x: Tensor) -> int:
         for layer in model.module.modules()
     ]
     gpus = [device for device in model.devices if device.type == "cuda"]
-    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=gpus):
+    with torch.random.fork_rng(devices=gpus):
         model(x)
     for handle in handles:
         handle.remove()
