@@ -58,6 +58,7 @@ class SynchronousOptimizer(LocalOptimizer):
             The total weight and the excluded ranks.
         """
         self.model.require_joined()
+        self.model.require_none_unfrozen()
         self._require_same_parameters()
         bucket = self._bucket
         bucket.begin()

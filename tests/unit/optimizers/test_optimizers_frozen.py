@@ -48,7 +48,11 @@ def test_gossip_keeps_the_mean_of_a_frozen_layer(kind, options):
 
 
 @pytest.mark.parametrize(
-    ("kind", "options"), [(optimizers.OneBitAdam, {"warmup": 2}), *((kind, {}) for kind in GOSSIPS)]
+    ("kind", "options"),
+    [
+        (optimizers.OneBitAdam, {"warmup": 2}),
+        *((kind, {}) for kind in (*GOSSIPS, optimizers.SynchronousOptimizer)),
+    ],
 )
 def test_unfreezing_a_layer_outside_the_flat_buffer_is_an_error(kind, options):
     module = make()
