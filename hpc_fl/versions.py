@@ -46,6 +46,7 @@ def release() -> str:
     return f"{version_of('hpc_fl')}+{checksum:08x}"
 
 
+@cache
 def _commit() -> str | None:
     """Return hpc_fl's git commit, with "+changes" if files are modified, or None outside a checkout."""
     command = ["git", "describe", "--always", "--abbrev=40", "--exclude=*", "--dirty=+changes"]
