@@ -54,21 +54,24 @@ finish_tests() {
 }
 
 run_suite() {
-    local waiting=(tests/system/test_{failures,lead,run,train}.py) slurm=tests/system/test_slurm.py
+    local waiting=(tests/system/test_{elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
+    local slurm=tests/system/test_slurm.py
     # The tests of the CUDA kernels have no time limits, so they use the processor time that the others leave idle.
     OMP_NUM_THREADS=1 start_tests 19 "$@" tests/simt
+    # Tests that mostly wait for timeouts run beside the single-process tests.
+    start_tests 0 "$@" "${waiting[@]}"
     # Single-process tests run on all cores, with one thread each. The longest files come first.
     OMP_NUM_THREADS=1 run_tests "$@" -n auto --dist loadfile --no-loadscope-reorder tests/parallel tests/unit
-    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
-    OMP_NUM_THREADS=1 run_tests "$@" -n auto --dist worksteal tests/gpu
-    # Tests that mostly wait for timeouts run side by side. The others run one at a time.
     if $all; then
         start_tests 0 "$slurm"
     fi
-    run_tests "$@" -n 3 --dist load "${waiting[@]}"
+    # The stand-in GPUs change torch for the whole process, so the device tests get their own.
+    OMP_NUM_THREADS=1 run_tests "$@" -n auto --dist worksteal tests/gpu
     if $all; then
         finish_tests
     fi
+    finish_tests
+    # The ranks of the other tests exchange many short messages, which is slow on busy cores.
     run_tests "$@" tests/system "${waiting[@]/#/--ignore=}" --ignore="$slurm"
     finish_tests
 }

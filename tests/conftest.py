@@ -2,8 +2,11 @@
 
 import gc
 import os
+import random
 import signal
+from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -48,8 +51,24 @@ hypothesis.settings.load_profile("hpc_fl")
 
 
 def pytest_configure(config):
+    config.addinivalue_line("markers", "sampled: a fixed quarter of the cases is quick, and the rest is slow")
+    # A waking thread would otherwise preempt the holder of the interpreter lock, only to wait for that lock.
+    with suppress(AttributeError, OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     if not only_device_tests(config):
         hide_gpus()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Honour the `sampled` marker. A seeded draw, unlike every fourth case, does not follow one parameter."""
+    cases = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
+            cases[item.path, item.originalname].append(item)
+    for group in cases.values():
+        for item in random.Random(0).sample(group, len(group) * 3 // 4):
+            item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -98,6 +117,14 @@ def mpi(need: Callable[[object, str], None]) -> None:
         find_mpirun()
     except ConfigError as error:
         need(False, str(error))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_flushes():
+    """Skip this process's flushes to disk, which slow tiny runs and matter only after a power cut."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", lambda _: None)
+        yield
 
 
 @pytest.fixture(scope="session")

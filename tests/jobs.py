@@ -16,6 +16,8 @@ from hpc_fl.launch.mpirun import environment, mpirun_command
 
 ROOT = Path(__file__).parents[1]
 TIME_LIMIT = 300.0
+PYTHONPATH = os.pathsep.join(map(str, (ROOT, ROOT / "tests", ROOT / "tests" / "startup")))
+"""For programs on the hosts of a virtual cluster."""
 PYTEST = ("-m", "pytest", "-p", "no:cacheprovider", "-q", "-x", "--color=no")
 """Python's arguments for a pytest session of which every rank runs a copy."""
 
@@ -25,6 +27,7 @@ def start(command, folder=ROOT, **variables):
     env = {name: value for name, value in os.environ.items() if not name.startswith(("OMPI_", "PMIX_"))}
     paths = [variables.pop("PYTHONPATH", None), env.get("PYTHONPATH"), str(ROOT)]
     env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    env["OMPI_MCA_mpi_yield_when_idle"] = "1"  # Waiting ranks leave the cores to the tests beside them.
     return subprocess.Popen(
         command, cwd=folder, env=env | variables, process_group=0, text=True, errors="replace",
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,

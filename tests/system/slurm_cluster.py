@@ -94,6 +94,7 @@ class SlurmCluster:
         self._stack = ExitStack()
         self.environment: Mapping[str, str] = {
             **{k: v for k, v in os.environ.items() if not k.startswith(("OMPI_", "PMIX_", "SLURM_"))},
+            "OMPI_MCA_mpi_yield_when_idle": "1",
             "PATH": _path(),
             "SLURM_CONF": str(folder / "slurm.conf"),
         }

@@ -183,7 +183,7 @@ def test_workers_start_on_the_hosts_of_the_virtual_cluster(need, tmp_path):
         _, second, third = lab.layout.host_names
         options = ["--elastic", "-H", f"{second}:1,{third}:1", "--run-dir", str(tmp_path / "run")]
         env = {
-            "PYTHONPATH": str(jobs.ROOT),
+            "PYTHONPATH": jobs.PYTHONPATH,
             "HPC_FL_SSH": f"sh {lab.folder / 'agent'}",
             "GLOO_SOCKET_IFNAME": "",
         }

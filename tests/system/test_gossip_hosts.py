@@ -1,18 +1,17 @@
 """Gossip between hosts of a virtual cluster: its bytes, the asynchronous kinds, a run with a hierarchy."""
 
 import json
-import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from jobs import PYTHONPATH, ROOT
 from system.gossip_hosts import CASES
 
 from hpc_fl.netlab import namespaces as netns
 from hpc_fl.netlab.lab import NetLab
 
-ROOT = Path(__file__).parents[2]
 HOSTS = 3
 LIMIT = 300.0
 
@@ -25,8 +24,7 @@ def test_gossip_between_hosts(need: Callable[[object, str], None], tmp_path: Pat
     reason = netns.unavailable_reason("none")
     need(not reason, reason)
     command = [sys.executable, str(ROOT / "tests/system/gossip_hosts.py"), str(tmp_path)]
-    path = os.pathsep.join((str(ROOT), str(ROOT / "tests")))
-    env = {"PYTHONPATH": path, "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    env = {"PYTHONPATH": PYTHONPATH, "XDG_CACHE_HOME": str(tmp_path / "cache")}
     with NetLab(HOSTS, "none") as lab:
         done = lab.run(command, timeout=LIMIT, capture=True, env=env)
     assert done.returncode == 0, done.stderr

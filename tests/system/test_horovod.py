@@ -15,7 +15,7 @@ from hpc_fl.telemetry import read_jsonl
 
 QUICK = [*SMALL, "rounds=2"]
 
-pytestmark = pytest.mark.usefixtures("mpi")
+pytestmark = pytest.mark.usefixtures("mpi", "forked")
 
 
 def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:

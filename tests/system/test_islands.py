@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from jobs import ROOT, run, torchrun
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 
 
 def test_islands_match_a_serial_run_and_misfits_are_rejected(tmp_path):

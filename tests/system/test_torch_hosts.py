@@ -5,7 +5,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from jobs import ROOT
+from jobs import PYTHONPATH
 from system.slurm_cluster import SlurmCluster, why_not
 from system.small_run import SMALL
 from system.test_slurm import Desk
@@ -55,7 +55,7 @@ def on_both_hosts(lab, folder, command_of):
 
     def on_host(index):
         command = ["sh", "-c", OWN_NAME_IS_LOOPBACK, str(folder), *command_of(index)]
-        env = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "", "MASTER_ADDR": lab.layout.host_names[0]}
+        env = {"PYTHONPATH": PYTHONPATH, "GLOO_SOCKET_IFNAME": "", "MASTER_ADDR": lab.layout.host_names[0]}
         return lab.execute(index + 1, command, timeout=LIMIT, env=env, capture=True)
 
     with ThreadPoolExecutor(2) as pool:

@@ -43,6 +43,8 @@ from hpc_fl.errors import ConfigError
 N = 25_000_000
 LAB, LOCAL = Place("lab", 1e9), Place("local", None)
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 def sample(name: str, seconds: float, nbytes: int = 0, **more: float) -> Timing:
     facts = {"n": N, "ranks": 4, "threads": 1} | more

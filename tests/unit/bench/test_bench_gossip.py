@@ -25,6 +25,8 @@ from hpc_fl.topology import ring
 N = 25_000_000
 RUNS = Runs(Path(DIGITS), 100, 1, (0, 1, 2))
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 def run_of(accuracy: float) -> dict[str, Any]:
     return {"accuracy": accuracy, "parameters": 10, "threads": 1, "bytes": 0}

@@ -35,6 +35,8 @@ SIZES = {"steps": 2, "batch": 4, "tokens": 4, "tuning": 7, "held_out": 9}
 TASK = Task(**SIZES)
 RUN = Run(Setting("topk", 1e-4, {"ratio": 0.01}), 0, "held_out", 4, 1.0)
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 def write_data(folder):
     for part, name in enumerate(FILES):

@@ -3,6 +3,7 @@
 from math import prod
 
 import jobs
+import pytest
 import torch
 
 from hpc_fl.bench.collectives.cases import gloo_group, transformer_shapes
@@ -13,6 +14,8 @@ from hpc_fl.telemetry import Ledger
 
 SHAPES = ((40, 30), (7,), (40, 30), (8, 8), (9, 8), (20, 3, 4))
 """The factors of (8, 8) are as large as the matrix, and those of (9, 8) are slightly smaller."""
+
+pytestmark = pytest.mark.usefixtures("forked")
 
 
 def check_approximation(transport, call, shapes):
@@ -46,6 +49,7 @@ def main(transport):
     print("checked")
 
 
+@pytest.mark.slow
 def test_hook_gives_rank_4_approximation_of_mean_next_to_default_group():
     code, output = jobs.mpirun(2, __file__, seconds=120, PYTHONPATH=str(jobs.ROOT / "tests"))
     assert code == 0, output

@@ -29,6 +29,8 @@ SMALL = {
 NEAR = 3.0
 """The percentage points that a codec may trail after so few rounds, while its residual is still unsent."""
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _one_thread() -> Iterator[None]:

@@ -70,9 +70,8 @@ def _mutated(name: str, text: str, draw: Any) -> str:
 
 @pytest.fixture(autouse=True)
 def _fast(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without plots, which see only what has been checked, and without waiting for the disk."""
+    """Without plots, which see only what has been checked."""
     monkeypatch.setattr("hpc_fl.report.html._PLOTS", {})
-    monkeypatch.setattr("os.fsync", lambda _: None)
 
 
 @pytest.mark.slow

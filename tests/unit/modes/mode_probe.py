@@ -312,12 +312,8 @@ def calls_of(kind, method):
 
 @contextmanager
 def cheap_run_folders():
-    """Skip the flushes to disk, the call of git and the memory limits, which take 40% of a tiny run."""
-    with (
-        mock.patch("os.fsync"),
-        mock.patch("hpc_fl.versions._commit", return_value=None),
-        mock.patch("hpc_fl.parallel.capacity._control_groups", return_value=[]),
-    ):
+    """Skip reading the memory limits, which takes much of a tiny run."""
+    with mock.patch("hpc_fl.parallel.capacity._control_groups", return_value=[]):
         yield
 
 

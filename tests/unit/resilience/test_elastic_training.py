@@ -39,12 +39,6 @@ def config(**changes):
     return hpc_fl.make_config(tree | {"checkpoint": {"every": None}, "comm": {"threads": 1}} | changes)
 
 
-@pytest.fixture(autouse=True)
-def _without_flushes():
-    with mock.patch("os.fsync"), mock.patch("hpc_fl.versions._commit", return_value=None):
-        yield
-
-
 def weights(result):
     return nn.utils.parameters_to_vector(result.model.parameters())
 
