@@ -16,7 +16,7 @@ def is_worth_forking(arguments):
         case ["-m", _, *_]:
             return True
         case ["-c", program, *_]:
-            return "torch" in program or "hpc_fl.train" in program
+            return "torch" in program or "hpc_fl.train" in program or "hpc_fl.gossip" in program
         case [script, *_]:  # A worker's agent and the lab's tools import only the standard library.
             return not script.startswith("-") and not script.endswith(
                 ("/agent.py", "/latency.py", "/netlab.py")

@@ -32,7 +32,7 @@ def loss(outputs, targets):
 """
 """Leaves the processor to the workers that are still starting."""
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked")]
 
 
 class Desk:

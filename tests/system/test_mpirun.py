@@ -1,7 +1,10 @@
 """The tests of tests/parallel under mpirun. scripts/test.sh also runs them without it, as a single rank."""
 
+import fork_server
 import pytest
 from jobs import assert_tests_pass
+
+pytestmark = pytest.mark.usefixtures("mpi", "forked")
 
 
 def files_of(*names):
@@ -11,20 +14,19 @@ def files_of(*names):
 COLLECTIVES = files_of("dense", "mixer", "pairwise", "reduction", "sparse", "window")
 
 
-@pytest.mark.usefixtures("mpi")
 def test_quick_parallel_tests_pass_on_two_ranks():
     assert_tests_pass(2, "tests/parallel", "-m", "not slow")
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("mpi")
 @pytest.mark.parametrize(("ranks", "markers"), [(2, "slow"), (3, ""), (4, "")])
 def test_parallel_tests_pass(ranks, markers):
-    assert_tests_pass(ranks, "tests/parallel", "-m", markers, seconds=900)
+    """Three ranks are fresh processes, whose hash seeds and addresses differ."""
+    fresh = {fork_server.VARIABLE: ""} if ranks == 3 else {}
+    assert_tests_pass(ranks, "tests/parallel", "-m", markers, seconds=900, **fresh)
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("mpi")
 @pytest.mark.parametrize("ranks", [5, 7, 8])
 def test_collectives_pass_on_many_ranks(ranks):
     assert_tests_pass(ranks, *(files_of("dense") if ranks == 7 else COLLECTIVES), seconds=900)

@@ -73,7 +73,7 @@ dist.destroy_process_group()
 # Ignores every signal that can be ignored, has a child in a session of its own, and never ends.
 STUBBORN = "trap '' TERM INT HUP; setsid sleep 300 & while :; do sleep 0.2; done # "
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.usefixtures("forked")]
 
 
 @pytest.fixture(scope="module")

@@ -37,13 +37,14 @@ def loss(outputs, targets):
     return cross_entropy(outputs, targets, reduction="none")
 """
 
-pytestmark = [pytest.mark.root, pytest.mark.usefixtures("mpi", "forked")]
+pytestmark = [pytest.mark.root, pytest.mark.usefixtures("mpi")]
 
 
 @pytest.fixture(scope="module")
 def cluster(
-    need: Callable[[object, str], None], tmp_path_factory: pytest.TempPathFactory
+    need: Callable[[object, str], None], tmp_path_factory: pytest.TempPathFactory, request
 ) -> Iterator[SlurmCluster]:
+    request.getfixturevalue("forked")  # Jobs get the environment that the cluster starts with.
     reason = why_not()
     need(not reason, reason)
     folder = tmp_path_factory.mktemp("slurm")

@@ -27,6 +27,7 @@ from hpc_fl.telemetry.ledger import Ledger
 SIZES_OF_WORLDS = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", SIZES_OF_WORLDS)
 @pytest.mark.parametrize("case", dense_laws.CASES.values(), ids=dense_laws.CASES)
 @pytest.mark.parametrize("law", dense_laws.LAWS)
@@ -36,6 +37,7 @@ def test_dense_allreduce_property(
     run_ranks(size, lambda transport: law(transport, case))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("law", auto_laws.LAWS)
 def test_auto_choice_property(
@@ -90,10 +92,11 @@ def test_one_rank_needs_no_rounding() -> None:
 def test_missing_rank_causes_a_timeout() -> None:
     def lonely(transport: InProcessTransport) -> None:
         if transport.rank == 0:
+            transport._hub.timeout = 0.05  # The limit of run_ranks would also bound the whole test.
             Ring(transport, Ledger()).allreduce(torch.ones(10))
 
     with pytest.raises(TransportTimeout, match="receive from rank 1"):
-        run_ranks(2, lonely, timeout=0.2)
+        run_ranks(2, lonely)
 
 
 def test_a_rank_that_fails_is_an_error_for_the_others() -> None:

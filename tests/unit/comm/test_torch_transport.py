@@ -54,6 +54,7 @@ def resources():
     return np.array(found)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_transport_laws(size):
     run_gloo_ranks(size, all_laws)
@@ -194,11 +195,11 @@ def test_a_lost_rank_is_an_error_on_every_rank_that_waits(call, leave):
         assert 1 in lost.value.ranks
         return t.agree(1)  # No survivor leaves before all have noticed.
 
-    run_gloo_ranks(4, rank, 20)
+    run_gloo_ranks(4, rank)
 
 
 def test_survivors_agree_shrink_and_continue():
-    run_gloo_ranks(4, lambda t: membership_laws.law_the_others_average_on(t, lambda: crash(t)), 20)
+    run_gloo_ranks(4, lambda t: membership_laws.law_the_others_average_on(t, lambda: crash(t)))
 
 
 @pytest.mark.slow
@@ -210,7 +211,7 @@ def test_a_killed_process_is_named_and_the_survivors_exit_silently_without_closi
 
 
 def test_a_revoked_group_can_be_replaced():
-    run_gloo_ranks(3, membership_laws.law_a_revoked_group_can_be_replaced, 20)
+    run_gloo_ranks(3, membership_laws.law_a_revoked_group_can_be_replaced)
 
 
 def test_a_message_outlives_the_close_of_its_sender():
@@ -314,7 +315,7 @@ def test_a_group_that_is_collected_inside_a_receive_does_not_deadlock():
         transport.barrier()
         transport._mesh.close()
 
-    in_threads(1, rank, 20)
+    in_threads(1, rank)
 
 
 @pytest.mark.parametrize(
