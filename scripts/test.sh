@@ -100,7 +100,7 @@ elif $all; then
 else
     run_suite -m 'not (slow or root or horovod or mpich)'
     printf '%s\n' '== left out (bash scripts/test.sh --all runs them):' \
-        '   slow      more ranks, sanitizers, convergence, most examples, most of the GPU matrix' \
+        '   slow      more ranks, sanitizers, convergence, most examples, most cases of wide grids' \
         '   root      the virtual cluster and Slurm' \
         '   horovod   comparisons with Horovod, and Horovod as the transport' \
         '   mpich     runs under MPICH' \

@@ -12,6 +12,7 @@ from hpc_fl.session import Session
 from hpc_fl.telemetry import read_jsonl
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 def test_gpu_run_matches_the_cpu_run(tmp_path: Path, executor: str) -> None:
     training: dict[str, Any] = {"epochs": 2, "batch_size": 8, "executor": executor}

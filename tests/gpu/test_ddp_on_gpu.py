@@ -38,6 +38,7 @@ def test_dense_equals_ddp():
     on_gpus(work)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", MAIN)
 def test_gradients_are_conserved_and_a_scaled_resume_is_exact(name):
     def work(group, module):

@@ -67,6 +67,7 @@ def test_users_codec_gets_host_copies_of_a_split_model_with_a_warning(exchange, 
         assert_resumed_run_matches_cpu(case, SPLIT, tmp_path)
 
 
+@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize(
     "exchange", [{}, {"codec": "fp16"}, {"aggregator": "median"}, {"topology": "ring"}], ids=str

@@ -12,11 +12,13 @@ import hpc_fl
 from hpc_fl.strategies.specs import SPECS, FedAvgMSpec
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", as_parameters(CASES))
 def test_run_resumed_across_devices_matches_cpu(case, tmp_path):
     check_case(case, tmp_path)
 
 
+@pytest.mark.slow
 def test_table_with_two_targets_resumed_across_devices_matches_cpu(tmp_path):
     rows = np.random.default_rng(0).normal(size=(120, 3))
     words = ("no", "yes")
@@ -33,6 +35,7 @@ def test_newly_registered_strategy_gets_a_case(monkeypatch):
     assert {"name": "new"} in [case.settings["strategy"] for case in strategy_cases()]
 
 
+@pytest.mark.slow
 def test_readme_example_trains_on_the_gpu(tmp_path, monkeypatch):
     readme = (Path(__file__).parents[2] / "README.md").read_text()
     example = next(

@@ -77,6 +77,7 @@ def assert_matches_cpu(case, values, folder):
 SPLIT_CASES = list(generate_cases())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", as_parameters(SPLIT_CASES))
 def test_two_stages_match_cpu_without_gathering_the_model(case, tmp_path):
     if case.ranks == 2 and case.settings["parties"] > 2 and not EVERYTHING:
@@ -105,6 +106,7 @@ def test_two_shards_match_cpu(case, tmp_path):
     assert_matches_cpu(case, train_and_resume(case, SHARDS, tmp_path / "split"), tmp_path / "cpu")
 
 
+@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize(
     "case",

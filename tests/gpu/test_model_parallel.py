@@ -77,6 +77,7 @@ def test_unusual_modules_are_placed_as_they_are(name, how):
     torch.testing.assert_close(on_host(model.state_dict()), dict(whole.state_dict()))
 
 
+@pytest.mark.slow
 def test_a_given_module_stays_where_it_is_until_it_is_placed():
     case = make_case("transformer")
     expected = plain_gradients(case, 4)[1]
@@ -89,6 +90,7 @@ def test_a_given_module_stays_where_it_is_until_it_is_placed():
         model.place()
 
 
+@pytest.mark.sampled
 @pytest.mark.standin
 @pytest.mark.parametrize(("how", "most"), [("stages", 2), ("shards", 16)])
 def test_only_activations_cross_devices_in_a_step(how, most):

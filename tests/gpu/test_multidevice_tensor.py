@@ -15,6 +15,7 @@ GPUS = ("cuda:0", "cuda:1")
 LAYOUT = DeviceLayout.of([(5000, device) for device in GPUS])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("devices", [GPUS, ("cuda:1", "cpu"), ("cpu", "cuda:0")], ids="+".join)
 def test_operations_match_plain_tensors(devices):
     for table in (laws.LOCAL, laws.ON_HOST):
@@ -22,6 +23,7 @@ def test_operations_match_plain_tensors(devices):
             laws.matches_plain(statement, 0, [[4, 6], [3], [4, 6], [7]], devices, table is laws.ON_HOST)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "options"), laws.OPTIMIZERS, ids=str)
 def test_optimizer_steps_parameters_on_two_gpus(name, options):
     laws.optimizer_matches_plain(name, options, GPUS)

@@ -23,7 +23,7 @@ RELEASED = Path(__file__).parents[1] / "released"
         ("8d30dc4/fedadam", "shards"),
         ("f7b0551/scaffold", "shards"),
         ("f7b0551/split_adam", "party_ranks"),
-        ("ae29da1e/chunks", "stages"),
+        ("ae29da1e/topk", "shards"),
     ],
 )
 def test_a_released_run_resumes_on_two_gpus(name, split, tmp_path):

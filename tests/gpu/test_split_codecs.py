@@ -30,6 +30,7 @@ def test_cases_cover_the_registry():
     assert {make(N).name for make in CASES.values()} == set(CODECS)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", CASES)
 def test_payloads_and_residuals_match_the_cpu(case):
     codec = CASES[case](N)

@@ -136,6 +136,7 @@ def test_large_buffers_that_exceed_one_gpu_are_built_and_placed_on_two():
     assert {str(buffer.device) for buffer in model.module.buffers()} == set(GPUS)
 
 
+@pytest.mark.slow
 def test_ranks_keep_only_their_own_large_buffers_and_match_the_cpu(tmp_path):
     parallel = {"party_ranks": 2, "cuts": ["2"], "microbatches": 1}
 
@@ -168,6 +169,7 @@ def test_a_layer_that_exceeds_one_gpu_is_planned_and_trained_in_shards(tmp_path)
     assert_same_result(results, *train(tmp_path / "whole", 1, build, device="cpu", **settings))
 
 
+@pytest.mark.slow
 def test_a_backbone_under_no_grad_is_cut_and_a_rank_may_have_only_frozen_layers(tmp_path):
     settings = {"training": MOMENTUM | {"keep_optimizer": True}}
     for rounds, cut in enumerate(("backbone.2", "head"), 1):
@@ -186,6 +188,7 @@ def test_a_party_needs_a_trainable_tensor_for_each_rank(tmp_path):
         train(tmp_path / "run", 2, build, parallel={"party_ranks": 2})
 
 
+@pytest.mark.slow
 def test_a_tied_weight_may_be_sharded_over_other_devices_than_its_bias():
     ids = torch.arange(4)
     model = split(tied_embedding, ids, stages=2, shards=2, devices=GPUS + GPUS[::-1], balance="layers")
@@ -222,6 +225,7 @@ def test_a_weight_that_is_not_sharded_stays_on_its_device():
     assert activity.p2p.nbytes < 8 * x.nbytes  # A weight has 128 times the bytes of x.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("parallel", "layer", "warning"),
     [
@@ -341,6 +345,7 @@ class Stacked(nn.Module):
         return torch.bmm(x.expand(3, -1, -1), self.experts).mean(0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options", [{"devices": GPUS, "balance": "layers"}, SHARDS], ids=["stages", "shards"]
 )

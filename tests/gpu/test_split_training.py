@@ -155,6 +155,7 @@ def test_a_missing_gpu_is_named():
         main_device(config(parallel={"devices": ["cuda:0", "cuda:99"]}), 0)
 
 
+@pytest.mark.slow
 def test_the_header_counts_the_parameters_of_all_ranks_of_a_party(tmp_path, capsys):
     def build():
         return nn.Sequential(nn.Linear(5, 6), nn.Linear(6, 3))

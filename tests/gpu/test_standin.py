@@ -205,6 +205,7 @@ def python(*arguments, **variables):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.standin
 def test_the_command_configures_child_processes():
     script = "import torch; print(torch.cuda.mem_get_info(2)); import cupy"
@@ -213,6 +214,7 @@ def test_the_command_configures_child_processes():
     assert "ModuleNotFoundError" in done.stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("require", "outcome"), [("", "1 skipped"), ("all", "1 failed")])
 def test_a_cuda_build_without_a_gpu_skips_unless_required(tmp_path, require, outcome):
     (tmp_path / "torch" / "lib").mkdir(parents=True)

@@ -47,6 +47,7 @@ def finds(folder: Path, tile: int, closed: int) -> bool:
 CASES = [(tile, closed) for tile in (1, 2, 31, 32, 33, 64, 65, 100) for closed in {0, tile // 2, tile - 1}]
 
 
+@pytest.mark.slow
 def test_look_back_sums_partial_and_complete_tiles(
     tmp_path: Path, need: Callable[[object, str], None]
 ) -> None:

@@ -54,6 +54,7 @@ def compile_once(nvrtc, text, architecture):
     return json.loads((cached_build(inputs, build) / "result.json").read_text())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "architecture",
     [*(pytest.param(sm, marks=pytest.mark.slow) for sm in ARCHITECTURES[:-1]), ARCHITECTURES[-1]],

@@ -63,6 +63,7 @@ def on_demand(_rank):
     return hpc_fl.from_torch(*(list(zip(*part, strict=True)) for part in (TRAIN, TEST)), labels=TRAIN[1])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIONS)
 def test_on_demand_batches_give_the_run_of_arrays(tmp_path, name):
     model = None if "model" in OPTIONS[name] else mlp
@@ -92,6 +93,7 @@ def test_a_resumed_run_on_dictionaries_equals_the_uninterrupted_one(tmp_path):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
@@ -116,6 +118,7 @@ class LengthDependent(Tagger):
         return super().logits(tokens) * (2 if tokens.shape[1] > 5 else 1)
 
 
+@pytest.mark.slow
 def test_a_split_model_whose_code_depends_on_the_length_takes_each_path(tmp_path):
     parallel, training = {"stages": 2, "microbatches": 1, "balance": "layers"}, {"batch_size": 2}
     expected = train(tmp_path / "whole", LengthDependent, dictionaries, training=training)

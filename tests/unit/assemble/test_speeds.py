@@ -17,6 +17,7 @@ from hpc_fl.training.batches import LocalSteps
 SPEEDS = (1.0, 0.5, 0.25, 1.0, 0.01, 2.0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("executor", ["loop", "vmap"])
 @pytest.mark.parametrize("strategy", ["fedavg", "fednova", "scaffold"])
 def test_slow_parties_take_fewer_steps(strategy: str, executor: str, tmp_path: Path) -> None:
@@ -84,6 +85,7 @@ def test_stragglers_take_a_part_of_their_steps() -> None:
     assert some.tolist() == taken[0][[5, 99, 1998]].tolist()
 
 
+@pytest.mark.slow
 def test_both_executors_have_the_same_stragglers(tmp_path: Path) -> None:
     made = []
     for executor in ("loop", "vmap"):

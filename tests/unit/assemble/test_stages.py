@@ -36,6 +36,7 @@ def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
     assert whole > 0
 
 
+@pytest.mark.slow
 def test_the_report_shows_the_step_as_planned_and_as_measured(tmp_path: Path) -> None:
     run(solo(), tmp_path / "run", **SMALL, rounds=1, parallel={"stages": 2, "microbatches": 3})
     (event,) = (one for one in read_jsonl(tmp_path / "run" / "events.jsonl") if one["event"] == "StagesRan")
@@ -71,6 +72,7 @@ def contrast(outputs: Tensor, targets: Tensor) -> Tensor:
     return torch.cdist(outputs, outputs).mean(1) + 0 * targets
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("what", "changes"),
     [
@@ -114,6 +116,7 @@ def test_options_incompatible_with_stages_are_rejected(changes: dict[str, Any], 
         make_config({"parallel": {"stages": 2}, **changes})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("aggregator", "warns"), [("geometric_median", True), ("median", False)])
 def test_a_rule_that_sees_partial_norms_is_reported(aggregator, warns, tmp_path):
     chosen = config(**SMALL, exchange={"aggregator": aggregator}, parallel={"party_ranks": 2})

@@ -34,6 +34,7 @@ def subject(request: pytest.FixtureRequest) -> Subject:
     return Subject(Native(isa, threads, per_thread=1), lambda x: x, lambda x: x)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("law", LAWS)
 def test_equals_the_reference(subject: Subject, law: str) -> None:
     for n in SIZES:

@@ -204,6 +204,7 @@ def test_error_names_the_invalid_option(options: dict[str, str], named: str) -> 
         next(collectives.run(options))
 
 
+@pytest.mark.slow
 def test_plot_and_table_show_every_scheme(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     samples = [sample(name, 0.1 + i, 1000 * i + 1) for i, name in enumerate((*CASES, *PEERS))]
     records = records_of(LAB, samples, PEERS)

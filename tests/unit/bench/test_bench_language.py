@@ -15,6 +15,7 @@ from hpc_fl.config import load_config
 from hpc_fl.errors import ConfigError
 
 
+@pytest.mark.slow
 def test_each_method_is_compared_with_an_exchange_after_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

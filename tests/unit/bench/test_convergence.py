@@ -62,6 +62,7 @@ def test_every_codec_learns_and_is_smaller(name: str, dense: float, tmp_path: Pa
     assert ratio < 0.6
 
 
+@pytest.mark.slow
 def test_topk_at_one_percent_loses_accuracy_without_error_feedback(dense: float, tmp_path: Path) -> None:
     assert trained(tmp_path / "run", CASES["topk1"][1], feedback=False)[0] < dense - NEAR
 

@@ -48,6 +48,7 @@ def test_starting_needs_no_torch() -> None:
     assert done.returncode == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("launch", [[], ["-n", "4"]])
 def test_a_mistake_is_one_line_and_exit_code_2(tmp_path: Path, launch: list[str]) -> None:
     done = hpc_fl("train", *launch, "training.optimzer.lr=0.1", cwd=tmp_path)
@@ -75,6 +76,7 @@ def test_a_dry_run_prints_configuration_and_command(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("choice", ["--no-ulfm", "comm.transport=horovod", "cohort.first=2"])
 def test_ulfm_can_be_disabled(choice: str, tmp_path: Path) -> None:
     without = hpc_fl("train", "-n", "3", "--dry-run", choice, cwd=tmp_path).stdout
@@ -88,6 +90,7 @@ def test_no_ulfm_requires_n(tmp_path: Path) -> None:
     assert "--no-ulfm" in alone.stderr
 
 
+@pytest.mark.slow
 def test_a_rank_that_fails_before_mpi_leaves_its_message_with_the_launcher(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,6 +103,7 @@ def test_a_rank_that_fails_before_mpi_leaves_its_message_with_the_launcher(
     assert message.startswith("hpc-fl: rounds: ")
 
 
+@pytest.mark.slow
 def test_the_resolved_configuration_can_be_used_again(tmp_path: Path) -> None:
     first = hpc_fl("config", "rounds=7", "strategy=fedyogi", cwd=tmp_path)
     (tmp_path / "run.yaml").write_text(first.stdout)
@@ -125,6 +129,7 @@ def test_plan_shows_the_stages(tmp_path: Path) -> None:
     assert "in one piece" in done.stdout
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("words", [("report", "nowhere"), ("train", "--resume", "name=never-ran")])
 def test_error_names_the_missing_run(tmp_path: Path, words: tuple[str, ...]) -> None:
     done = hpc_fl(*words, cwd=tmp_path)

@@ -54,6 +54,7 @@ def count_calls(monkeypatch, cls, method):
     return calls
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("size", "n"), [(2, 5), (2, 20_011), (3, 1003), (4, 77)])
 @pytest.mark.parametrize(
     ("block", "options"),

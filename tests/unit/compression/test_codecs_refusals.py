@@ -90,6 +90,7 @@ WRONG: dict[str, Any] = {
 }
 
 
+@pytest.mark.sampled
 @ALL
 @pytest.mark.parametrize("wrong", WRONG)
 def test_invalid_buffers_raise_codec_error(case: str, wrong: str) -> None:

@@ -83,6 +83,7 @@ CHANGES: tuple[Change, ...] = (
 PAYLOADS = {(case, name): make(N).encode(x) for case, make in CASES.items() for name, x in buffers(N).items()}
 
 
+@pytest.mark.slow
 @settings(max_examples=600)
 @given(
     st.sampled_from(sorted(PAYLOADS)), st.lists(st.sampled_from(CHANGES), min_size=1, max_size=3), st.data()

@@ -109,6 +109,7 @@ def test_the_weights_equal_those_of_training_on_the_joined_table(tmp_path: Path)
     assert ["top.bias" in kept for *_, kept in parties] == [False, False, True]  # lab, scan, ward
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("optimizer", [{"name": "SGD", "lr": 0.3}, {"name": "Adam", "lr": 0.01}])
 def test_layers_at_each_site_are_those_of_one_module(tmp_path: Path, optimizer: Any) -> None:
     """Led by a rank that has no table, and learns no id."""
@@ -180,6 +181,7 @@ def test_sites_can_use_their_own_modules(tmp_path: Path) -> None:
         make_config({"model": "towers", "partition": "shuffle"})
 
 
+@pytest.mark.slow
 def test_rows_without_a_target_get_scores(tmp_path: Path) -> None:
     """By the same recipe after the table has grown."""
     three_sites(tmp_path)
@@ -234,6 +236,7 @@ def test_ids_are_found_however_programs_write_them(tmp_path: Path) -> None:
     assert linked.ids == [str(int(one)) for one in ids]
 
 
+@pytest.mark.slow
 def test_a_run_resumes_with_the_sites_in_another_order(tmp_path: Path) -> None:
     three_sites(tmp_path)
 
@@ -287,6 +290,7 @@ def test_a_site_can_inspect_its_table_alone(tmp_path: Path) -> None:
     assert made.parties["lab"].columns == tuple(f"f{n}" for n in range(10))
 
 
+@pytest.mark.slow
 def test_added_rows_keep_the_split_and_outliers_are_reported(tmp_path: Path) -> None:
     three_sites(tmp_path)
     lines = (tmp_path / "ward.csv").read_text().splitlines()

@@ -79,6 +79,7 @@ def test_training_on_local_data_equals_training_on_pooled_data(tmp_path: Path) -
     torch.testing.assert_close(params_of(apart[0]), params_of(together), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_scores_are_weighted_over_the_parties_own_held_out_samples(tmp_path: Path) -> None:
     session, *_ = train(tmp_path / "run", [sites("mayo", "hug"), sites("charite")])
     module = session.federation.model.module.eval()

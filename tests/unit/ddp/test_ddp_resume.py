@@ -43,6 +43,7 @@ def resumed(size, module, codec, *states, **options):
     return on_ranks(size, work)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "stop"),
     [*product(MAIN, (1, 3)), ("topk", 0), ("topk warm-up", 2), ("qsgd", 2), ("dense", 2)],
@@ -61,6 +62,7 @@ def test_a_resumed_run_is_bitwise_identical(name, stop):
     on_ranks(2, work)
 
 
+@pytest.mark.slow
 def test_a_gathered_state_resumes_exactly_with_unused_parameters_and_other_buckets():
     module, options = Net(branches=True), {"find_unused_parameters": True}
     halfway, states = trained(3, module, MAIN["onebit"], **options)
@@ -84,6 +86,7 @@ def test_a_running_job_can_go_back_to_an_earlier_state():
     on_ranks(2, work)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("before", "after"), [(3, 2), (2, 3)])
 @pytest.mark.parametrize("name", MAIN)
 def test_another_number_of_ranks_keeps_what_is_owed(name, before, after):
@@ -92,6 +95,7 @@ def test_another_number_of_ranks_keeps_what_is_owed(name, before, after):
     assert_conserved(resumed(after, module, MAIN[name], *states), owed(merged))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after"), [("onebit", "topk"), ("topk", "lowrank"), ("lowrank", "onebit")]
 )
@@ -107,6 +111,7 @@ def test_a_codec_without_feedback_warns_that_it_drops_the_residuals(codec):
         resumed(2, module, codec, states[0])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", MAIN)
 def test_a_state_saved_by_rank_0_alone_warns_when_it_is_saved_and_loaded(name):
     module = Net()

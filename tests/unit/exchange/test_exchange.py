@@ -18,6 +18,7 @@ from hpc_fl.exchange.outbox import finite_rows
 from hpc_fl.telemetry import Ledger
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 9])
 @pytest.mark.parametrize("make", exchange_laws.MAKERS.values(), ids=exchange_laws.MAKERS)
 @pytest.mark.parametrize("law", exchange_laws.LAWS)
@@ -27,6 +28,7 @@ def test_law(
     run_ranks(size, lambda transport: law(transport, make))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 9])
 @pytest.mark.parametrize("law", payload_laws.LAWS)
 def test_law_of_payloads(law: Callable[[Transport], None], size: int) -> None:

@@ -32,6 +32,7 @@ def test_servers_give_the_same_mean_as_an_allreduce(tmp_path: Path) -> None:
     assert min(sent[3:]) > max(sent[:3])  # a server sends its part to all
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["onebit", {"name": "topk", "ratio": 0.05}])
 def test_server_residuals_are_restored_on_resume(codec: Any, tmp_path: Path) -> None:
     changes: dict[str, Any] = {"comm": {"servers": 1}, "exchange": {"codec": codec}}
@@ -40,6 +41,7 @@ def test_server_residuals_are_restored_on_resume(codec: Any, tmp_path: Path) -> 
     assert torch.equal(on(3, tmp_path / "parts", rounds=6, resume=True, **changes), whole)
 
 
+@pytest.mark.slow
 def test_a_server_does_not_wait_for_the_slowest_party(tmp_path: Path) -> None:
     training = {"steps": 4, "batch_size": 8, "executor": "loop", "optimizer": {"lr": 0.2}}
     strategy = {"name": "fedbuff", "buffer": 2}

@@ -283,6 +283,7 @@ def check_synchronous(seed):
 CHECKS = [check_horovod, check_ddp, check_synchronous]
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:DistributedOptimizer. gradients were changed")
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 12), marks=pytest.mark.slow)], ids=str)
 @pytest.mark.parametrize("check", CHECKS)

@@ -33,6 +33,7 @@ def cases():
                 yield pytest.param(mode, settings, place, id=f"{mode}-{'+'.join(names)}", marks=marks)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mode", "settings", "place"), list(cases()))
 def test_recovery_from_memory_equals_a_resume(mode, settings, place, tmp_path):
     before = PARTIES if mode in SSP_MODES else 2

@@ -41,6 +41,7 @@ def keep_state(tensors):
     return lambda session: tensors.update(tensors_of(session.federation.snapshot()))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mode", "settings", "ranks"), list(cases()))
 def test_run_resumes_exactly(mode, settings, ranks, tmp_path):
     probe, settings = Probe(mode, ranks, tmp_path), REGRESSION | settings

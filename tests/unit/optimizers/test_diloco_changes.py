@@ -105,6 +105,7 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [DiLoCo, ElasticDiLoCo])
 @pytest.mark.parametrize("frozen_at", SCHEDULES.values(), ids=SCHEDULES)
 def test_outer_steps_follow_requires_grad(frozen_at, kind):
@@ -113,6 +114,7 @@ def test_outer_steps_follow_requires_grad(frozen_at, kind):
     torch.testing.assert_close(first, serial(frozen_at, (14, 14), 4))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [DiLoCo, ElasticDiLoCo])
 @pytest.mark.parametrize("ends", [(9, 11), (8, 11), (14, 5, 0), (3, 12)], ids=str)
 def test_islands_may_end_after_different_numbers_of_steps(ends, kind):
@@ -141,6 +143,7 @@ def random_case(seed):
     return rng, frozen.__getitem__, options
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "seed", [*range(1, 5), *(pytest.param(n, marks=pytest.mark.slow) for n in range(5, 13))]
 )
@@ -162,6 +165,7 @@ def test_random_runs_agree_keep_frozen_layers_and_resume_exactly(seed):
     assert_equal(run(kind=ElasticDiLoCo), found)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 12))]
 )

@@ -40,6 +40,7 @@ def close(seen: Tensor, expected: Tensor, tolerance: float = 1e-6) -> None:
     torch.testing.assert_close(seen.double(), expected.detach().double(), rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("decay", [0.0, 0.1])
 @pytest.mark.parametrize("kind", [OneBitAdam, ZeroOneAdam])
@@ -57,6 +58,7 @@ def test_warm_up_is_torchs_adam_on_the_mean_gradient(
         close(params, parameter)
 
 
+@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 def test_uncompressed_onebit_adam_is_adam_with_frozen_variance(preconditioned: bool, size: int) -> None:
@@ -73,6 +75,7 @@ def test_uncompressed_onebit_adam_is_adam_with_frozen_variance(preconditioned: b
         close(params, x)
 
 
+@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 @pytest.mark.parametrize("decay", [0.0, 0.1])
@@ -109,6 +112,7 @@ def test_uncompressed_onebit_lamb_matches_its_formulas(decay: float, preconditio
         close(params, x, 1e-5)
 
 
+@pytest.mark.sampled
 @ranks
 @pytest.mark.parametrize("preconditioned", [True, False])
 def test_uncompressed_zero_one_adam_matches_its_formulas(preconditioned: bool, size: int) -> None:

@@ -78,6 +78,7 @@ def test_onebit_adam_learns_as_adam_does(lr: float, codec: Codec) -> None:
     assert loss < dense(OneBitAdam, lr) + MARGIN < 0.5
 
 
+@pytest.mark.slow
 def test_onebit_lamb_learns_as_lamb_does() -> None:
     loss = trained(OneBitLamb, OneBit(), warmup=STEPS // 4, lr=0.03)
     assert loss < dense(OneBitLamb, 0.03) + MARGIN < 0.5

@@ -16,6 +16,7 @@ def _slowest(seconds: list[float], ends: tuple[int, ...], speeds: list[float]) -
     return max(sum(seconds[begin:end]) / speed for (begin, end), speed in stages)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.data())
 def test_no_other_cut_has_a_faster_slowest_stage(data: st.DataObject) -> None:

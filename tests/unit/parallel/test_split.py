@@ -38,6 +38,7 @@ def _in_stages(name: str, stages: int, microbatches: int, **options: str) -> Spl
     return Split(case.module, plan, Workers.on(on))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_loss_and_gradients_are_those_of_the_unsplit_model(name: str, schedule: str) -> None:
@@ -168,6 +169,7 @@ def test_frozen_and_unused_parameters_have_no_gradient() -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_last_batch_may_be_smaller() -> None:
     case = make_case("resnet")
     model = split(case.module, case.x, stages=2, microbatches=4)
@@ -179,6 +181,7 @@ def test_the_last_batch_may_be_smaller() -> None:
         torch.testing.assert_close(gradients(case.module), wanted, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_explicit_cuts_start_stages_at_the_named_modules() -> None:
     case = make_case("unet")
     model = split(case.module, case.x, stages=3, cuts=["bottom", "top"])

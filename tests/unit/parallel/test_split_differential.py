@@ -225,6 +225,7 @@ def check_against_plain_torch(model, x, y):
     torch.testing.assert_close(step(model, x, y, 0), wanted, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [9, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 4))])
 def test_a_step_follows_changes_of_the_module_whatever_the_options(seed):
     rng = random.Random(seed)
@@ -243,6 +244,7 @@ def test_a_step_follows_changes_of_the_module_whatever_the_options(seed):
     check_against_plain_torch(model, x, y)
 
 
+@pytest.mark.slow
 def test_every_kind_of_random_layer_repeats_its_draw_and_draws_again_in_the_next_step():
     class Parallel(nn.ModuleList):
         def forward(self, x):

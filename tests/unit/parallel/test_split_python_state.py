@@ -61,6 +61,7 @@ def traces(monkeypatch):
     return found
 
 
+@pytest.mark.slow
 def test_each_kind_of_python_value_is_followed(monkeypatch, traces):
     offset, options = 0.0, {"scales": [1.0]}
 
@@ -136,6 +137,7 @@ def remember(self, x):
     return x
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("layer", "cause"),
     [

@@ -80,6 +80,7 @@ def test_no_section_calls_the_standard_library(section: str) -> None:
     assert refused(at_site(lead)) == refused(at_rank(lead, study())) == [section]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [
@@ -183,6 +184,7 @@ def test_a_policy_refuses_unlisted_code_before_it_is_imported() -> None:
     assert refused(at_site(lead, policy=Policy(functions=("ward_code:*",)))) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("metadata", "direct_url", "origin"),
     [("", None, "library"), ("Requires-Dist: hpc-fl>=0.1\n", None, "own"), ("", '{"dir_info": {}}', "own")],
@@ -203,6 +205,7 @@ def test_an_installed_package_is_own_code_if_it_requires_hpc_fl_or_came_from_a_f
     assert origin_of("clinic.models") == origin
 
 
+@pytest.mark.slow
 def test_models_and_losses_of_a_package_from_a_wheel_are_accepted_but_not_its_other_functions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

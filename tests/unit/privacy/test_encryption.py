@@ -41,6 +41,7 @@ def test_ciphertexts_add_with_the_public_key_alone(name: str, n: int) -> None:
     assert messages[0] != whole.encrypt(rows[0], exponents, integers)
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("_short_keys")
 @pytest.mark.parametrize("by", SCHEMES)
 def test_an_encrypted_run_equals_the_plain_run(by: str, tmp_path: Path) -> None:

@@ -42,6 +42,7 @@ def test_noise_has_its_standard_deviation_and_lies_on_a_grid() -> None:
     assert (gaussian(0.3, 100) != gaussian(0.3, 100)).any()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("release", "rounds", "epsilon"),
     [
@@ -69,6 +70,7 @@ def test_the_exact_delta_of_one_release_is_within_the_bound() -> None:
         assert delta <= 1e-5
 
 
+@pytest.mark.slow
 def test_the_epsilon_command_prints_epsilon_or_noise() -> None:
     def said(*options: str) -> str:
         return CliRunner().invoke(app, ["epsilon", *options]).output
@@ -99,6 +101,7 @@ def noisy(
     return tree | {"exchange": exchange | changes.pop("exchange", {})} | changes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("where", "expected"),
     # In units of 2 x 0.5 over 6 parties: one noise for all, one of each, or shares of which 4 are enough.
@@ -174,6 +177,7 @@ def test_adaptive_clipping_converges_to_the_median_norm() -> None:
     assert clip.norm == pytest.approx(state.item())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("where", ["central", "distributed"])
 def test_the_adapted_norm_is_equal_on_all_ranks(where: str, tmp_path: Path) -> None:
     changes = noisy(where, 0.1, "adaptive_clip")
@@ -227,6 +231,7 @@ def test_a_budget_without_noise_is_rejected(tmp_path: Path) -> None:
         run(solo(), tmp_path / "norm", **changes)
 
 
+@pytest.mark.slow
 def test_dp_sgd_reduces_to_sgd_and_reports_an_epsilon(tmp_path: Path) -> None:
     """With negligible noise and a norm that no gradient reaches, DP-SGD equals plain SGD."""
     training = {"epochs": 2, "batch_size": 8, "executor": "loop"}

@@ -70,6 +70,7 @@ def secure(by, where="distributed", clip="clip"):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", MODES)
 def test_dp_sgd_clips_adds_noise_and_counts_every_step(mode, tmp_path, monkeypatch):
     updates, train = [], LoopExecutor.train

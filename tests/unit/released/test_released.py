@@ -25,6 +25,7 @@ from hpc_fl.topology import ring
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 
 
+@pytest.mark.slow
 def test_old_names_cost_no_import_until_they_are_used() -> None:
     code = (
         "import sys; from hpc_fl.data.digits import digits; import hpc_fl.data, hpc_fl.comm.inprocess as c;"

@@ -10,6 +10,7 @@ SUCCESSORS = [(old, new, names) for old, modules in MOVED.items() for new, names
 SUCCESSORS += [(module, module, names) for module, names in RENAMED.items()]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("old", "new", "names"), SUCCESSORS, ids=[row[0] for row in SUCCESSORS])
 def test_old_module_yields_the_objects_of_its_successor(old, new, names):
     before, after = import_module(f"hpc_fl.{old}"), import_module(f"hpc_fl.{new}")

@@ -48,6 +48,7 @@ def sweep(tmp_path: Path) -> Path:
     return tmp_path / "sweep"
 
 
+@pytest.mark.slow
 def test_runs_that_differ_by_their_seed_are_one_group_in_any_order(sweep: Path) -> None:
     runs = [path for path in sweep.iterdir() if path.name != "logs"]
     for order in permutations(runs):
@@ -131,6 +132,7 @@ def test_a_table_without_room_keeps_its_words_whole(tmp_path: Path) -> None:
         assert {"0.5000", "0.2500"} <= set(words)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "code"),
     [

@@ -109,6 +109,7 @@ def remove(folder: Path, name: str) -> str:
     return name
 
 
+@pytest.mark.sampled
 @SIZES
 @pytest.mark.parametrize("damage", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["server.safetensors", "manifest.json", "last parties"])

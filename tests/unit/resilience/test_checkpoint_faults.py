@@ -27,6 +27,7 @@ from hpc_fl.resilience import CheckpointStore, Snapshot, checkpoint, files
 SIZES = pytest.mark.parametrize("size", [1, 2, 3, 4])
 
 
+@pytest.mark.sampled
 @SIZES
 @pytest.mark.parametrize("name", ["server.safetensors", "manifest.json", "last parties"])
 def test_a_failed_write_fails_everywhere_and_harms_nothing(
@@ -161,6 +162,7 @@ def write_and_be_killed(root: Path, round: int, keep: int, steps: int) -> bool:
     return False
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after", "keep"),
     [

@@ -88,6 +88,7 @@ def test_a_second_death_at_any_message_of_the_recovery_loses_nothing(tmp_path):
         torch.testing.assert_close([*map(weights, run.survivors)], [expected] * 2)
 
 
+@pytest.mark.slow
 def test_the_disk_is_the_fallback_when_a_rank_dies_with_its_buddy(tmp_path):
     settings = SCAFFOLD | {"checkpoint": {"every": 2}}
     run = survive(tmp_path, 4, {1: Death(3), 2: Death(3)}, **settings)
@@ -96,6 +97,7 @@ def test_the_disk_is_the_fallback_when_a_rank_dies_with_its_buddy(tmp_path):
     torch.testing.assert_close(weights(run.survivors[0]), undisturbed(tmp_path, **settings))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings", [{}, SCAFFOLD | {"elastic": {"replicas": 3}}], ids=["stateless", "3 replicas"]
 )
@@ -106,6 +108,7 @@ def test_one_survivor_is_enough_if_it_holds_all_state(tmp_path, settings):
     torch.testing.assert_close(weights(run.results[3]), undisturbed(tmp_path, **settings))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("scheme", ["auto", "split"])
 def test_only_the_dead_ranks_residual_is_dropped_and_the_record_says_so(tmp_path, scheme):
     exchange = {"exchange": TOP_K["exchange"] | {"sparse": {"scheme": scheme}}}
@@ -170,6 +173,7 @@ def test_a_residual_that_belongs_to_the_servers_state_is_never_dropped(tmp_path)
     assert run.recoveries == [{"source": "memory", "lost_rounds": 0, "dropped_residuals": []}]
 
 
+@pytest.mark.slow
 def test_only_changed_party_state_is_replicated_and_residuals_are_not(tmp_path):
     def replicated(name, **settings):
         options = {"model": lambda: nn.Sequential(nn.Linear(9, 500), nn.Linear(500, 2))}
@@ -194,6 +198,7 @@ def test_the_byte_counts_include_the_recovery_and_continue_under_a_new_rank_zero
     assert elapsed == sorted(elapsed)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings", [SCAFFOLD, {"exchange": {"topology": "ring"}}], ids=["scaffold", "gossip"]
 )
@@ -208,6 +213,7 @@ def test_too_few_survivors_save_the_last_round_for_an_ordinary_resume(tmp_path, 
     torch.testing.assert_close(weights(result), undisturbed(tmp_path, **settings))
 
 
+@pytest.mark.slow
 def test_a_damaged_rescue_file_is_skipped_with_a_warning(tmp_path):
     settings = SCAFFOLD | {"checkpoint": {"every": 2}}
     survive(tmp_path, 4, {0: Death(3), 2: Death(3)}, **settings, elastic={"min_ranks": 3})
@@ -222,6 +228,7 @@ def test_a_damaged_rescue_file_is_skipped_with_a_warning(tmp_path):
     torch.testing.assert_close(weights(result), undisturbed(tmp_path, **settings))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("module", "name"), [(checkpoint, "write_tensors"), (jsonl, "_write_line")])
 def test_training_pauses_while_the_disk_is_full(tmp_path, monkeypatch, module, name):
     write, calls = getattr(module, name), iter(range(1000))

@@ -73,6 +73,7 @@ def snapshot_of(session):
     return session.federation.snapshot()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -93,6 +94,7 @@ def test_a_run_that_changes_its_split_equals_an_unsplit_run(changes, tmp_path, c
     assert "is reset" not in caplog.text
 
 
+@pytest.mark.slow
 def test_both_residuals_of_sharded_onebit_follow_another_split(tmp_path, caplog):
     changes = {"groups": 2, "rounds": 2, "exchange": {"codec": "onebit"}}
     on_ranks(tmp_path, "2", plain, **changes)
@@ -107,6 +109,7 @@ def test_both_residuals_of_sharded_onebit_follow_another_split(tmp_path, caplog)
     assert "is reset" not in caplog.text
 
 
+@pytest.mark.slow
 def test_fragments_keep_residuals_and_updates_in_flight_under_another_split(tmp_path, caplog):
     exchange = {"codec": "onebit", "collective": "allgather"}
     changes = {"rounds": 2, "strategy": STREAMING, "exchange": exchange, "checkpoint": {"every": 1}}
@@ -136,6 +139,7 @@ def rewrite_in_format_3(folder, on_first_rank=2):
     CheckpointStore(folder / "checkpoints").write(old, solo())
 
 
+@pytest.mark.slow
 def test_optimiser_state_of_format_3_resumes_with_its_split_and_warns_with_another(tmp_path, caplog):
     on_ranks(tmp_path, "2", plain, rounds=1, training=ADAM)
     expected = stored(tmp_path)
@@ -176,6 +180,7 @@ def test_exchange_state_of_format_3_is_reset_only_under_other_cuts(changes, name
     assert f"this state is reset: {name}" in caplog.text
 
 
+@pytest.mark.slow
 def test_damage_to_one_party_sends_all_ranks_back_to_the_previous_checkpoint(tmp_path):
     changes = {"groups": 2, "rounds": 2, "training": ADAM, "checkpoint": {"every": 1}}
     on_ranks(tmp_path, "2", plain, **changes)
@@ -184,6 +189,7 @@ def test_damage_to_one_party_sends_all_ranks_back_to_the_previous_checkpoint(tmp
     assert on_ranks(tmp_path, "2", plain, lambda session: session.federation.round, **changes) == [1] * 4
 
 
+@pytest.mark.slow
 def test_a_resume_without_rounds_keeps_an_intact_checkpoint_and_repairs_a_damaged_model(tmp_path):
     changes = {"rounds": 1, "exchange": {"codec": "lowrank"}}
     (expected,) = on_ranks(tmp_path, None, plain, **changes)
@@ -213,6 +219,7 @@ def test_an_optimiser_made_before_a_split_run_trains_the_result(tmp_path):
         assert module[2].weight is module[0].weight
 
 
+@pytest.mark.slow
 def test_an_elastic_run_of_an_existing_module_survives_a_death_during_a_checkpoint(tmp_path, monkeypatch):
     changes = {"rounds": 3, "training": ADAM, "checkpoint": {"every": 1}}
     initial = tied()
@@ -248,6 +255,7 @@ def test_a_party_model_is_exported_with_its_ties(tmp_path):
     assert torch.equal(flat, stored(tmp_path).parties[1]["own.model"])
 
 
+@pytest.mark.slow
 def test_every_rank_gets_a_whole_module_that_outlives_the_run_folder(tmp_path):
     folder = tmp_path / "run"
 
@@ -279,6 +287,7 @@ def separate_folders(monkeypatch, tmp_path):
     monkeypatch.setattr("hpc_fl.session.storage.common_folder", own_folder)
 
 
+@pytest.mark.slow
 def test_a_party_resumes_with_another_split_without_a_shared_file_system(tmp_path, request):
     (expected,) = on_ranks(tmp_path / "whole", None, plain, rounds=2, training=ADAM)
     request.getfixturevalue("separate_folders")
@@ -287,6 +296,7 @@ def test_a_party_resumes_with_another_split_without_a_shared_file_system(tmp_pat
         torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failure", ["midway", "no folder on one file system"])
 def test_a_full_disk_is_an_error_on_every_rank(failure, tmp_path, monkeypatch, request):
     begin, write = layout.begin, files.write_durably

@@ -27,6 +27,7 @@ OPTIMIZERS: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("clip", [None, 0.5], ids=["", "clipped"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda one: one["name"])
 def test_kept_optimizer_continues_across_round_boundaries(
@@ -44,6 +45,7 @@ def test_kept_optimizer_continues_across_round_boundaries(
     assert (anew - at_once).abs().max() > 1e-3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topology", [None, "ring"])
 def test_kept_optimizer_state_is_checkpointed(topology: str | None, tmp_path: Path) -> None:
     training = {
@@ -145,6 +147,7 @@ def test_personal_parameters_are_not_sent(tmp_path: Path) -> None:
     assert sent(2, "body", ["head.*"]) == 2 * 4 * (body + 5)
 
 
+@pytest.mark.slow
 def test_run_with_personal_parameters_resumes_bitwise(tmp_path: Path) -> None:
     whole = two_heads(solo(), tmp_path / "whole", rounds=6)
     two_heads(solo(), tmp_path / "parts", rounds=3)
@@ -206,6 +209,7 @@ def test_the_rounds_context_reaches_transforms_and_aggregators(tmp_path: Path) -
     assert said["after"] == said["aggregator"] == [0, (0, 2, 5), (0, 2, 5), 6]
 
 
+@pytest.mark.slow
 def test_admms_residual_is_in_the_record_and_falls(tmp_path: Path) -> None:
     run(solo(), tmp_path, rounds=40, model="logistic", strategy={"name": "admm", "rho": 1.0})
     found = [record["dual_residual"] for record in read_jsonl(tmp_path / "metrics.jsonl")]
@@ -254,6 +258,7 @@ def shifted() -> Dataset:
     return from_arrays("shifted", x, y, x[:4], y[:4], groups=groups)
 
 
+@pytest.mark.slow
 def test_personal_normalisation_layers_keep_their_statistics_local(tmp_path: Path) -> None:
     """Averaged ones fit neither party."""
     worst = {}

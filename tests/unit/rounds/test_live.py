@@ -50,6 +50,7 @@ def own_classes(rank: int) -> Any:
     return found
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["identity", "topk"])
 @pytest.mark.parametrize("strategy", [{"name": "fedasync"}, {"name": "fedbuff", "buffer": 3}])
 def test_slow_party_does_not_delay_the_others(strategy: dict[str, Any], codec: str, tmp_path: Path) -> None:
@@ -80,6 +81,7 @@ def test_more_first_parties_than_have_samples_are_refused() -> None:
         buffer_size(first_four, 3)
 
 
+@pytest.mark.slow
 def test_single_rank_learns_and_resumes(tmp_path: Path) -> None:
     changes: dict[str, Any] = {"strategy": {"name": "fedbuff", "buffer": 2}, "training": TRAINING}
     run(solo(), tmp_path, rounds=10, checkpoint={"every": 5}, **changes)
@@ -125,6 +127,7 @@ def test_asynchronous_parties_keep_their_personal_state(tmp_path: Path) -> None:
     assert not any(torch.equal(means[0], other) for other in means[1:])
 
 
+@pytest.mark.slow
 def test_push_and_pull_intervals_work_in_real_time(tmp_path: Path) -> None:
     pace = {"name": "asynchronous", "push": 2, "pull": 3}
     strategy = {"name": "fedbuff", "buffer": 2}
@@ -134,6 +137,7 @@ def test_push_and_pull_intervals_work_in_real_time(tmp_path: Path) -> None:
     assert any(record["staleness"] for record in records)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("bound", [0, 2])
 def test_real_time_ssp_respects_the_staleness_bound(bound: int, tmp_path: Path) -> None:
     def rank(transport: Transport) -> None:

@@ -108,6 +108,7 @@ def schedule(strategy: Decentralised, *, directed: bool = False) -> Schedule:
     return Schedule(topology, push_sum if strategy.directed else None, lazy=strategy.lazy)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", METHODS.values(), ids=METHODS)
 def test_every_gossip_strategy_approaches_the_global_optimum(make: Callable[[], Decentralised]) -> None:
     world = World(make(), schedule(make())).run(500)
@@ -115,6 +116,7 @@ def test_every_gossip_strategy_approaches_the_global_optimum(make: Callable[[], 
     assert (world.models.mean(0) - world.optimum).norm() < 0.35
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("make", "steps"), [(D2, 1), (GradientTracking, 1), (GradientTracking, 3)])
 def test_corrected_strategies_reach_the_optimum_where_plain_gossip_is_biased(
     make: Callable[[], Decentralised], steps: int
@@ -125,6 +127,7 @@ def test_corrected_strategies_reach_the_optimum_where_plain_gossip_is_biased(
     assert (plain.models - plain.optimum).norm(dim=1).max() > 0.05
 
 
+@pytest.mark.slow
 def test_exact_diffusion_does_not_drift() -> None:
     """In float32 and at a small learning rate, where what is rounded off would add up to the most."""
     draw = torch.Generator().manual_seed(0)
@@ -173,6 +176,7 @@ def test_corrections_sum_to_zero() -> None:
     assert world.own[0].kept["correction"].norm() > 0.1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", METHODS.values(), ids=METHODS)
 def test_non_finite_local_work_is_discarded(make: Callable[[], Decentralised]) -> None:
     """Its party keeps its model, mixes it, and goes on as before when its work is sound again."""
@@ -224,6 +228,7 @@ def lose(world: World, gone: frozenset[int]) -> Tensor:
     return (world.a[left] * world.b[left]).sum(0) / world.a[left].sum()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", [D2, GradientTracking])
 def test_corrected_strategies_reach_the_remaining_parties_optimum(make: Callable[[], Decentralised]) -> None:
     world = World(make(), schedule(make())).run(100)

@@ -69,6 +69,7 @@ def by_hand(ranks: int, steps: int, every: int, bounds: list[int], delay: int, b
     return own
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 @pytest.mark.parametrize(
     ("bounds", "delay", "blend"),
@@ -229,6 +230,7 @@ def test_excluded_party_restarts_from_the_global_model() -> None:
     assert run_ranks(2, rank) == [([(), (1,), ()], True)] * 2
 
 
+@pytest.mark.slow
 def test_streaming_one_party_is_plain_training(tmp_path: Path) -> None:
     """Where steps are whole and nothing is late; and a resumed run has the same bits."""
     training = {"steps": 6, "batch_size": 8, "executor": "loop", "optimizer": {"name": "AdamW", "lr": 0.01}}
@@ -245,6 +247,7 @@ def test_streaming_one_party_is_plain_training(tmp_path: Path) -> None:
     assert torch.equal(params_of(run(solo(), tmp_path / "late", resume=True, **changes)), values)
 
 
+@pytest.mark.slow
 def test_fragments_of_a_party_on_two_ranks(tmp_path: Path) -> None:
     """Each rank cuts its own layers; where steps are whole it is plain training all the same."""
     optimizer = {"name": "AdamW", "lr": 0.01}
@@ -257,6 +260,7 @@ def test_fragments_of_a_party_on_two_ranks(tmp_path: Path) -> None:
     torch.testing.assert_close(torch.cat(found), whole, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cohort", [{"name": "all"}, {"name": "all", "first": 3}], ids=["all", "first"])
 def test_parties_keep_their_optimisers(tmp_path: Path, cohort: dict[str, Any]) -> None:
     """With a rate of 1 and no momentum it is federated averaging with ``keep_optimizer``."""

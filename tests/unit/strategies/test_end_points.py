@@ -245,6 +245,7 @@ def easgd(x: float, cohorts: list[list[int]]) -> float:
     return x
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("formula", "options"),
     [

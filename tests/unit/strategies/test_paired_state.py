@@ -80,6 +80,7 @@ def weighted_sum(parties, name):
     return sum(float(SHARES[party]) * own[name] for party, own in parties.items() if name in own)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", [CLIP, NORM_BOUND, QSGD], ids=["clip", "norm_bound", "qsgd"])
 @pytest.mark.parametrize("strategy", [SCAFFOLD, FEDDYN, ADMM], ids=lambda strategy: strategy["name"])
 def test_drift_correction_reaches_the_optimum_with_altered_updates(strategy, exchange, tmp_path):
@@ -103,6 +104,7 @@ ALTERED = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", ALTERED)
 def test_server_state_is_the_weighted_sum_of_party_states_minus_residuals(case, tmp_path):
     ranks, exchange = ALTERED[case]
@@ -135,6 +137,7 @@ def test_states_agree_under_secure_aggregation_with_refused_rounds(exchange, tmp
     torch.testing.assert_close(shared["server.variate"], expected, atol=1e-4, rtol=0)
 
 
+@pytest.mark.slow
 def test_asynchronous_admm_reaches_the_optimum_under_a_norm_bound(tmp_path):
     shared, _ = train(
         tmp_path, 1, 160, strategy=ADMM, exchange=NORM_BOUND, pace="ssp", simulate={"periods": [1, 2, 1, 1.5]}
@@ -179,6 +182,7 @@ def test_servers_reject_a_codec_whose_error_would_grow(tmp_path):
         train(tmp_path, 2, 1, strategy=FEDDYN, exchange=exchange, comm={"servers": 1})
 
 
+@pytest.mark.slow
 def test_feddyn_reaches_the_optimum_with_a_sparse_codec(tmp_path):
     exchange = {"codec": {"name": "topk", "ratio": 0.25}, "collective": "allgather"}
     assert distance(train(tmp_path, 1, 60, strategy=FEDDYN, exchange=exchange)[0]) < 2e-2

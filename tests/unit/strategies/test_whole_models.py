@@ -48,6 +48,7 @@ def make() -> nn.Module:
     return mlp((1, 8, 8), 10, hidden=(32,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("combine", ["mean", "vote"])
 def test_an_ensemble_is_measured_exported_and_loaded_as_one(combine: str, tmp_path: Path) -> None:
     session = digits(solo(), tmp_path, strategy={"name": "ensemble", "combine": combine})
@@ -108,6 +109,7 @@ def after_two(folder: Path, strategy: dict[str, Any], transport: Transport) -> t
     return params_of(run(transport, folder, rounds=2, strategy=strategy))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shared", [False, True])
 def test_distillation_is_the_same_on_any_number_of_ranks(shared: bool, tmp_path: Path) -> None:
     x = np.random.default_rng(0).normal(size=(50, 5)).astype(np.float32)
@@ -121,6 +123,7 @@ def test_distillation_is_the_same_on_any_number_of_ranks(shared: bool, tmp_path:
         torch.testing.assert_close(several[0], alone, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_ditto_with_no_pull_learns_alone_and_with_much_stays_near(tmp_path: Path) -> None:
     agreed = params_of(run(solo(), tmp_path / "fedavg"))
     distance = {}
@@ -165,6 +168,7 @@ def test_incompatible_whole_model_settings_are_rejected(
     assert len(str(error.value).splitlines()) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [

@@ -11,6 +11,7 @@ from hpc_fl.errors import HpcFlError
 from hpc_fl.telemetry import read_jsonl, trackers
 
 
+@pytest.mark.slow
 def test_mlflow_has_one_run_with_every_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mlflow = pytest.importorskip("mlflow")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "store").as_uri())
@@ -27,6 +28,7 @@ def test_mlflow_has_one_run_with_every_round(tmp_path: Path, monkeypatch: pytest
     assert [(one.step, one.value) for one in history] == [*enumerate(expected, 1)]
 
 
+@pytest.mark.slow
 def test_wandb_writes_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("wandb")
     for name, value in (("WANDB_MODE", "offline"), ("WANDB_SILENT", "true")):

@@ -153,6 +153,7 @@ def test_push_sum_finds_the_mean_on_a_directed_graph(size: int) -> None:
     assert z / weight == pytest.approx(np.full(size, x.mean()), rel=1e-6)
 
 
+@pytest.mark.slow
 @few
 @given(data=st.data())
 def test_groups_mix_by_their_means(data: st.DataObject) -> None:

@@ -39,6 +39,7 @@ def test_sampling_from_many_parties_is_uniform_up_to_half_of_them() -> None:
     assert len(set(RandomCohort(many, many // 2, seed=3)(0))) == many // 2
 
 
+@pytest.mark.slow
 def test_weighted_draws_follow_the_weights() -> None:
     weights = np.array([1, 2, 0, 5])
     first = np.bincount([RandomCohort(4, 1, 0, weights)(r)[0] for r in range(8000)], minlength=4)

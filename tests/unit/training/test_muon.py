@@ -89,6 +89,7 @@ def test_hidden_matrices_are_neither_embeddings_nor_output_layers() -> None:
     assert hidden_matrices(mlp((4,), 3, hidden=(1, 6, 5)), torch.ones(2, 4)) == {"5.weight"}
 
 
+@pytest.mark.slow
 def test_hidden_matrices_of_gpt2() -> None:
     transformers = pytest.importorskip("transformers")
     sizes = {"vocab_size": 9, "n_positions": 6, "n_embd": 8, "n_layer": 1, "n_head": 2}
@@ -108,6 +109,7 @@ def test_hidden_matrices_of_gpt2() -> None:
     assert found == {f"inner.transformer.h.0.{layer}.weight" for layer in layers}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("strategy", ["diloco", "scaffold"])
 def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     training = {"epochs": 1, "batch_size": 8, "optimizer": MUON, "keep_optimizer": True, "executor": "auto"}
@@ -123,6 +125,7 @@ def test_muon_run_resumes_bitwise(strategy: str, tmp_path: Path) -> None:
     assert f"{format_bytes(4 * 6 * numbers)} for 6 parties" in line
 
 
+@pytest.mark.slow
 def test_muon_trains_a_party_that_is_split_over_two_ranks(tmp_path: Path) -> None:
     """One of them has no hidden matrix."""
     training = {"epochs": 1, "batch_size": 10, "optimizer": MUON, "clip_norm": 1.0, "keep_optimizer": True}
