@@ -24,7 +24,9 @@ def outcomes_under_memory_cap(script, folder, headroom=1 << 30, seconds=120):
 
     command = [sys.executable, __file__, str(script), str(folder), str(headroom)]
     # Each of malloc's arenas reserves address space, and their number depends on the machine's cores.
-    code, output = jobs.run(command, seconds=seconds, MALLOC_ARENA_MAX="1")
+    # Arrow's own allocator reserves it in large blocks too.
+    allocators = {"MALLOC_ARENA_MAX": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
+    code, output = jobs.run(command, seconds=seconds, **allocators)
     assert code == 0, output
     return json.loads(output.rpartition(_RESULT)[2].partition("\n")[0])
 

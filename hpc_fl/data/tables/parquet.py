@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _BATCH_ROWS: Final = 256
+_MOST_THREADED_COLUMNS: Final = 1000
+"""With threads, Arrow's peak memory for a wider table depends on how far one thread runs ahead of another."""
 
 
 def read_parquet(
@@ -109,7 +111,7 @@ def _read_columns(path: Path, metadata: Any, schema: pa.Schema, wanted: Sequence
     text = [schema[one].name for one in wanted if str(schema[one].type).endswith(("string", "binary"))]
     try:
         with parquet.ParquetFile(path, metadata=metadata, read_dictionary=text, pre_buffer=False) as file:
-            table = file.read(names)
+            table = file.read(names, use_threads=len(wanted) <= _MOST_THREADED_COLUMNS)
     except (OSError, NotImplementedError) as error:
         if "implemented" not in str(error):
             raise
