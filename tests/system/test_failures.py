@@ -21,7 +21,7 @@ AFTER_FAILURE = 45.0
 """Less than the 60 s for which the ranks of these tests sleep if nothing ends them."""
 
 RANK = """
-import os, signal, sys, threading, time
+import glob, os, signal, sys, threading, time
 import numpy as np
 from hpc_fl.comm.runtime import StopSignals, guard, start
 from hpc_fl.errors import ConfigError, DataError
@@ -31,6 +31,10 @@ with guard(transport):
     if transport.rank == 0:
         open(__file__ + ".working", "w").close()
     transport.barrier()
+    # A rank that died now would fail the barrier of those that have not left it yet.
+    open(f"{{__file__}}.{{transport.rank}}.past", "w").close()
+    while len(glob.glob(glob.escape(__file__) + ".*.past")) < transport.size:
+        time.sleep(0.01)
 {body}
 """
 
