@@ -38,7 +38,7 @@ _CONNECTION_PREFIXES: Final = (
 
 
 class _Process:
-    """What this process has learnt about its ancestors."""
+    """The state that this process has inherited from its ancestors."""
 
     of_rank = False
     """Whether it is a subprocess of a rank."""

@@ -21,7 +21,7 @@ from hpc_fl.optimizers.bucket_reductions import BucketReductions
 
 
 class Outcome(IntEnum):
-    """What became of the last exchange's gradients. If ranks differ, the largest value counts."""
+    """The outcome of the last exchange's gradients. If ranks differ, the largest value counts."""
 
     APPLIED = 0
     PENDING = 1

@@ -43,7 +43,7 @@ _VECTORS: Final = ("params", "momentum", "update")
 
 
 class _Roll(NamedTuple):
-    """What an island is doing when the islands meet. Each rank learns the maximum of each field.
+    """An island's activity when the islands meet. Each rank learns the maximum of each field.
 
     Attributes:
         step: The step that the island is taking, or 0.

@@ -1,4 +1,4 @@
-"""Which of an island's parameters are being trained, as seen after each inner step."""
+"""Tracks the parameters that an island trains, as seen after each inner step."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpc_fl.optimizers.local_shard import LocalShard, local_part
 
 
 class Use(IntEnum):
-    """How an island uses a parameter. Of several islands' uses, the highest counts."""
+    """An island's use of a parameter. Of several islands' uses, the highest counts."""
 
     FROZEN = 0
     CHANGED = 1
