@@ -44,45 +44,48 @@ plugins:
 
 nav:
   - Home: index.md
-  - Tutorials:
-      - guide/getting-started.md
-      - tutorials/compression.md
-      - tutorials/ddp.md
-      - tutorials/image-folder.md
-      - tutorials/privacy.md
-      - tutorials/text-classifier.md
-      - guide/own-code.md
-  - Guides:
-      - guide/data.md
-      - guide/exports.md
-      - guide/datasets.md
-      - guide/compression.md
-      - guide/pace.md
-      - guide/executors.md
-      - guide/gpu.md
-      - guide/parallel.md
-      - guide/language.md
-      - guide/privacy.md
-      - guide/dp-sgd.md
-      - guide/private-data.md
-      - guide/sites.md
-      - guide/threat-model.md
-      - guide/site-policy.md
-      - guide/disclosure.md
-      - guide/site-scores.md
-      - guide/connections.md
-      - guide/subjects.md
-      - guide/pooled-fit.md
-      - guide/ddp.md
-      - guide/horovod.md
-      - guide/torchrun.md
-      - guide/slurm.md
-      - guide/fault-tolerance.md
-      - guide/checkpoints.md
-      - guide/telemetry.md
-      - guide/netlab.md
-      - guide/limits.md
-      - guide/troubleshooting.md
+  - Speed up a script:
+      - scripts/README.md
+      - scripts/ddp.md
+      - scripts/horovod.md
+  - Simulate federated learning:
+      - federated/README.md
+      - federated/own-code.md
+      - federated/data.md
+      - federated/datasets.md
+      - federated/image-folder.md
+      - federated/text-classifier.md
+      - federated/compare-codecs.md
+      - federated/compression.md
+      - federated/asynchrony.md
+      - federated/executors.md
+      - federated/language.md
+      - federated/train-privately.md
+      - federated/privacy.md
+      - federated/dp-sgd.md
+      - federated/private-data.md
+      - federated/telemetry.md
+  - Run on a cluster:
+      - cluster/README.md
+      - cluster/torchrun.md
+      - cluster/gpu.md
+      - cluster/parallel.md
+      - cluster/multidevice.md
+      - cluster/checkpoints.md
+      - cluster/fault-tolerance.md
+      - cluster/prediction.md
+      - cluster/netlab.md
+  - Train across sites:
+      - sites/README.md
+      - sites/tables.md
+      - sites/subjects.md
+      - sites/pooled-fit.md
+      - sites/scores.md
+      - sites/policy.md
+      - sites/connections.md
+      - sites/threat-model.md
+      - sites/disclosure.md
+      - sites/limits.md
   - Algorithms:
       - algorithms/README.md
       - algorithms/fedavg.md
@@ -106,8 +109,9 @@ nav:
       - algorithms/codec-combined.md
       - algorithms/error-feedback.md
   - Reference:
-      - guide/configuration.md
-      - guide/compatibility.md
+      - reference/configuration.md
+      - reference/compatibility.md
+      - reference/troubleshooting.md
       - reference/cli.md
       - API:
           - hpc_fl: reference/api/hpc_fl.md
@@ -142,10 +146,8 @@ nav:
       - benchmarks/faults.md
       - benchmarks/privacy.md
       - kernels.md
-      - scaling.md
   - Development:
       - architecture.md
       - decisions.md
-      - multidevice.md
       - contributing.md
       - changelog.md

@@ -1,4 +1,4 @@
-"""Generate the tables of docs/guide/compatibility.md from the declarations of modes and privacy features.
+"""Generate the tables of docs/reference/compatibility.md from the declarations of modes and privacy features.
 
 A table stands between ``<!-- compatibility: NAME -->`` and ``<!-- end -->``. The rest of the page is kept.
 
@@ -19,7 +19,7 @@ from hpc_fl.config.compatibility.protections import PROTECTIONS
 from hpc_fl.config.modes import DECLARATIONS, Mode
 from hpc_fl.config.options import UNRESTRICTED, Options
 
-PAGE: Final = Path(__file__).parents[1] / "guide" / "compatibility.md"
+PAGE: Final = Path(__file__).parents[1] / "reference" / "compatibility.md"
 _BLOCK: Final = re.compile(r"(<!-- compatibility: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _DECLARED: Final = frozenset[str]().union(*(mode.options for mode in Mode))
 _YES: Final = "✓"

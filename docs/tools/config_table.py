@@ -28,8 +28,8 @@ from hpc_fl.config import Config
 from hpc_fl.config.section import Custom, FunctionName, Named
 
 DOCS: Final = Path(__file__).parents[1]
-PAGE: Final = DOCS / "guide" / "configuration.md"
-PAGES: Final = (PAGE, DOCS / "guide" / "compression.md", DOCS / "algorithms" / "codecs.md")
+PAGE: Final = DOCS / "reference" / "configuration.md"
+PAGES: Final = (PAGE, DOCS / "federated" / "compression.md", DOCS / "algorithms" / "codecs.md")
 
 Rows = dict[str, tuple[str, str]]
 """Type and default of each key."""

@@ -1,4 +1,4 @@
-"""Compare the recipe of docs/guide/pooled-fit.md, and FedAvg, with scikit-learn's fit of the pooled rows.
+"""Compare the recipe of docs/sites/pooled-fit.md, and FedAvg, with scikit-learn's fit of the pooled rows.
 
     python docs/tools/pooled_fit.py FOLDER
 
@@ -27,7 +27,7 @@ from hpc_fl.policy import Policy
 from hpc_fl.resilience.model_file import find_checkpoint, read_model
 from hpc_fl.rundir import RunDir
 
-PAGE: Final = Path(__file__).parents[1] / "guide" / "pooled-fit.md"
+PAGE: Final = Path(__file__).parents[1] / "sites" / "pooled-fit.md"
 FEDAVG: Final = {"rounds": 50, "strategy": "fedavg", "training": {}}
 """The changes that turn the recipe into the default strategy."""
 _COLUMNS: Final = (

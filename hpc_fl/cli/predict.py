@@ -87,8 +87,8 @@ def predict(
 ) -> None:
     """Predict the time of a round on many ranks, and the best codec.
 
-    Shows the time by phase, for each codec and collective. Starts no ranks. See docs/scaling.md for the cost
-    model and its error.
+    Shows the time by phase, for each codec and collective. Starts no ranks. See docs/cluster/prediction.md
+    for the cost model and its error.
     """
     from hpc_fl.prediction.answer import answer
     from hpc_fl.prediction.machine import ASSUMED, Machine

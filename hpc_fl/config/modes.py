@@ -1,7 +1,7 @@
 """The modes in which a run can execute its rounds, and the options that each mode implements.
 
 These declarations are allow-lists: setting an option that the mode does not list is an error. The table in
-``docs/guide/compatibility.md`` and the option x mode test are both generated from them.
+``docs/reference/compatibility.md`` and the option x mode test are both generated from them.
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ else:
 
 
 class Training(Section):
-    """A party's local training in one round. ``docs/guide/configuration.md`` describes every key.
+    """A party's local training in one round. ``docs/reference/configuration.md`` describes every key.
 
     Attributes:
         epochs: Local epochs per round.

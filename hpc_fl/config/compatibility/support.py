@@ -65,5 +65,5 @@ def _other_modes(setting: Setting) -> str:
     if not modes:
         return ""
     if len(modes) > 2:
-        return f", or use a mode that implements it ({', '.join(modes)}; see docs/guide/compatibility.md)"
+        return f", or use a mode that implements it ({', '.join(modes)}; see docs/reference/compatibility.md)"
     return f", or use {modes[0]} mode ({DECLARATIONS[modes[0]].selected_by})"

@@ -1,6 +1,6 @@
 """Limits on the size of a table, which are checked before the memory is allocated.
 
-docs/guide/limits.md states them for users.
+docs/sites/limits.md states them for users.
 """
 
 import os

@@ -92,7 +92,7 @@ def test_tables_of_codecs_say_what_the_specifications_say() -> None:
 
 
 def test_every_promise_of_the_threat_model_names_a_test_that_exists():
-    page = (ROOT / "docs" / "guide" / "threat-model.md").read_text()
+    page = (ROOT / "docs" / "sites" / "threat-model.md").read_text()
     table = page.partition("| Promise | Test |\n|---|---|\n")[2].partition("\n\n")[0]
     sources = "".join(file.read_text() for file in ROOT.glob("tests/unit/**/test_*.py"))
     assert table
@@ -154,7 +154,7 @@ def test_own_code_runs_by_name_and_from_a_script(
 ) -> None:
     from hpc_fl.session import train
 
-    page = ROOT / "docs" / "guide" / "own-code.md"
+    page = ROOT / "docs" / "federated" / "own-code.md"
     module, script, _metrics = blocks(page, "python")
     (tmp_path / "mine.py").write_text(module)
     monkeypatch.chdir(tmp_path)
@@ -168,8 +168,8 @@ def test_own_code_runs_by_name_and_from_a_script(
 
 def test_the_guide_for_sites_has_the_recipe_of_the_pooled_fit():
     guide, recipe = (
-        yaml.safe_load(blocks(ROOT / "docs" / "guide" / name, "yaml")[0])
-        for name in ("sites.md", "pooled-fit.md")
+        yaml.safe_load(blocks(ROOT / "docs" / "sites" / name, "yaml")[0])
+        for name in ("README.md", "pooled-fit.md")
     )
     del guide["data"]["subject"]
     assert guide == recipe
