@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 def run_snippet(heading, **names):
     """Run the code block under a heading of the manual, with an outer step after every second step."""
-    page = (ROOT / "docs" / "algorithms" / "per-step.md").read_text()
+    page = (ROOT / "docs" / "scripts" / "diloco.md").read_text()
     code = re.search(rf"### {heading}\n.*?```python\n(.*?)```", page, re.DOTALL)[1]
     names["mesh"] = DeviceMesh("cpu", HALVES, mesh_dim_names=("across", "inside"))
     exec(code.replace("every=30", "every=2"), names)
