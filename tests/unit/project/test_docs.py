@@ -13,9 +13,11 @@ from typing import Any, Final
 import pytest
 import typer
 import yaml
+from jobs import torchrun
 
 from hpc_fl.cli import app
 from hpc_fl.config import load_config, make_config
+from hpc_fl.rundir import _CHANGEABLE_ON_RESUME
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 PAGES: Final = sorted([*ROOT.glob("*.md"), *ROOT.joinpath("docs").rglob("*.md")])
@@ -141,12 +143,34 @@ def test_the_library_example_learns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    example, collective = blocks(ROOT / "README.md", "python")
+    _ddp, example = blocks(ROOT / "README.md", "python")
+    collective = blocks(ROOT / "docs" / "scripts" / "collectives.md", "python")[0]
     run_block(example, "__main__")
     assert run_block(collective, "collective")["handle"].done()
     accuracy = re.search(r"accuracy (0\.\d+), files in", capsys.readouterr().out)
     assert accuracy is not None
     assert float(accuracy[1]) > 0.8
+
+
+def test_the_ddp_example_learns_and_sends_fewer_bytes(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(blocks(ROOT / "README.md", "python")[0])
+    code, output = torchrun(2, "train.py", folder=tmp_path)  # a single rank would send nothing
+    assert code == 0, output
+    results = re.findall(r"loss (\d\.\d+), sent (\d+) of (\d+) bytes", output)
+    assert len(results) == 2, output
+    for loss, sent, dense in results:
+        assert float(loss) < 0.35  # half the loss of guessing, which is ln 2
+        assert 0 < int(sent) < int(dense) / 10
+
+
+def test_the_readme_fits_a_terminal() -> None:
+    assert [line for line in (ROOT / "README.md").read_text().splitlines() if len(line) > 100] == []
+
+
+def test_the_guide_lists_the_keys_that_a_resumed_run_may_change() -> None:
+    page = (ROOT / "docs" / "federated" / "README.md").read_text()
+    sentence = page.partition("A resumed run may change")[2].partition(".")[0]
+    assert sorted(re.findall(r"`(\w+)`", sentence)) == sorted(_CHANGEABLE_ON_RESUME)
 
 
 def test_own_code_runs_by_name_and_from_a_script(
