@@ -122,20 +122,20 @@ nav:
           - hpc_fl.compression: reference/api/hpc_fl.compression.md
           - hpc_fl.collectives: reference/api/hpc_fl.collectives.md
           - hpc_fl.gossip: reference/api/hpc_fl.gossip.md
-          - hpc_fl.topology: reference/api/hpc_fl.topology.md
+          - hpc_fl.gossip.topology: reference/api/hpc_fl.gossip.topology.md
           - hpc_fl.optimizers: reference/api/hpc_fl.optimizers.md
           - hpc_fl.parallel: reference/api/hpc_fl.parallel.md
           - hpc_fl.ddp: reference/api/hpc_fl.ddp.md
           - hpc_fl.horovod: reference/api/hpc_fl.horovod.md
           - hpc_fl.exchange: reference/api/hpc_fl.exchange.md
           - hpc_fl.privacy: reference/api/hpc_fl.privacy.md
-          - hpc_fl.policy: reference/api/hpc_fl.policy.md
-          - hpc_fl.robust: reference/api/hpc_fl.robust.md
-          - hpc_fl.rounds: reference/api/hpc_fl.rounds.md
-          - hpc_fl.resilience: reference/api/hpc_fl.resilience.md
-          - hpc_fl.telemetry: reference/api/hpc_fl.telemetry.md
+          - hpc_fl.sites.policy: reference/api/hpc_fl.sites.policy.md
+          - hpc_fl.exchange.robust: reference/api/hpc_fl.exchange.robust.md
+          - hpc_fl.engine.rounds: reference/api/hpc_fl.engine.rounds.md
+          - hpc_fl.checkpoint: reference/api/hpc_fl.checkpoint.md
+          - hpc_fl.core.telemetry: reference/api/hpc_fl.core.telemetry.md
           - hpc_fl.comm: reference/api/hpc_fl.comm.md
-          - hpc_fl.backends: reference/api/hpc_fl.backends.md
+          - hpc_fl.compression.backends: reference/api/hpc_fl.compression.backends.md
   - Benchmarks:
       - benchmarks/README.md
       - benchmarks/time-to-loss.md

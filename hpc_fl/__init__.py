@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from hpc_fl import ddp
     from hpc_fl.config import Config, load_config, make_config
+    from hpc_fl.core.flat import FlatModel
     from hpc_fl.data import (
         ArraySource,
         Dataset,
@@ -21,11 +22,10 @@ if TYPE_CHECKING:
         from_arrays,
         from_torch,
     )
+    from hpc_fl.engine.federation import Federation, Outcome
+    from hpc_fl.engine.session import Result, train
     from hpc_fl.errors import HpcFlError
-    from hpc_fl.federation import Federation, Outcome
-    from hpc_fl.flat import FlatModel
     from hpc_fl.models.int8 import load_weights
-    from hpc_fl.session import Result, train
 
 __version__: Final = "0.1.0"
 
@@ -46,10 +46,10 @@ _NAMES: Final = {
         "from_torch",
     ),
     "errors": ("HpcFlError",),
-    "federation": ("Federation", "Outcome"),
-    "flat": ("FlatModel",),
+    "engine.federation": ("Federation", "Outcome"),
+    "core.flat": ("FlatModel",),
     "models.int8": ("load_weights",),
-    "session": ("Result", "train"),
+    "engine.session": ("Result", "train"),
 }
 """The public names, by the module that defines them."""
 

@@ -67,7 +67,7 @@ import cupy
 from laws.kernel_checks import Subject
 from laws.kernels import check_backend
 
-from hpc_fl.backends.choice import backend_of
+from hpc_fl.compression.backends.choice import backend_of
 
 cupy.cuda.set_allocator(None)  # no memory pool, so that the sanitizer sees each array's bounds
 check_backend(Subject(backend_of(cupy.empty(0)), cupy.asarray, cupy.asnumpy), tuple(map(int, sys.argv[1:])))

@@ -129,7 +129,7 @@ make_wheel() {
 try_it() {
     timeout -k 10 120 "$python" - 9>&- <<'PYTHON'
 import sys
-from hpc_fl.launch.mpirun import launch
+from hpc_fl.comm.launch.mpirun import launch
 RANK = """
 from mpi4py import MPI
 import torch, horovod.torch as hvd

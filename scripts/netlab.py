@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A virtual cluster on one machine: see docs/cluster/netlab.md; from Python, hpc_fl/netlab/lab.py.
+"""A virtual cluster on one machine: see docs/cluster/netlab.md; from Python, hpc_fl/cluster/netlab/lab.py.
 
 python scripts/netlab.py up --hosts 4 --rate 1gbit
 python scripts/netlab.py run --timeout 60 -- python program.py
@@ -21,8 +21,8 @@ from typing import Final, NoReturn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from hpc_fl.cluster.netlab.lab import NetLab, remove_lab
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError, HpcFlError, TransportTimeout
-from hpc_fl.netlab.lab import NetLab, remove_lab
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _TIMED_OUT: Final = 124

@@ -18,4 +18,4 @@
 python=(apptainer exec --bind "$PWD" "$IMAGE" python3) # with GPUs: exec --nv
 # srun does not take --cpus-per-task from sbatch since Slurm 22.05.
 launcher=(srun --mpi=pmix --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
-source hpc_fl/batch/job.sh "$@"
+source hpc_fl/cluster/slurm/job.sh "$@"

@@ -18,4 +18,4 @@
 # Several GPUs for each rank instead, with parallel.devices=[cuda:0,cuda:1]: half the ranks, and Slurm's own launcher,
 # which shows a rank its GPUs only:
 #   launcher=(srun --mpi=pmix --cpus-per-task="$SLURM_CPUS_PER_TASK" --gpus-per-task=2)
-source hpc_fl/batch/job.sh "$@"
+source hpc_fl/cluster/slurm/job.sh "$@"

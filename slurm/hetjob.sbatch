@@ -18,4 +18,4 @@
 #SBATCH --time=01:00:00
 
 launcher=(srun --mpi=pmix --het-group=0,1)
-source hpc_fl/batch/job.sh "$@"
+source hpc_fl/cluster/slurm/job.sh "$@"

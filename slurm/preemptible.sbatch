@@ -15,4 +15,4 @@
 #SBATCH --requeue                  # without it a job that is preempted is cancelled
 #SBATCH --open-mode=append
 
-source hpc_fl/batch/job.sh "$@" checkpoint.every=1
+source hpc_fl/cluster/slurm/job.sh "$@" checkpoint.every=1

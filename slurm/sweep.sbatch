@@ -18,4 +18,4 @@
 runs=(seed={0..2}" exchange.codec="{topk,onebit}) # bash writes out every combination
 run_dir="runs/sweep-$SLURM_ARRAY_JOB_ID/$SLURM_ARRAY_TASK_ID"
 read -ra settings <<<"${runs[$SLURM_ARRAY_TASK_ID]}"
-source hpc_fl/batch/job.sh "$@" "${settings[@]}"
+source hpc_fl/cluster/slurm/job.sh "$@" "${settings[@]}"

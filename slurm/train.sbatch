@@ -36,4 +36,4 @@
 
 # Ranks share a node's cores and are not bound. To bind each to cores of one NUMA domain, where a rank has several:
 #   launcher=(.venv/bin/mpirun -n "$SLURM_NTASKS" --map-by "numa:PE=$SLURM_CPUS_PER_TASK" --bind-to core)
-source hpc_fl/batch/job.sh "$@"
+source hpc_fl/cluster/slurm/job.sh "$@"

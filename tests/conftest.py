@@ -15,8 +15,8 @@ import hypothesis
 import pytest
 from device_selection import hide_gpus, only_device_tests
 
+from hpc_fl.comm.launch.mpirun import find_mpirun
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch.mpirun import find_mpirun
 
 # Without this, a failed assert in tests/laws would not show its values.
 pytest.register_assert_rewrite("laws", "jobs")

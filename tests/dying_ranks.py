@@ -9,7 +9,7 @@ from unittest import mock
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
 
 DEAD = "dead"
 
@@ -76,7 +76,7 @@ def _dying(ranks):
 
         return call
 
-    logger, handler = logging.getLogger("hpc_fl.resilience.elastic"), _Commits(ranks)
+    logger, handler = logging.getLogger("hpc_fl.elastic.loop"), _Commits(ranks)
     level = logger.level
     logger.setLevel(logging.DEBUG)
     logger.addHandler(handler)

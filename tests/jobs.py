@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from hpc_fl.launch.mpirun import environment, mpirun_command
+from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 
 ROOT = Path(__file__).parents[1]
 TIME_LIMIT = 300.0

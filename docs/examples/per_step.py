@@ -8,9 +8,9 @@ from hpc_fl import FlatModel
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.runtime import start
 from hpc_fl.compression import OneBit
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.data import digits
 from hpc_fl.optimizers import OneBitAdam
-from hpc_fl.telemetry import Ledger
 
 world, data, sent = start(), digits(), Ledger()
 x, y = map(torch.from_numpy, data.train.rows(np.arange(world.rank, len(data.train), world.size)))

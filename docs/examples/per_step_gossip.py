@@ -8,10 +8,10 @@ from torch.nn.functional import cross_entropy
 
 from hpc_fl import FlatModel
 from hpc_fl.comm.runtime import start
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.data import digits
+from hpc_fl.gossip.topology import one_peer_exponential
 from hpc_fl.optimizers import DecentralisedOptimizer, SynchronousOptimizer
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import one_peer_exponential
 
 world, data, sent = start(), digits(), Ledger()
 x, y = map(torch.from_numpy, data.train.rows(np.arange(world.rank, len(data.train), world.size)))

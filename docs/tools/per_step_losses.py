@@ -16,10 +16,10 @@ from torch.nn.functional import cross_entropy
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import OneBit
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.data import digits
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import Moments, OneBitAdam, OneBitLamb, ZeroOneAdam
-from hpc_fl.telemetry import Ledger
 
 RANKS: Final = 4
 STEPS: Final = 200

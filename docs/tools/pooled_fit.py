@@ -21,11 +21,11 @@ from numpy.typing import NDArray
 from sklearn.linear_model import LogisticRegression
 
 import hpc_fl
-from hpc_fl.assemble.coefficients import write_coefficients
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.policy import Policy
-from hpc_fl.resilience.model_file import find_checkpoint, read_model
-from hpc_fl.rundir import RunDir
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.sites.export.coefficients import write_coefficients
+from hpc_fl.sites.policy import Policy
 
 PAGE: Final = Path(__file__).parents[1] / "sites" / "pooled-fit.md"
 FEDAVG: Final = {"rounds": 50, "strategy": "fedavg", "training": {}}

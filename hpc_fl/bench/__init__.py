@@ -77,7 +77,7 @@ def run_benchmark(name: str, options: Sequence[str], json_file: Path | None, *, 
         HpcFlError: If ``json_file`` cannot be written, or a worker process fails.
     """
     from hpc_fl.bench.record import TITLES, Record, caption, header, print_records, write_records
-    from hpc_fl.telemetry.track import say
+    from hpc_fl.core.telemetry.track import say
 
     if name not in BENCHMARKS:
         raise ConfigError(f"bench: got {name!r}, expected one of {', '.join(BENCHMARKS)}")

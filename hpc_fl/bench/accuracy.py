@@ -11,9 +11,9 @@ from typing import Any, Final, TypeAlias
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.telemetry.jsonl import read_jsonl
-from hpc_fl.telemetry.track import track
 
 CONFIGS: Final = Path(__file__).parents[2] / "configs"
 """The folder of a source checkout; an installed package does not have it."""

@@ -11,7 +11,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.record import Record
 from hpc_fl.config.load import DIGITS
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 MARGIN: Final = 0.5
 """The target: at most this many percentage points below the uncompressed runs."""

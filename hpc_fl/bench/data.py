@@ -14,16 +14,16 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import DataLoader, Dataset
 
-from hpc_fl.assemble import make_partition
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker, worker
 from hpc_fl.bench.record import Record, interleave, timed
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.data import from_torch
-from hpc_fl.session import Session
-from hpc_fl.telemetry.track import track
-from hpc_fl.training.batches import plan_batches
+from hpc_fl.engine.assemble import make_partition
+from hpc_fl.engine.session import Session
+from hpc_fl.training.batching.batches import plan_batches
 
 TIME_TARGET: Final = 1.05
 MEMORY_TARGET: Final = 1.10

@@ -28,16 +28,16 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.record import Record, interleave, timed
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config import make_config
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.engine.session import train
 from hpc_fl.errors import ConfigError
-from hpc_fl.flat import FlatModel
 from hpc_fl.privacy.dp_sgd import DpSgd, PrivateExecutor
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.record import Event, PrivacyRecord
-from hpc_fl.session import train
-from hpc_fl.telemetry.track import track
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalBuffers, LocalWork
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.optim import OptimizerSpec
 
 DELTA: Final = 1e-5

@@ -13,7 +13,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.split_memory import over_gpus, over_ranks
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 TARGET: Final = 4.0
 PARTIES: Final = 1000
@@ -65,7 +65,7 @@ def measure(executor: str, width: int) -> dict[str, Any]:
 
     from hpc_fl.comm.measurement_cache import max_over_ranks
     from hpc_fl.config import make_config
-    from hpc_fl.session import Session
+    from hpc_fl.engine.session import Session
 
     with worker() as (transport, folder):
         config = make_config(config_for(width, transport.size, executor))
@@ -87,8 +87,8 @@ def plain(width: int) -> int:
     import torch
     from torch.nn import functional as F  # noqa: N812
 
-    from hpc_fl import assemble
     from hpc_fl.config import make_config
+    from hpc_fl.engine import assemble
     from hpc_fl.models import mlp
 
     train = assemble.make_dataset(make_config(config_for(width, 1, "loop"))).train

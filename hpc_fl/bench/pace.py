@@ -18,15 +18,15 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record, interleave, timed
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.collectives.sharded import add_up
 from hpc_fl.compression import Identity
 from hpc_fl.config.load import DIGITS
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.rounds.asynchronous.durations import Durations
-from hpc_fl.rounds.asynchronous.virtual_time import VirtualAsynchronous
-from hpc_fl.telemetry.jsonl import read_jsonl
-from hpc_fl.telemetry.track import say, track
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.track import say, track
+from hpc_fl.engine.rounds.asynchronous.durations import Durations
+from hpc_fl.engine.rounds.asynchronous.virtual_time import VirtualAsynchronous
 
 SLOWEST: Final = 4
 BUFFER: Final = "strategy={name: fedbuff, buffer: 4}"

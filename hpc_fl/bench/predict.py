@@ -13,18 +13,18 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.collectives.ranks import Series, Timing, measure_all
 from hpc_fl.bench.processes import run_worker, worker
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.cluster.prediction.machine import Machine, average_machines
+from hpc_fl.cluster.prediction.probe import measure_machine
 from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import handshake_seconds
 from hpc_fl.collectives.formulas import work_of
 from hpc_fl.collectives.messages import Link
 from hpc_fl.comm.runtime import available_cores
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, OneBit, TopK
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.prediction.machine import Machine, average_machines
-from hpc_fl.prediction.probe import measure_machine
-from hpc_fl.telemetry.track import track
 
 _FITTED: Final = (2, 3)
 _FITTED_RATE: Final = "50mbit"

@@ -22,11 +22,11 @@ import numpy as np
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record
-from hpc_fl.launch.mpirun import environment, mpirun_command
-from hpc_fl.launch.watchdog import children
-from hpc_fl.resilience.layout import rounds
-from hpc_fl.telemetry.jsonl import read_jsonl
-from hpc_fl.telemetry.track import track
+from hpc_fl.checkpoint.layout import rounds
+from hpc_fl.comm.launch.mpirun import environment, mpirun_command
+from hpc_fl.comm.launch.watchdog import children
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.track import track
 
 _SETTINGS: Final = (
     "model=mlp", "training.epochs=1", "training.executor=loop", "comm.threads=1",

@@ -28,12 +28,12 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.modes import Mode
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.data import from_arrays
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import HpcFlError
 from hpc_fl.privacy.mechanism import GaussianMechanism
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
-from hpc_fl.telemetry.track import track
 
 CANARIES: Final = 1024
 DELTA: Final = 1e-6

@@ -16,11 +16,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.comm import runtime
+from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import HpcFlError
-from hpc_fl.launch.mpirun import environment, mpirun_command
-from hpc_fl.netlab.lab import NetLab
 
 TIME_LIMIT: Final = 1800.0
 """The default timeout of a worker, in seconds."""

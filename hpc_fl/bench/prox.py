@@ -14,8 +14,8 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.record import Record
 from hpc_fl.config.load import DIGITS
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.data import Dataset, from_arrays
-from hpc_fl.telemetry.track import track
 
 FEATURES: Final = 60
 CLASSES: Final = 10

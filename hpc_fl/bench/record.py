@@ -11,8 +11,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, Literal, Self
 
+from hpc_fl.core.versions import versions
 from hpc_fl.errors import HpcFlError
-from hpc_fl.versions import versions
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.accuracy import RunResults, Runs
 from hpc_fl.bench.record import Record
 from hpc_fl.config.load import DIGITS
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 PARTIES: Final = 10
 ATTACKERS: Final = 3

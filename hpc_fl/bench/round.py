@@ -24,8 +24,8 @@ from hpc_fl.bench.processes import run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record, interleave
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.session import Session
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.engine.session import Session
 
 
 @dataclass(frozen=True)

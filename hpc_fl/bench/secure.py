@@ -12,15 +12,15 @@ from hpc_fl.bench.collectives.cases import CASES as PLAIN
 from hpc_fl.bench.collectives.cases import Call, Case, Open, reducing
 from hpc_fl.bench.collectives.ranks import Series, timings_of
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.collectives import Compressed, reduction
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import RandomK
 from hpc_fl.config.load import DIGITS
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.psi import intersect
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.telemetry.ledger import Ledger
 
 _DIGITS_N: Final = 22_602
 _IDS, _IDS_SECONDS = "intersection of ids", 180.0

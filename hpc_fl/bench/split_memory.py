@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
 from hpc_fl.config import make_config
-from hpc_fl.telemetry.track import say
+from hpc_fl.core.telemetry.track import say
 
 if TYPE_CHECKING:
     from torch import nn
@@ -94,7 +94,7 @@ def measure(settings: dict[str, Any], folder: str) -> list[int]:
     import torch
 
     from hpc_fl.comm.control import allgather_json
-    from hpc_fl.session import Session
+    from hpc_fl.engine.session import Session
 
     with worker(threads=1) as (transport, _):
         idle = resident()["VmRSS"]
@@ -113,6 +113,6 @@ def measure(settings: dict[str, Any], folder: str) -> list[int]:
 
 def predict(settings: dict[str, Any]) -> list[int]:
     """Return the peaks that ``hpc-fl plan`` prints."""
-    from hpc_fl.assemble import MemoryPlan
+    from hpc_fl.engine.assemble import MemoryPlan
 
     return [peak.total for peak in MemoryPlan(make_config(settings)).peaks]

@@ -11,9 +11,9 @@ from typing import Final
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import run_command
 from hpc_fl.bench.record import Record, interleave, timed
-from hpc_fl.launch.mpirun import mpirun_command
-from hpc_fl.telemetry.jsonl import read_jsonl
-from hpc_fl.telemetry.track import track
+from hpc_fl.comm.launch.mpirun import mpirun_command
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.track import track
 
 TARGET: Final = 1.5
 HELP_SECONDS: Final = 0.3

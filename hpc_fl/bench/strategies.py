@@ -13,7 +13,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.record import Record
 from hpc_fl.config.load import DIGITS
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 STRATEGIES: Final[Mapping[str, str]] = {
     "fedavg": "fedavg",
@@ -56,7 +56,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
 
 def draw(results: Mapping[str, Mapping[str, Sequence[Mapping[str, Any]]]], path: Path) -> None:
     """Plot each strategy's mean number of rounds, with one panel per skew."""
-    from hpc_fl.report.canvas import STACK, grid, plotting, save_figure
+    from hpc_fl.engine.report.canvas import STACK, grid, plotting, save_figure
 
     with plotting():
         figure, places = grid(1, len(results), height=4.0)

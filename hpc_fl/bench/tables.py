@@ -8,14 +8,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.assemble import read_data
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.tables_writers import write_table
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.data import as_local, notes_of
-from hpc_fl.telemetry.track import track
+from hpc_fl.engine.assemble import read_data
 
 GROWTH: Final = 4
 TARGET: Final = 1.5 * GROWTH

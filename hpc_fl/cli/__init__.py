@@ -18,8 +18,8 @@ _ERROR_GRACE_SECONDS: Final = 5.0
 
 def _fail(error: HpcFlError) -> NoReturn:
     """Print the error once, however many ranks raised it, and exit with its code."""
+    from hpc_fl.comm.launch.liveness import leave_report, let_mpirun_read, report_left
     from hpc_fl.comm.runtime import launched
-    from hpc_fl.launch.liveness import leave_report, let_mpirun_read, report_left
 
     launch = launched()
     code = EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_FAILURE

@@ -102,7 +102,7 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
     path, overrides = split_settings(settings or [])
     if path is None and resumed is not None:
         from hpc_fl.comm.launchers import launched
-        from hpc_fl.rundir import RunDir
+        from hpc_fl.engine.rundir import RunDir
 
         if (folder := RunDir(resumed)).holds_run():
             stored = folder.kept_config().model_dump(mode="json")
@@ -116,7 +116,7 @@ def load(settings: list[str] | None, resumed: Path | None = None) -> Config:
 
 def newest_run(settings: list[str]) -> Path:
     """Return the newest run's folder. If the settings have a file or a name, only runs of that name count."""
-    from hpc_fl import rundir
+    from hpc_fl.engine import rundir
 
     config = load(settings)
     named = any("=" not in word or word.startswith("name=") for word in settings)

@@ -13,8 +13,8 @@ from hpc_fl.cli.help import examples
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hpc_fl.batch.submission import Submission
-    from hpc_fl.batch.sweep import Sweep
+    from hpc_fl.cluster.slurm.submission import Submission
+    from hpc_fl.cluster.slurm.sweep import Sweep
     from hpc_fl.config import Config
 
 TIME = "Time limit: 30 (minutes), 8:00:00 or 2-12:00:00. A run that needs longer resumes by itself."
@@ -66,11 +66,11 @@ def submit(
     Writes the batch script into the run's folder, checks it and submits it. Put the defaults for all your
     jobs (partition, account, modules, launcher) in ~/.config/hpc_fl/slurm.yaml.
     """
-    from hpc_fl.batch import submit as batch
-    from hpc_fl.batch.allocation import resolve_request
-    from hpc_fl.batch.defaults import read_cluster_defaults
-    from hpc_fl.batch.submission import remember
-    from hpc_fl.batch.sweep import SINGLE_RUN, read_sweep
+    from hpc_fl.cluster.slurm import submit as batch
+    from hpc_fl.cluster.slurm.allocation import resolve_request
+    from hpc_fl.cluster.slurm.defaults import read_cluster_defaults
+    from hpc_fl.cluster.slurm.submission import remember
+    from hpc_fl.cluster.slurm.sweep import SINGLE_RUN, read_sweep
 
     given = {
         "nodes": nodes, "ntasks-per-node": ntasks_per_node, "cpus-per-task": cpus_per_task,
@@ -125,7 +125,7 @@ def _configurations(sweep: Sweep, settings: list[str], resumed: Path | None) -> 
 
 def _check_resumed(folder: Path, sweep: Sweep, settings: list[str]) -> None:
     """Reject --resume if there is no run, or if an unstarted task would get the default configuration."""
-    from hpc_fl.rundir import RunDir
+    from hpc_fl.engine.rundir import RunDir
 
     missing = [task.name for task in sweep.tasks if not RunDir(folder / task.name).holds_run()]
     if len(missing) == len(sweep.tasks):
@@ -144,7 +144,7 @@ def _short(path: Path) -> Path:
 
 
 def _find(target: str | None) -> Submission:
-    from hpc_fl.batch.submission import find
+    from hpc_fl.cluster.slurm.submission import find
 
     return find(target, RUNS)
 
@@ -155,7 +155,7 @@ def status(target: Target = None) -> None:
 
     For a sweep, shows each of its runs.
     """
-    from hpc_fl.batch.status import print_progress
+    from hpc_fl.cluster.slurm.status import print_progress
 
     print_progress(_find(target))
 
@@ -189,7 +189,7 @@ def cancel(
 
     A pending job is cancelled immediately. A cancelled job is not requeued.
     """
-    from hpc_fl.batch.slurm import cancel_job
+    from hpc_fl.cluster.slurm.commands import cancel_job
 
     submission = _find(target)
     cancel_job(submission.number, now=now)

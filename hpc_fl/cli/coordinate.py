@@ -15,16 +15,16 @@ from types import FrameType
 from typing import TYPE_CHECKING, Final
 
 from hpc_fl.cli.app import lasting_imports
-from hpc_fl.comm.membership.protocol import Rules
+from hpc_fl.comm.launch.hosts import Place
+from hpc_fl.comm.launch.mpirun import handling_signals
+from hpc_fl.comm.launch.supervisor import SSH_FAILED, Supervisor, agent_command
+from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.torch import addresses
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_CONFIG, EXIT_FAILURE, EXIT_OK, ConfigError
-from hpc_fl.launch.hosts import Place
-from hpc_fl.launch.mpirun import handling_signals
-from hpc_fl.launch.supervisor import SSH_FAILED, Supervisor, agent_command
-from hpc_fl.telemetry.log import print_and_log
 
 if TYPE_CHECKING:
-    from hpc_fl.comm.membership.coordinator import Coordinator
+    from hpc_fl.elastic.membership.coordinator import Coordinator
 
 _POLL_SECONDS: Final = 0.02
 _TERMINATE_WITHIN: Final = 5.0
@@ -120,7 +120,7 @@ def run_job(job: StoreJob) -> int:
     quiet_torch()
     with handling_signals(record):
         with lasting_imports():
-            from hpc_fl.comm.membership.coordinator import Coordinator
+            from hpc_fl.elastic.membership.coordinator import Coordinator
         if signals:
             return 128 + signals[0]
         with (

@@ -14,7 +14,7 @@ from hpc_fl.errors import ConfigError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from hpc_fl.rundir import RunDir
+    from hpc_fl.engine.rundir import RunDir
 
 ROUND = "The checkpoint's round number, or best (default: the newest)."
 FORMAT = (
@@ -43,9 +43,9 @@ def export(
 
     A state dict is for module.load_state_dict. Unless --small is given, loading it does not need hpc_fl.
     """
-    from hpc_fl.resilience.int8_export import quantize_lazily
-    from hpc_fl.resilience.model_file import find_checkpoint, read_model, read_party, write_model
-    from hpc_fl.rundir import RunDir
+    from hpc_fl.checkpoint.int8_export import quantize_lazily
+    from hpc_fl.checkpoint.model_file import find_checkpoint, read_model, read_party, write_model
+    from hpc_fl.engine.rundir import RunDir
 
     run, checkpoint = RunDir(run_dir), find_checkpoint(run_dir, round_)
     kind = kind or _FORMATS.get("" if output is None else output.suffix, "safetensors")
@@ -68,7 +68,7 @@ def export(
         state, name = quantize_lazily(state), f"{name}-small"
     output = output or run.output(f"{name}.{kind}")
     if kind == "csv":
-        from hpc_fl.assemble.coefficients import write_coefficients
+        from hpc_fl.sites.export.coefficients import write_coefficients
 
         written = write_coefficients(run, state, output)
     else:
@@ -95,8 +95,8 @@ def apply_model(
     id_: Annotated[str | None, typer.Option("--id", help="The column that identifies each row.")] = None,
 ) -> None:
     """Score a new table's rows with a model trained on tables."""
-    from hpc_fl.assemble.apply import score, write_scores
-    from hpc_fl.rundir import RunDir
+    from hpc_fl.engine.rundir import RunDir
+    from hpc_fl.sites.export.apply import score, write_scores
 
     scores = score(RunDir(run_dir), table, round_, id_)
     write_scores(scores, output, id_)
@@ -107,8 +107,8 @@ def apply_model(
 
 def _fitted_despite_noise(run: RunDir) -> bool:
     """Return whether a run with differential privacy fitted its preprocessing to the data."""
-    from hpc_fl.assemble.data_privacy import is_private
     from hpc_fl.data import Preprocessor
+    from hpc_fl.engine.assemble.data.data_privacy import is_private
 
     try:
         config = run.kept_config()
@@ -122,12 +122,12 @@ def _rebuild_state_dict(run: RunDir, checkpoint: Path) -> dict[str, Tensor]:
 
     Raises :class:`ConfigError` if the run's model or data came from Python and not from its configuration.
     """
-    from hpc_fl import assemble
+    from hpc_fl.checkpoint import CheckpointStore
+    from hpc_fl.checkpoint.migrations import migrate_checkpoint
     from hpc_fl.comm.threads.transport import solo
-    from hpc_fl.migrations import migrate_checkpoint
-    from hpc_fl.resilience import CheckpointStore
-    from hpc_fl.rundir import GIVEN
-    from hpc_fl.state import party_substates
+    from hpc_fl.core.state import party_substates
+    from hpc_fl.engine import assemble
+    from hpc_fl.engine.rundir import GIVEN
     from hpc_fl.training.executor import LocalBuffers
 
     if given := run.facts()[GIVEN]:

@@ -14,7 +14,7 @@ from hpc_fl.cli.help import examples
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hpc_fl.comm.tls.revocation import IssuedKey
+    from hpc_fl.sites.tls.revocation import IssuedKey
 
 _LEAD_KEY_LIMIT: Final = (
     "A site accepts the lead's old key until it has a key file that was issued after the lead's new one. If "
@@ -38,9 +38,9 @@ def keys(
 
     Replacing a key revokes the old one. A running lead refuses a revoked key at its next connection.
     """
-    from hpc_fl.comm.tls.certificates import LEAD
-    from hpc_fl.comm.tls.keys import replace_keys, revoke_keys
     from hpc_fl.privacy.packages import require_packages
+    from hpc_fl.sites.tls.certificates import LEAD
+    from hpc_fl.sites.tls.keys import replace_keys, revoke_keys
 
     require_packages()
     names = [name.strip() for word in names or [] for name in word.split(",") if name.strip()]
@@ -61,7 +61,7 @@ def keys(
 
 
 def _print_keys(folder: Path, names: list[str]) -> None:
-    from hpc_fl.comm.tls.keys import known_keys
+    from hpc_fl.sites.tls.keys import known_keys
 
     issued = known_keys(folder, names)
     if not issued:
@@ -73,7 +73,7 @@ def _print_keys(folder: Path, names: list[str]) -> None:
 
 
 def _state(file: Path, key: IssuedKey) -> str:
-    from hpc_fl.comm.tls.certificates import read_certificate
+    from hpc_fl.sites.tls.certificates import read_certificate
 
     if key.revoked:
         return f"revoked on {key.revoked}"

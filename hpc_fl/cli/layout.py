@@ -13,7 +13,7 @@ import typer
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hpc_fl.launch.hosts import Place
+    from hpc_fl.comm.launch.hosts import Place
 
 
 class Backend(StrEnum):
@@ -111,7 +111,7 @@ class Layout:
             raise ConfigError(f"{name}: got {least}, but the job has {self.ranks} ranks; lower it")
 
     def _ulfm_obstacle(self, needs_store: Mapping[str, object]) -> str | None:
-        from hpc_fl.launch.mpirun import find_mpirun, open_mpi_major, ulfm_obstacle
+        from hpc_fl.comm.launch.mpirun import find_mpirun, open_mpi_major, ulfm_obstacle
 
         if names := _given({**self.host_options, "--spares": self.spares or None, **needs_store}):
             return f"ULFM does not support {names[0]}"
@@ -126,7 +126,7 @@ class Layout:
         Raises:
             ConfigError: If the hosts are malformed or too few, or the number of ranks is unknown.
         """
-        from hpc_fl.launch import hosts
+        from hpc_fl.comm.launch import hosts
 
         workers = self.ranks and self.ranks + self.spares
         if self.hosts is not None:

@@ -48,12 +48,12 @@ def lead(
     Each site runs hpc-fl site and needs no open port. The lead relays their messages.
     """
     from hpc_fl.comm.guard import StopSignals
-    from hpc_fl.comm.tls.keys import make_keys
-    from hpc_fl.comm.tls.lead import LeadHub
-    from hpc_fl.policy import load_policy
-    from hpc_fl.policy.review import SiteRules
+    from hpc_fl.engine.rundir import new_folder
     from hpc_fl.privacy.packages import require_packages
-    from hpc_fl.rundir import new_folder
+    from hpc_fl.sites.policy import load_policy
+    from hpc_fl.sites.policy.review import SiteRules
+    from hpc_fl.sites.tls.keys import make_keys
+    from hpc_fl.sites.tls.lead import LeadHub
 
     if resume and run_dir is None:
         raise ConfigError("--resume: give the run's folder with --run-dir")
@@ -93,9 +93,9 @@ def lead(
 
 def _check_run(config: Config, names: list[str], new_folder: Path | None) -> None:
     """Raise :class:`ConfigError` if the run cannot be led, and warn of a setting that sites do not take."""
-    from hpc_fl.policy.reconcile import DEFAULT_LEAST
-    from hpc_fl.rundir import RunDir
-    from hpc_fl.telemetry.log import print_and_log
+    from hpc_fl.core.telemetry.log import print_and_log
+    from hpc_fl.engine.rundir import RunDir
+    from hpc_fl.sites.policy.reconcile import DEFAULT_LEAST
 
     if not names or not config.data.local:
         raise ConfigError("hpc-fl lead: expected --sites, and data.local=true: each site brings its own data")

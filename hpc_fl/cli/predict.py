@@ -8,8 +8,8 @@ import typer
 
 from hpc_fl.cli.app import Settings, app, load
 from hpc_fl.cli.help import examples
+from hpc_fl.core.telemetry.units import wide_terminal
 from hpc_fl.errors import ConfigError
-from hpc_fl.telemetry.units import wide_terminal
 
 MACHINE = Path("machine.yaml")
 OUTPUT = "The machine file to write, for hpc-fl predict."
@@ -36,7 +36,7 @@ def probe(
     and inter-node links, start it with mpirun or srun on at least two nodes with several ranks each.
     """
     from hpc_fl.comm import runtime
-    from hpc_fl.launch.mpirun import launch
+    from hpc_fl.comm.launch.mpirun import launch
 
     config = load(settings) if settings else None
     started = runtime.launched()
@@ -47,8 +47,8 @@ def probe(
     if ranks is not None and started is not None:
         raise ConfigError(f"-n: {started.by} started this process already; leave -n out")
 
-    from hpc_fl.prediction.display import machine_table
-    from hpc_fl.prediction.probe import measure_machine
+    from hpc_fl.cluster.prediction.display import machine_table
+    from hpc_fl.cluster.prediction.probe import measure_machine
 
     transport = runtime.start()
     with runtime.guard(transport):
@@ -90,8 +90,8 @@ def predict(
     Shows the time by phase, for each codec and collective. Starts no ranks. See docs/cluster/prediction.md
     for the cost model and its error.
     """
-    from hpc_fl.prediction.answer import answer
-    from hpc_fl.prediction.machine import ASSUMED, Machine
+    from hpc_fl.cluster.prediction.answer import answer
+    from hpc_fl.cluster.prediction.machine import ASSUMED, Machine
 
     for option, given in {"gbit": gbit, "parameters": parameters, "step-seconds": step_seconds}.items():
         if given is not None and not 0 < given < float("inf"):

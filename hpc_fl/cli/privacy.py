@@ -131,7 +131,7 @@ def sites(
 
     Exits with 1 if a site's log disagrees with the record of rank 0.
     """
-    from hpc_fl.report.sites import lines
+    from hpc_fl.sites.report.audit_summary import lines
 
     texts, agrees = lines(runs)
     typer.echo("\n".join(texts))

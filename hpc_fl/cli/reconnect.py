@@ -16,10 +16,10 @@ from hpc_fl.errors import EXIT_RESUME, ConfigError, TransportError
 
 if TYPE_CHECKING:
     from hpc_fl.comm.guard import StopSignals
-    from hpc_fl.comm.tls.lead import LeadHub
-    from hpc_fl.comm.tls.site import SiteHub
     from hpc_fl.config import Config
-    from hpc_fl.policy.review import SiteRules
+    from hpc_fl.sites.policy.review import SiteRules
+    from hpc_fl.sites.tls.lead import LeadHub
+    from hpc_fl.sites.tls.site import SiteHub
 
 RESTARTED: Final = "HPC_FL_RESTARTED"
 """The environment variable that is set in a process which has replaced itself to reconnect.
@@ -33,7 +33,7 @@ _WARNINGS: Final = ("warning: ", "refused: ")
 
 def report_connection(text: str) -> None:
     """Print a line about the connections, and log it."""
-    from hpc_fl.telemetry.log import log_displayed
+    from hpc_fl.core.telemetry.log import log_displayed
 
     level = logging.WARNING if text.startswith(_WARNINGS) else logging.INFO
     log_displayed(_LOGGER, level, text.removeprefix("warning: "))
@@ -70,9 +70,9 @@ def train_over(
     reviews the configuration again, and resumes once all have reconnected.
     """
     with lasting_imports():
-        from hpc_fl.comm.tls.transport import transport_of
+        from hpc_fl.engine.session import train
         from hpc_fl.privacy.opened import RepeatedSumError
-        from hpc_fl.session import train
+        from hpc_fl.sites.tls.transport import transport_of
 
     result, needed = None, 0
     try:

@@ -16,8 +16,8 @@ from hpc_fl.cli.layout import Backend, ElasticBackend, Hostfile, Hosts, Layout, 
 from hpc_fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hpc_fl.comm.membership.protocol import Rules
-    from hpc_fl.launch.horovodrun import HorovodrunOptions
+    from hpc_fl.comm.launch.horovodrun import HorovodrunOptions
+    from hpc_fl.comm.membership_protocol import Rules
 
 PROGRAM = "The command to run on each rank."
 RANKS = "The number of ranks (default: all slots of the hosts or of the Slurm job)."
@@ -35,7 +35,7 @@ class AsHorovodrun(TyperCommand):
     """A command that also accepts horovodrun's options, and leaves them in ``ctx.obj``."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        from hpc_fl.launch.horovodrun import extract_horovodrun_options
+        from hpc_fl.comm.launch.horovodrun import extract_horovodrun_options
 
         valued = {
             name for option in self.params if not getattr(option, "is_flag", True) for name in option.opts
@@ -79,7 +79,7 @@ def run(
     Accepts horovodrun's options, such as -p, --start-timeout, --network-interfaces and --timeline-filename.
     Each output line is prefixed with its rank. Without --elastic, if one rank fails, all end with its code.
     """
-    from hpc_fl.launch.mpirun import run_program
+    from hpc_fl.comm.launch.mpirun import run_program
 
     layout = Layout(ranks, hosts, hostfile, spares, backend)
     given: HorovodrunOptions = context.obj
@@ -123,7 +123,7 @@ def _rules(limits: dict[str, float | None], min_ranks: int | None) -> Rules:
 
 def _worker_variables(given: HorovodrunOptions, *, as_horovod: bool) -> dict[str, str]:
     """Return the variables of a worker that mpirun does not start, and name the options that need mpirun."""
-    from hpc_fl.launch.mpirun import script_variables
+    from hpc_fl.comm.launch.mpirun import script_variables
 
     _mention_unused([*given.unused, *given.mpirun_only])
     variables = script_variables(as_horovod=as_horovod, report_exits=False) | given.variables
@@ -160,7 +160,7 @@ def _join(
 ) -> NoReturn:
     """Replace this process with the program, as a joining worker."""
     from hpc_fl.cli.coordinate import quiet_torch
-    from hpc_fl.comm.membership.protocol import Ticket
+    from hpc_fl.comm.membership_protocol import Ticket
 
     admission = Ticket.read(ticket).environment(None, spare=spare)
     quiet_torch()

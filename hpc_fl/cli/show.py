@@ -7,8 +7,8 @@ import typer
 
 from hpc_fl.cli.app import Folder, Settings, app, load
 from hpc_fl.cli.help import examples
+from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.errors import EXIT_FAILURE, ModelError, listed
-from hpc_fl.telemetry.units import terminal
 
 REQUIRE = "A condition for every row: 'accuracy>=0.9'; also loss, rounds_done, bytes, seconds. Repeatable."
 BASELINE = "A run or sweep. No row's accuracy may be more than --tolerance below its accuracy."
@@ -19,7 +19,7 @@ BY = "Also split rows by comm.threads or training.executor, which may be auto-se
 @app.command(epilog=examples("doctor"))
 def doctor() -> None:
     """Check the installation, and say how to fix what is missing."""
-    from hpc_fl.doctor import print_doctor
+    from hpc_fl.cluster.doctor import print_doctor
 
     print_doctor()
 
@@ -30,7 +30,7 @@ def report(run_dir: Folder) -> None:
 
     In a site's own folder, the page shows that site's scores and notes.
     """
-    from hpc_fl.report import write_report
+    from hpc_fl.engine.report import write_report
 
     typer.echo(write_report(run_dir))
 
@@ -60,8 +60,8 @@ def compare(
 
     Exit codes: 0 done, 1 a row does not meet --require or --baseline, 2 invalid input.
     """
-    from hpc_fl.report import comparison
-    from hpc_fl.report.groups import read_groups, unfinished, without_rounds
+    from hpc_fl.engine.report import comparison
+    from hpc_fl.engine.report.groups import read_groups, unfinished, without_rounds
 
     requirements = [comparison.Requirement.parse(text) for text in require or []]
     groups = read_groups(runs, by or [])
@@ -97,8 +97,9 @@ def data(
     """
     from numpy.random import default_rng
 
-    from hpc_fl import assemble
-    from hpc_fl.data import Dataset, as_dataset, as_local, label_distribution, notes_of, partition
+    from hpc_fl.data import Dataset, as_dataset, as_local, notes_of, partition
+    from hpc_fl.data.splits import label_distribution
+    from hpc_fl.engine import assemble
 
     config = load(settings)
     loaded = assemble.read_data(config)
@@ -131,8 +132,8 @@ def plan(
     ranks: Annotated[int | None, typer.Option("-n", "--ranks", min=1, help=RANKS)] = None,
 ) -> None:
     """Predict each device's peak memory, and show the pipeline stages."""
-    from hpc_fl.assemble import MemoryPlan
-    from hpc_fl.assemble.stages import unsharded_warning
+    from hpc_fl.engine.assemble import MemoryPlan
+    from hpc_fl.engine.assemble.models.stages import unsharded_warning
     from hpc_fl.parallel import display
     from hpc_fl.parallel.split import host_memory_warning
 

@@ -37,13 +37,13 @@ def site(
     open, import and send, before it opens any data.
     """
     from hpc_fl.comm.guard import StopSignals
-    from hpc_fl.comm.tls.site import SiteHub
-    from hpc_fl.data.files import matching_files
-    from hpc_fl.policy import load_policy
-    from hpc_fl.policy.paths import forbidden_files
-    from hpc_fl.policy.review import SiteRules
-    from hpc_fl.policy.settings import SiteSettings
     from hpc_fl.privacy.packages import require_packages
+    from hpc_fl.sites.policy import load_policy
+    from hpc_fl.sites.policy.paths import forbidden_files
+    from hpc_fl.sites.policy.review import SiteRules
+    from hpc_fl.sites.policy.settings import SiteSettings
+    from hpc_fl.sites.tls.site import SiteHub
+    from hpc_fl.tables.files import matching_files
 
     # Whatever can fail without the lead fails before the other sites wait for this one.
     require_packages()

@@ -118,7 +118,7 @@ class _Request:
 
 def _joiner_config(settings: list[str], run: Path) -> Config:
     """Load the given configuration file, or else the run's configuration from its ticket, with overrides."""
-    from hpc_fl.comm.membership.protocol import Ticket
+    from hpc_fl.comm.membership_protocol import Ticket
     from hpc_fl.config.load import apply_overrides
 
     tree = Ticket.read(run).config
@@ -135,11 +135,11 @@ def _joiner_config(settings: list[str], run: Path) -> Config:
 def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     """Check the request, and run it in this process, under mpirun or on the store backend."""
     from hpc_fl.comm import runtime
-    from hpc_fl.comm.membership.protocol import Ticket
+    from hpc_fl.comm.launch.hosts import slurm_nodes
+    from hpc_fl.comm.membership_protocol import Ticket
     from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
     from hpc_fl.config.compatibility.transport import require_torch_support
-    from hpc_fl.launch.hosts import slurm_nodes
-    from hpc_fl.policy import load_policy
+    from hpc_fl.sites.policy import load_policy
 
     config = request.config
     if not config.elastic.enabled:
@@ -163,7 +163,7 @@ def _start(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
 
 
 def _require_free_folder(request: _Request) -> None:
-    from hpc_fl.rundir import choose_folder
+    from hpc_fl.engine.rundir import choose_folder
 
     if request.run_dir is not None:
         choose_folder(request.config, request.run_dir, request.resume, None)
@@ -185,7 +185,7 @@ def _start_elastic(request: _Request, layout: Layout) -> int:
 
 def _over_store(request: _Request, layout: Layout) -> int:
     from hpc_fl.cli.coordinate import StoreJob, run_job
-    from hpc_fl.rundir import resume_command, started_since
+    from hpc_fl.engine.rundir import resume_command, started_since
 
     config, places = request.config, layout.places()
     job = StoreJob(
@@ -202,8 +202,8 @@ def _over_store(request: _Request, layout: Layout) -> int:
 
 def _under_mpirun(request: _Request, layout: Layout, *, no_ulfm: bool) -> int:
     from hpc_fl.comm import runtime
-    from hpc_fl.launch import mpirun
-    from hpc_fl.rundir import resume_hint
+    from hpc_fl.comm.launch import mpirun
+    from hpc_fl.engine.rundir import resume_hint
 
     config, elastic, options = request.config, request.config.elastic.enabled, layout.mpirun_hosts()
     # cohort.first counts arrivals in an MPI window, which Open MPI warns may hang after a rank dies.
@@ -229,7 +229,7 @@ def _train_here(request: _Request) -> int:
 
         quiet_torch()
     with lasting_imports():
-        from hpc_fl.session import train as run
+        from hpc_fl.engine.session import train as run
 
     result = run(
         request.config,

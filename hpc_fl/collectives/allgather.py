@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.collectives.messages import other_ranks, wait_for
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 _PIECE: Final = 1 << 30
 """The maximum size of one MPI message in bytes. Longer messages are split."""

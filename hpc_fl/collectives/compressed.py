@@ -8,7 +8,6 @@ from dataclasses import KW_ONLY, dataclass
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import on_device
 from hpc_fl.collectives.agreement import CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.collective import CollectiveQueue, Reduced, Reduction, Running, check_threads
@@ -16,8 +15,9 @@ from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
+from hpc_fl.compression.backends import on_device
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
-from hpc_fl.telemetry.ledger import Ledger
 
 
 @dataclass(frozen=True)

@@ -23,8 +23,8 @@ from hpc_fl.comm.staging import on_host, uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, Codec, Identity, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import NotFiniteError
-from hpc_fl.telemetry.ledger import Ledger
 
 MakeCollective = Callable[[Transport, Ledger], Collective]
 _DENSE: Final[dict[type[Codec], MakeCollective]] = {

@@ -17,12 +17,12 @@ from typing import ClassVar, Final
 
 import numpy as np
 
-from hpc_fl.backends import cpu
 from hpc_fl.collectives.dense.algorithm import STREAMED_FROM, Floats, cut, length
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.gate import declare, gate_of
 from hpc_fl.comm.gate.kinds.control import MACHINE
 from hpc_fl.comm.transport import Transport
+from hpc_fl.compression.backends import cpu
 
 _FOLDER: Final = Path("/dev/shm")
 _PIECE: Final = 1 << 17

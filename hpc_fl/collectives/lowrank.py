@@ -27,7 +27,7 @@ from hpc_fl.collectives.lowrank_batches import multiply, subtract_product, trans
 from hpc_fl.collectives.lowrank_factors import LeftFactors, Plan, SentFactors, Workspace
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.compression.lowrank import LowRank, factor_device, orthonormal, start_from
-from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.core.multidevice import MultiDeviceTensor
 
 _FACTORS: Final = "factors"
 

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Payload
 from hpc_fl.compression.payload import ENVELOPE, Frame
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, WireError
-from hpc_fl.telemetry.ledger import Ledger
 
 _MAGIC: Final = 4
 

@@ -19,9 +19,9 @@ from hpc_fl.comm import runtime
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity
+from hpc_fl.core.state import flatten_state, substate
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError
-from hpc_fl.state import flatten_state, substate
-from hpc_fl.telemetry.ledger import Ledger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

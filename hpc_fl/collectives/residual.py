@@ -8,11 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
 from hpc_fl.compression import Codec, Kept, Payload
+from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import apply_decay, require_decay
+from hpc_fl.core.multidevice import DeviceLayout, DeviceSpan, layout_of, place_like
 from hpc_fl.errors import CodecError
-from hpc_fl.multidevice import DeviceLayout, DeviceSpan, layout_of, place_like
 
 RESIDUAL: Final = "residual"
 

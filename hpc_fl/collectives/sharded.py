@@ -36,7 +36,7 @@ from hpc_fl.comm.transport import Request
 from hpc_fl.compression import Codec, OneBit, Payload
 from hpc_fl.compression.arrays import all_finite
 from hpc_fl.compression.signs import Signed
-from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.core.multidevice import MultiDeviceTensor
 
 
 def sharded_bytes(codec: Codec, n: int, ranks: int, rank: int, servers: int = 0) -> int:

@@ -13,7 +13,7 @@ from torch import Tensor
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, Residual
-from hpc_fl.multidevice import MultiDeviceTensor, layout_of
+from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of
 
 _SERVER: Final = "server"
 _PLACE: Final = "place"

@@ -17,11 +17,11 @@ from typing import TypeGuard
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import Array, download
 from hpc_fl.collectives.messages import PendingPayload, sent_by
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.arrays import HOST
+from hpc_fl.compression.backends import Array, download
 from hpc_fl.compression.codec import Inputs
 from hpc_fl.compression.reading import Reading, require_id
 from hpc_fl.compression.signs import OneBit, Signed, SignSGD, bounds_of, segments_in, sign_reading

@@ -11,11 +11,11 @@ from typing import Final
 import numpy as np
 import torch
 
-from hpc_fl.backends import Array, cpu
 from hpc_fl.collectives.messages import PendingPayload, sent_by
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.residual import Piece, Residual
 from hpc_fl.compression import OneBit, Payload
+from hpc_fl.compression.backends import Array, cpu
 from hpc_fl.compression.payload import Frame
 from hpc_fl.compression.reading import require_scales
 from hpc_fl.errors import NotFiniteError

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import backend_of, upload
 from hpc_fl.collectives.compressed import CollectiveCall
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.piece_coder import Found
 from hpc_fl.collectives.sharded import Sharded
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import HOST, move_like
+from hpc_fl.compression.backends import backend_of, upload
 
 
 class Vote(Sharded):

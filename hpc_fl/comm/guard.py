@@ -17,6 +17,8 @@ from io import StringIO
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from hpc_fl.comm.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
+from hpc_fl.core.telemetry.log import log_displayed
 from hpc_fl.errors import (
     EXIT_CONFIG,
     EXIT_FAILURE,
@@ -26,8 +28,6 @@ from hpc_fl.errors import (
     TransportError,
     escape_controls,
 )
-from hpc_fl.launch.liveness import ROLL_FOLDER, leave_report, let_mpirun_read
-from hpc_fl.telemetry.log import log_displayed
 
 if TYPE_CHECKING:
     from hpc_fl.comm.transport import Transport

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from hpc_fl.comm.inherited import ancestor_uses_mpi, claim, is_inherited, lineage
-from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
+from hpc_fl.comm.launch.liveness import REPORT_FILE, ROLL_FOLDER
+from hpc_fl.comm.launch.mpirun import in_step_of_srun
+from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch.liveness import REPORT_FILE, ROLL_FOLDER
-from hpc_fl.launch.mpirun import in_step_of_srun
 
 TORCHRUN: Final = "torchrun"
 TORCH_VARIABLES: Final = "a launcher that sets RANK and WORLD_SIZE"

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.comm.buffers import unusable_buffer_error
-from hpc_fl.multidevice import MultiDeviceTensor, parts_of
+from hpc_fl.core.multidevice import MultiDeviceTensor, parts_of
 
 
 def device_tensor(buffer: Any) -> Tensor:

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeGuard, cast
 
 from hpc_fl.comm.guard import StopSignals, guard
 from hpc_fl.comm.inherited import is_inherited
+from hpc_fl.comm.launch.liveness import sign_in
+from hpc_fl.comm.launch.mpirun import available_cores
 from hpc_fl.comm.launchers import Launch, as_srun_tasks, claim_launch, is_subprocess_of_rank, launched
-from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
+from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
 from hpc_fl.errors import ConfigError, TransportError
-from hpc_fl.launch.liveness import sign_in
-from hpc_fl.launch.mpirun import available_cores
 
 if TYPE_CHECKING:
     from mpi4py import MPI

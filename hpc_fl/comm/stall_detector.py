@@ -15,11 +15,11 @@ from typing import Final
 from mpi4py import MPI
 
 from hpc_fl.comm.guard import end_job, end_job_on_uncaught_errors
+from hpc_fl.comm.launch.liveness import report_dead_ranks
 from hpc_fl.comm.mpi.transport import MpiTransport
 from hpc_fl.comm.stalls import CHECK_INTERVAL, REPORT_AFTER, WARN_AFTER, RankState, Reports, exit_if_orphaned
 from hpc_fl.comm.transport import CallCounters
 from hpc_fl.errors import EXIT_FAILURE
-from hpc_fl.launch.liveness import report_dead_ranks
 
 __all__ = ["CHECK_INTERVAL", "REPORT_AFTER", "WARN_AFTER", "StallDetector", "start_stall_detector"]
 

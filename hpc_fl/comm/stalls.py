@@ -22,10 +22,10 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from hpc_fl.comm.gate.gate import count_for_process
 from hpc_fl.comm.gate.kinds.control import STALLS
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import CALLS_BY_GROUP
+from hpc_fl.core.telemetry.log import print_and_log
 from hpc_fl.errors import EXIT_FAILURE
-from hpc_fl.launch.liveness import format_ranks
-from hpc_fl.telemetry.log import print_and_log
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between two checks."""

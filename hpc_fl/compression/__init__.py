@@ -4,8 +4,9 @@ A codec encodes a flat float32 buffer of n elements as a :class:`Payload`. The n
 that configuration checks can read the codecs' specifications without NumPy or torch.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from hpc_fl.compression.chain import Chain, Ternary
@@ -28,16 +29,4 @@ __all__ = [
     "decode",
 ]  # fmt: skip
 
-_HOME: Final = {
-    "BF16": "floats", "Chain": "chain", "Chunks": "chunks", "Codec": "codec", "FP16": "floats",
-    "ErrorFeedback": "error_feedback", "Identity": "floats", "Kept": "codec", "LowRank": "lowrank",
-    "OneBit": "signs", "Payload": "payload", "QSGD": "qsgd", "RandomK": "randomk", "SignSGD": "signs",
-    "Ternary": "chain", "Threshold": "sparse", "TopK": "sparse", "WarmUp": "limits",
-    "accumulate": "registry", "decode": "registry",
-}  # fmt: skip
-
-
-def __getattr__(name: str) -> Any:
-    if name not in _HOME:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOME[name]}"), name)
+__getattr__ = lazy_exports(__name__)

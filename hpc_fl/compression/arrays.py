@@ -4,7 +4,7 @@ A CPU tensor becomes a NumPy array. A CUDA tensor, or any object with ``__cuda_a
 CuPy array (DLPack, https://dmlc.github.io/dlpack/latest). A tensor that is split across devices becomes a
 :class:`TensorArray`, and so does a CUDA tensor when CuPy is not installed.
 
-Plain CuPy operations belong inside :func:`hpc_fl.backends.on_device`, which selects the buffer's GPU and
+Plain CuPy operations belong inside :func:`hpc_fl.compression.backends.on_device`, which selects the buffer's GPU and
 torch's current stream.
 """
 
@@ -16,11 +16,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array, cpu, download, on_device, upload
-from hpc_fl.backends.cupy_launcher import import_cupy
-from hpc_fl.backends.tensor_array import TensorArray, split_indices
+from hpc_fl.compression.backends import Array, cpu, download, on_device, upload
+from hpc_fl.compression.backends.cupy_launcher import import_cupy
+from hpc_fl.compression.backends.tensor_array import TensorArray, split_indices
+from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of, parts_of
 from hpc_fl.errors import CodecError, ConfigError
-from hpc_fl.multidevice import MultiDeviceTensor, layout_of, parts_of
 
 CHUNK: Final = 1 << 18
 """The number of elements that code without a kernel processes at once, so temporaries stay in the cache."""

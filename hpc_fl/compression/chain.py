@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self, get_args
 
-from hpc_fl.backends import Array, backend_of
 from hpc_fl.compression.arrays import move_all_like, move_like
+from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.floats import BF16, FP16
 from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices

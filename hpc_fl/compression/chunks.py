@@ -6,9 +6,9 @@ sent as Rice codes of their gaps, which take 7.5 bits each for 64 random indices
 
 from dataclasses import dataclass
 
-from hpc_fl.backends import Array, backend_of
-from hpc_fl.backends.chunks import code_bytes, low_bits, selected_count
 from hpc_fl.compression.arrays import move_all_like
+from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array, on_device
 from hpc_fl.compression.arrays import (
     all_finite,
     as_array,
@@ -18,11 +17,12 @@ from hpc_fl.compression.arrays import (
     move_like,
     require_same_device,
 )
+from hpc_fl.compression.backends import Array, on_device
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, output_of, require_id
 from hpc_fl.compression.specs import Spec
+from hpc_fl.core.multidevice import parts_of
 from hpc_fl.errors import CodecError, NotFiniteError
-from hpc_fl.multidevice import parts_of
 
 Buffer = Any
 """A contiguous float32 buffer (n,): a torch tensor on one or several devices, a NumPy or a CuPy array."""
@@ -150,7 +150,7 @@ class Codec(Spec, ABC):
     def read(payload: Payload, like: Array) -> Reading:
         """Validate every field of a payload, and return a :class:`Reading` that decodes it.
 
-        On a GPU, call this method and use its result inside ``hpc_fl.backends.on_device(like)``.
+        On a GPU, call this method and use its result inside ``hpc_fl.compression.backends.on_device(like)``.
 
         Args:
             payload: A payload with this codec's id.

@@ -11,13 +11,13 @@ from collections.abc import Hashable, Mapping
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import on_device
 from hpc_fl.compression.arrays import as_array, as_tensor, set_elements
+from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.codec import Codec, Kept, apply_decay, require_decay
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.payload import Payload
+from hpc_fl.core.multidevice import MultiDeviceTensor, parts_of, place_like
 from hpc_fl.errors import CodecError
-from hpc_fl.multidevice import MultiDeviceTensor, parts_of, place_like
 
 _MOMENTUM = "momentum"
 

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array, cpu
-from hpc_fl.backends.tensor_array import spans_of
 from hpc_fl.compression.arrays import CHUNK, as_array, as_tensor, chunks, module_of, move_like
+from hpc_fl.compression.backends import Array, cpu
+from hpc_fl.compression.backends.tensor_array import spans_of
 from hpc_fl.compression.codec import (
     Buffer,
     Codec,

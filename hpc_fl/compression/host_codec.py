@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
 from hpc_fl.compression.arrays import as_tensor
+from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Buffer, Codec, Kept
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading

@@ -17,7 +17,7 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.backends import Array, backend_of
+from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import require
 from hpc_fl.errors import WireError

@@ -7,8 +7,8 @@ from dataclasses import dataclass, fields
 from functools import cache
 from typing import Any, ClassVar, Final, get_args
 
+from hpc_fl.core.limits import Count, Share
 from hpc_fl.errors import CodecError
-from hpc_fl.limits import Count, Share
 
 MAX_META: Final = 65535 - 8
 """The maximum number of segment lengths in a payload's meta, leaving room for a codec's other fields."""

@@ -14,17 +14,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl import rng
-from hpc_fl.backends import Array
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor, move_like
+from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Codec, Inputs, Kept, encode_with_residual
 from hpc_fl.compression.limits import MAX_META
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.compression.tiles import Matrix, addmm, as_matrix, mm
+from hpc_fl.core import rng
+from hpc_fl.core.multidevice import MultiDeviceTensor, place_like
 from hpc_fl.errors import CodecError, NotFiniteError
-from hpc_fl.multidevice import MultiDeviceTensor, place_like
 
 _STREAM: Final = 0x4C4F5752
 _TINY: Final = torch.finfo(torch.float32).tiny

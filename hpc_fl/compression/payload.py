@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from zlib_ng.zlib_ng import crc32
 
-from hpc_fl.backends import download
+from hpc_fl.compression.backends import download
 from hpc_fl.errors import WireError
 
 _HEADER: Final = struct.Struct("<4sBBHHQQI")

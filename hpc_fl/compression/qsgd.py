@@ -9,13 +9,13 @@ from typing import Final, Self
 
 import numpy as np
 
-from hpc_fl import rng
-from hpc_fl.backends import Array, backend_of
 from hpc_fl.compression.arrays import all_finite, move_all_like
+from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.codec import Codec, Inputs, Kept
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
 from hpc_fl.compression.specs import QsgdSpec
+from hpc_fl.core import rng
 from hpc_fl.errors import NotFiniteError
 
 _STREAM: Final = 0x51534744

@@ -12,14 +12,14 @@ from typing import Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl import rng
-from hpc_fl.backends import Array, on_device
 from hpc_fl.compression.arrays import move_all_like, move_like
+from hpc_fl.compression.backends import Array, on_device
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, encode_with_residual, require_finite
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
 from hpc_fl.compression.sparse import sparse_reading
 from hpc_fl.compression.specs import RandomKSpec
+from hpc_fl.core import rng
 
 _STREAM: Final = 0x524E444B
 _ROUNDS: Final = 4

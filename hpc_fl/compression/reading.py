@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import DTypeLike
 
-from hpc_fl.backends import Array
 from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_output, move_all_like
+from hpc_fl.compression.backends import Array
 from hpc_fl.compression.payload import Payload
 from hpc_fl.errors import WireError
 

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import Array, backend_of
-from hpc_fl.backends.multidevice import overlapping_segments
 from hpc_fl.compression.arrays import as_array, as_tensor, module_of, move_all_like, move_like
+from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.backends.multidevice import overlapping_segments
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload

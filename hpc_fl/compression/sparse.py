@@ -11,8 +11,8 @@ from typing import Self
 
 from torch import Tensor
 
-from hpc_fl.backends import Array, backend_of
 from hpc_fl.compression.arrays import as_array, as_tensor, move_all_like, move_like
+from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
 from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices
 from hpc_fl.compression.limits import lengths_of

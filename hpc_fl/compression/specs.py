@@ -12,8 +12,8 @@ from typing import Annotated, Any, ClassVar, Final
 from pydantic import Field
 
 from hpc_fl.compression.limits import MAX_META, ValidatedOptions, WarmUp
+from hpc_fl.core.limits import Count, NonNegativeInt, NotNegative, Positive, Share
 from hpc_fl.errors import CodecError
-from hpc_fl.limits import Count, NonNegativeInt, NotNegative, Positive, Share
 
 GRAIN: Final = 8
 """The number of elements whose codes fill whole bytes at any bit width."""

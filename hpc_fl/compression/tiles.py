@@ -12,8 +12,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from hpc_fl.backends.tensor_array import spans_of
-from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.compression.backends.tensor_array import spans_of
+from hpc_fl.core.multidevice import MultiDeviceTensor
 
 
 @dataclass(frozen=True)

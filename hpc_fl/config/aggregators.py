@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field
 
 from hpc_fl.config.section import Custom, Named, one_of
-from hpc_fl.limits import Count, NonNegativeInt, Positive
+from hpc_fl.core.limits import Count, NonNegativeInt, Positive
 
 
 class Robust(Named):
@@ -37,7 +37,7 @@ class TrimmedMeanSection(Robust):
     """The coordinate-wise mean without the largest and the smallest share ``trim`` of the values."""
 
     name: Literal["trimmed_mean"] = "trimmed_mean"
-    made_by = "robust:TrimmedMean"
+    made_by = "exchange.robust:TrimmedMean"
     trim: Annotated[float, Field(ge=0, lt=0.5)] = 0.1
 
     def is_mean(self, parties: int) -> bool:
@@ -58,7 +58,7 @@ class NormBoundSection(Robust):
     """The mean of the updates after clipping each to ``norm``; None uses the median of their norms."""
 
     name: Literal["norm_bound"] = "norm_bound"
-    made_by = "robust:NormBound"
+    made_by = "exchange.robust:NormBound"
     norm: Positive | None = None
 
     @property
@@ -70,7 +70,7 @@ class CentredClippingSection(Robust):
     """``steps`` iterations towards the updates, in each of which a party pulls by at most ``radius``."""
 
     name: Literal["centred_clipping"] = "centred_clipping"
-    made_by = "robust:CentredClipping"
+    made_by = "exchange.robust:CentredClipping"
     radius: Positive = 1.0
     steps: Count = 3
 
@@ -87,11 +87,13 @@ else:
     Aggregator = one_of(
         "mean",
         Mean,
-        Robust.plain("median", "The coordinate-wise median.", "robust:Median"),
+        Robust.plain("median", "The coordinate-wise median.", "exchange.robust:Median"),
         TrimmedMeanSection,
-        Robust.plain("geometric_median", "The point nearest to all updates.", "robust:GeometricMedian"),
-        Counting.plain("krum", "The update whose neighbours are nearest.", "robust:Krum"),
-        Counting.plain("multi_krum", "The mean without the farthest updates.", "robust:MultiKrum"),
+        Robust.plain(
+            "geometric_median", "The point nearest to all updates.", "exchange.robust:GeometricMedian"
+        ),
+        Counting.plain("krum", "The update whose neighbours are nearest.", "exchange.robust:Krum"),
+        Counting.plain("multi_krum", "The mean without the farthest updates.", "exchange.robust:MultiKrum"),
         NormBoundSection,
         CentredClippingSection,
         Custom,

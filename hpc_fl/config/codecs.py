@@ -11,8 +11,8 @@ from pydantic import create_model, model_validator
 from hpc_fl.compression import limits, specs
 from hpc_fl.compression.specs import SPECS, Spec
 from hpc_fl.config.section import Custom, Named, Section, one_of
+from hpc_fl.core.limits import Count
 from hpc_fl.errors import CodecError
-from hpc_fl.limits import Count
 
 S = TypeVar("S", bound=Spec)
 _PERSONAL: Final = "personal"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 
 from hpc_fl.config.section import Named, one_of
-from hpc_fl.limits import Count, Positive, Share
+from hpc_fl.core.limits import Count, Positive, Share
 
 
 class CohortSection(Named):

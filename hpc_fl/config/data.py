@@ -11,7 +11,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from hpc_fl.config.numbers import Text
 from hpc_fl.config.section import Custom, Named, Section, one_of
-from hpc_fl.limits import Count, Fraction, NotNegative, Positive
+from hpc_fl.core.limits import Count, Fraction, NotNegative, Positive
 
 
 class Augment(Section):

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from hpc_fl.comm.membership.protocol import Rules
+from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.config.section import Section
-from hpc_fl.limits import Count, Positive
+from hpc_fl.core.limits import Count, Positive
 
 
 class Elastic(Section):

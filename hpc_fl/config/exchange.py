@@ -11,7 +11,7 @@ from hpc_fl.config.aggregators import Aggregator, Mean
 from hpc_fl.config.codecs import SECTIONS, Codec, CustomCodec
 from hpc_fl.config.privacy import AdaptiveClipSection, ClipSection, NoiseSection, Secure
 from hpc_fl.config.section import Custom, Named, Section, one_of
-from hpc_fl.limits import Count, Fraction, Positive, Share
+from hpc_fl.core.limits import Count, Fraction, Positive, Share
 
 if TYPE_CHECKING:
     Transform = Named

@@ -9,7 +9,7 @@ Classify a new key or component in one of three ways. Until then it is rejected 
 - Add it to :data:`UNRESTRICTED` if it is handled outside of the round loop.
 - Add it to :data:`PARAMETERS` if it only tunes another option.
 - Otherwise add it to the modes (``modes.py``) and privacy features (``compatibility/protections.py``) that
-  implement it, directly or through a group below, and give it a check in ``tests/unit/modes``.
+  implement it, directly or through a group below, and give it a check in ``tests/unit/engine/modes``.
 """
 
 from __future__ import annotations

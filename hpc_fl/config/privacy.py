@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from hpc_fl.config.section import Named, Section
-from hpc_fl.limits import Positive
+from hpc_fl.core.limits import Positive
 
 
 class Secure(Section):

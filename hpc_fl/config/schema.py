@@ -18,7 +18,7 @@ from hpc_fl.config.section import FunctionName, Section
 from hpc_fl.config.strategies import FedAvg, Strategy
 from hpc_fl.config.timing import Attack, Pace, Simulate
 from hpc_fl.config.training import Cnn, Model, Training
-from hpc_fl.limits import Count, Positive, Share
+from hpc_fl.core.limits import Count, Positive, Share
 from hpc_fl.strategies.specs import DiLoCoSpec
 
 

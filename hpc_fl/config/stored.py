@@ -13,12 +13,12 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
+from hpc_fl.checkpoint.migrations import FORMAT, migrate_config
 from hpc_fl.config.aggregators import Counting, Robust
 from hpc_fl.config.compatibility.exchange import compares_too_few_updates, ignores_global_k
 from hpc_fl.config.compatibility.strategy import votes_over_tracked_updates
 from hpc_fl.config.modes import Mode
 from hpc_fl.config.schema import RunSchema
-from hpc_fl.migrations import FORMAT, migrate_config
 
 _LAST_FORMAT_WITHOUT_DECLARED_SUPPORT: Final = 3
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import BeforeValidator, Field
 
 from hpc_fl.config.section import Named, Section, expand, one_of
-from hpc_fl.limits import Count, NotNegative, Positive
+from hpc_fl.core.limits import Count, NotNegative, Positive
 
 
 class Attack(Named):

@@ -10,7 +10,7 @@ from hpc_fl.config.numbers import AnyValue
 from hpc_fl.config.privacy import DpSgdSection
 from hpc_fl.config.section import Custom, FunctionName, Named, Rule, Section, expand, one_of
 from hpc_fl.config.torch_names import check_options
-from hpc_fl.limits import Count, Fraction, Positive, Share
+from hpc_fl.core.limits import Count, Fraction, Positive, Share
 
 
 class Mlp(Named):

@@ -5,11 +5,11 @@ Cheap to import: no torch, scikit-learn or matplotlib until they are used.
 
 from hpc_fl.data import partition
 from hpc_fl.data.arrays import DataLike, from_arrays, function
-from hpc_fl.data.augment import Augmentation
-from hpc_fl.data.embedded import breast_cancer, digits
-from hpc_fl.data.files import files, npz, unlabelled
-from hpc_fl.data.images import cifar10, mnist
-from hpc_fl.data.loader_options import LoaderOptions
+from hpc_fl.data.builtin.embedded import breast_cancer, digits
+from hpc_fl.data.builtin.images import cifar10, mnist
+from hpc_fl.data.builtin.synthetic import synthetic
+from hpc_fl.data.builtin.text import text
+from hpc_fl.data.loading.loader_options import LoaderOptions
 from hpc_fl.data.local import (
     LocalData,
     LocalParty,
@@ -20,15 +20,15 @@ from hpc_fl.data.local import (
     labels_of,
     notes_of,
 )
-from hpc_fl.data.parties import PartyStore, place
 from hpc_fl.data.partition import Partition
-from hpc_fl.data.prepare import RawSiteTables, fit_preprocessing
-from hpc_fl.data.preprocessing import Preprocessor
 from hpc_fl.data.pytorch import from_torch
 from hpc_fl.data.source import ArraySource, ConcatSource, Dataset, Source
-from hpc_fl.data.synthetic import synthetic
-from hpc_fl.data.text import text
-from hpc_fl.data.vertical_table import VerticalTable
+from hpc_fl.data.stores.augment import Augmentation
+from hpc_fl.data.stores.parties import PartyStore, place
+from hpc_fl.tables.files import files, npz, unlabelled
+from hpc_fl.tables.preprocessing.prepare import RawSiteTables, fit_preprocessing
+from hpc_fl.tables.preprocessing.preprocessor import Preprocessor
+from hpc_fl.tables.vertical_table import VerticalTable
 
 __all__ = [
     "ArraySource",

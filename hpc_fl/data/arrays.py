@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
 
-from hpc_fl.data.loader_options import DEFAULT_LOADING
+from hpc_fl.data.loading.loader_options import DEFAULT_LOADING
 from hpc_fl.data.local import LocalData, LocalParty
 from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.pytorch.kinds import unwrapped_advice

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.core.forward import Labelled
 from hpc_fl.errors import DataError
-from hpc_fl.forward import Labelled
 
 Inputs: TypeAlias = Tensor | tuple[Any, ...] | dict[str, Any]
 """A model's one argument, its positional arguments, or its keyword arguments."""

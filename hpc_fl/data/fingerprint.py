@@ -123,8 +123,8 @@ def _some_rows(source: Source, seed: int = 0) -> tuple[Array, ...]:
     rows = np.linspace(0, len(source) - 1, min(most, len(source))).astype(np.int64)
     if not is_lazy(source):
         return source.rows(rows)
-    from hpc_fl.data.reading import read_batch  # These import torch.
-    from hpc_fl.data.seeded import seeded
+    from hpc_fl.data.loading.reading import read_batch  # These import torch.
+    from hpc_fl.data.loading.seeded import seeded
 
     try:
         with seeded(seed):

@@ -6,13 +6,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from hpc_fl.data.loader_options import DEFAULT_LOADING, LoaderOptions
+from hpc_fl.data.loading.loader_options import DEFAULT_LOADING, LoaderOptions
 from hpc_fl.data.people import count_people
-from hpc_fl.data.preprocessing import Preprocessor
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.data.source import BatchSource, ConcatSource, Dataset, Source, target_labels
-from hpc_fl.data.tables.names import normalise_name
 from hpc_fl.errors import DataError, few
+from hpc_fl.tables.preprocessing.preprocessor import Preprocessor
+from hpc_fl.tables.readers.names import normalise_name
 
 NO_POOLED_STREAMS: Final = (
     "{}: an iterable data set cannot be partitioned or counted. Pass from_torch one for each party, as "

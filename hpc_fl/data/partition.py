@@ -12,8 +12,8 @@ from math import prod
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.data.rows import Rows, SampledRows, SlicedRows
 from hpc_fl.data.source import Int64Array, Source
+from hpc_fl.data.splits.rows import Rows, SampledRows, SlicedRows
 from hpc_fl.errors import DataError
 
 

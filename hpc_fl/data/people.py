@@ -16,8 +16,8 @@ from unicodedata import normalize
 import numpy as np
 
 from hpc_fl.data.source import Array, Int64Array, Source
-from hpc_fl.data.tables.names import normalise_name
-from hpc_fl.data.tables.raw import RawColumn
+from hpc_fl.tables.readers.names import normalise_name
+from hpc_fl.tables.readers.raw import RawColumn
 
 UNKNOWN: Final = -1
 """The code of a row whose identifier is missing."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from hpc_fl.data.loader_options import DEFAULT_LOADING, LoaderOptions
+from hpc_fl.data.loading.loader_options import DEFAULT_LOADING, LoaderOptions
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.errors import DataError
 

@@ -14,9 +14,9 @@ from torch import Tensor
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import CheckpointError, TransportTimeout, few
 from hpc_fl.optimizers.bucket import Bucket
-from hpc_fl.state import flatten_state, substate
 
 _FORMAT: Final = 1
 _PER_RANK: Final = (RESIDUAL, "server", "place")

@@ -12,10 +12,10 @@ from torch.futures import Future
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
 from hpc_fl.ddp.replica import Replica
 from hpc_fl.errors import TransportError
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class DDPBucket(NamedTuple):

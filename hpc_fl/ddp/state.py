@@ -9,6 +9,7 @@ from torch import nn
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.reduction import transport_of
 from hpc_fl.compression import Codec
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
 from hpc_fl.ddp.codecs import CodecLike, resolve_codec
 from hpc_fl.ddp.compressed_hook import CompressedHook
@@ -16,7 +17,6 @@ from hpc_fl.ddp.hook import DenseHook, Hook, run_hook
 from hpc_fl.ddp.loss_scale import current_scale, watch_scalers
 from hpc_fl.ddp.replica import Replica, unwrap
 from hpc_fl.errors import ModelError, few
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class CompressionState:

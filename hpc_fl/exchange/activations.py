@@ -16,10 +16,10 @@ from torch import Tensor
 from hpc_fl.collectives.messages import PendingPayload, send_payload, wait_for
 from hpc_fl.comm.transport import Transport, exchange
 from hpc_fl.compression import Codec, Payload
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import NotFiniteError
 from hpc_fl.exchange.transform import Transforms
 from hpc_fl.privacy.mechanism import GaussianMechanism
-from hpc_fl.telemetry.ledger import Ledger
 
 _KIND = "activations"
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from hpc_fl.multidevice import place_like
+from hpc_fl.core.multidevice import place_like
 
 
 @dataclass

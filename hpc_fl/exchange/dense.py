@@ -22,9 +22,9 @@ import numpy as np
 import torch
 
 from hpc_fl.collectives import Collective, Handle, dense_bytes
+from hpc_fl.core.multidevice import DeviceLayout
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, gather_party_ids
-from hpc_fl.multidevice import DeviceLayout
 
 _TAIL: Final = 5
 """The numbers in the tail: weight, weighted loss, contributing parties, excluded parties and stop."""

@@ -13,11 +13,11 @@ from torch import Tensor
 
 from hpc_fl.collectives.collective import Handle
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.multidevice import DeviceLayout, place_like
+from hpc_fl.core.state import PartyStates, State
+from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.exchange.delivery import Delivery, DeliveryTracker
 from hpc_fl.exchange.transform import Transforms
-from hpc_fl.multidevice import DeviceLayout, place_like
-from hpc_fl.state import PartyStates, State
-from hpc_fl.telemetry.spans import Spans
 from hpc_fl.training.context import Round, copy_with
 
 

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from hpc_fl.collectives import dense_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import ExchangeResult
 from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.gossip.mixer import Mixer, MixingHandle
-from hpc_fl.state import PartyStates, flatten_party_states, party_substates
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import Schedule
+from hpc_fl.gossip.topology import Schedule
 
 Present = frozenset[int] | None
 """The parties that take part in a round, or None for all."""

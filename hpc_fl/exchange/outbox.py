@@ -16,9 +16,9 @@ from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import ROUND_TOTALS
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.multidevice import parts_of, place_like
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import Updates
-from hpc_fl.multidevice import parts_of, place_like
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class Outbox:

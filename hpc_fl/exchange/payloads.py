@@ -18,15 +18,22 @@ from torch import Tensor
 from hpc_fl.collectives import Allgather, Gathering, Handle, dense_bytes
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.compression import Codec, ErrorFeedback, Payload
+from hpc_fl.core.flat import STATISTICS
+from hpc_fl.core.state import (
+    PartyStates,
+    State,
+    flatten_party_states,
+    flatten_state,
+    party_substates,
+    substate,
+)
 from hpc_fl.errors import NotFiniteError, WireError
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
-from hpc_fl.flat import STATISTICS
-from hpc_fl.robust import Aggregator
-from hpc_fl.robust.attack import Attacked
-from hpc_fl.robust.attribution import OutlierScale, attribute
-from hpc_fl.robust.statistics import StatisticsMedian
-from hpc_fl.state import PartyStates, State, flatten_party_states, flatten_state, party_substates, substate
+from hpc_fl.exchange.robust import Aggregator
+from hpc_fl.exchange.robust.attack import Attacked
+from hpc_fl.exchange.robust.attribution import OutlierScale, attribute
+from hpc_fl.exchange.robust.statistics import StatisticsMedian
 from hpc_fl.training.context import Round, with_round
 
 

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import on_device
 from hpc_fl.compression import Payload
 from hpc_fl.compression.arrays import as_array, set_elements
+from hpc_fl.compression.backends import on_device
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.state import PartyStates
 from hpc_fl.exchange.payloads import Plain
-from hpc_fl.multidevice import place_like
-from hpc_fl.state import PartyStates
 
 
 class PersonalSparsifier(Plain):

@@ -19,14 +19,14 @@ from torch import Tensor
 from hpc_fl.collectives import Handle, dense_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import OPENED_SUMS
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import gather_party_ids, gather_round_totals
 from hpc_fl.exchange.secure import ProtectedResult, SumExchange, parties_needed
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.noise import Noise
 from hpc_fl.privacy.record import Event
-from hpc_fl.state import PartyStates
-from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
 if TYPE_CHECKING:

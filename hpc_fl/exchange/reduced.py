@@ -13,11 +13,11 @@ from dataclasses import KW_ONLY, dataclass, field
 from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
 from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.state import PartyStates, flatten_state, party_substates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, gather_party_ids, gather_round_totals
-from hpc_fl.multidevice import place_like
-from hpc_fl.state import PartyStates, flatten_state, party_substates
-from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
 

@@ -22,13 +22,13 @@ from torch import Tensor
 from hpc_fl.collectives import Handle, dense_bytes
 from hpc_fl.collectives.collective import CollectiveQueue
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import DeviceLayout, place_like
+from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.outbox import Outbox, gather_party_ids, gather_round_totals
 from hpc_fl.exchange.shared_indices import SharedIndices
-from hpc_fl.multidevice import DeviceLayout, place_like
 from hpc_fl.privacy.opened import Claim, OpenedSums
-from hpc_fl.state import PartyStates, flatten_party_states, party_substates
-from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
 if TYPE_CHECKING:

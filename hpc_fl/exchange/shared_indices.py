@@ -17,13 +17,13 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from hpc_fl import rng
-from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.compression import RandomK
 from hpc_fl.compression.arrays import all_finite, set_elements
+from hpc_fl.compression.backends.tensor_array import TensorArray
 from hpc_fl.compression.randomk import random_indices
-from hpc_fl.multidevice import DeviceLayout, MultiDeviceTensor, place_like
-from hpc_fl.state import PartyStates
+from hpc_fl.core import rng
+from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor, place_like
+from hpc_fl.core.state import PartyStates
 
 SumUp = Callable[[Tensor], None]
 """Sums a few numbers over the ranks in place (collective)."""

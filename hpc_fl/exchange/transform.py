@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from hpc_fl.flat import STATISTICS
+from hpc_fl.core.flat import STATISTICS
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.clip import SummedClipCounts
 from hpc_fl.privacy.noise import Noise

@@ -18,20 +18,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.compression.backends import Array
 from hpc_fl.compression.reading import Reading
+from hpc_fl.core.multidevice import layout_of, place_like
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, TransportError
 from hpc_fl.gossip.encoded import EncodedMixer, IncomingPayloads, Step, detached
 from hpc_fl.gossip.routes import Placement, Routes
 from hpc_fl.gossip.steps import codec_gamma, default_choco_step, stable_step_factor
-from hpc_fl.multidevice import layout_of, place_like
-from hpc_fl.state import PartyStates
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 _PUBLIC: Final = "public"
 _PULL: Final = "pull"

@@ -12,9 +12,9 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip.encoded import DirectMixer, IncomingPayloads, Receivers
 from hpc_fl.gossip.routes import Placement, Routes
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class ClippedMixer(DirectMixer):

@@ -16,9 +16,9 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.backends.short_row import ShortRow, short_row
 from hpc_fl.collectives.dense.algorithm import TAG, cut, keep_alive_on_error, length, wait_all
 from hpc_fl.comm.transport import Request, Transport, exchange
+from hpc_fl.compression.backends.short_row import ShortRow, short_row
 from hpc_fl.errors import TransportError, few
 from hpc_fl.gossip.routes import Routes
 

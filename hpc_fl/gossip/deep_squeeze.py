@@ -13,10 +13,10 @@ from torch import Tensor
 
 from hpc_fl.compression import Payload
 from hpc_fl.compression.error_feedback import ErrorFeedback
+from hpc_fl.core.state import PartyStates
 from hpc_fl.gossip.encoded import EncodedMixer, detached
 from hpc_fl.gossip.routes import Routes
 from hpc_fl.gossip.steps import default_squeeze_step
-from hpc_fl.state import PartyStates
 
 
 class DeepSqueezeMixer(EncodedMixer):

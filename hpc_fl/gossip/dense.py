@@ -14,13 +14,13 @@ from hpc_fl.collectives.dense.algorithm import TAG
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import MultiDeviceTensor
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip.columns import MAX_UNCHECKED_BYTES, SegmentMixer, bind_short_row, compare_lengths
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.on_device import DeviceMixer
 from hpc_fl.gossip.routes import MAX_CACHED_MATRICES, Placement, Routes
-from hpc_fl.multidevice import MultiDeviceTensor
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 _MAX_PERSISTENT_MESSAGES: Final = 8
 """The most messages in each direction for which a persistent exchange is set up. Each holds memory."""

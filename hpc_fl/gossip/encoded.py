@@ -12,18 +12,18 @@ from typing import ClassVar, Final, Literal
 
 from torch import Tensor
 
-from hpc_fl.backends import on_device
-from hpc_fl.backends.tensor_array import TensorArray
 from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
 from hpc_fl.collectives.messages import PendingPayload, progress, send_gossip, sent_by
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array, module_of
+from hpc_fl.compression.backends import on_device
+from hpc_fl.compression.backends.tensor_array import TensorArray
 from hpc_fl.compression.reading import Reading, require_id
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.routes import Placement, Received, Routes
-from hpc_fl.telemetry.ledger import Ledger
 
 _POSTED: Final = 4
 """The number of receives in flight at a time."""

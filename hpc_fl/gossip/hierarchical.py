@@ -8,7 +8,7 @@ For example, with two groups on three ranks::
     rank 2   nodes 2, 3 -> mean of group 1                     -> nodes 2, 3
 
 If G holds the weights between groups, then w_ij = G[g(i), g(j)] / size(g(j)); see
-:mod:`hpc_fl.topology.hierarchy`.
+:mod:`hpc_fl.gossip.topology.hierarchy`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -23,14 +23,14 @@ from hpc_fl.collectives.collective import Collective
 from hpc_fl.collectives.dense.algorithm import DenseAllreduce
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import DeviceLayout, layout_of, parts_of
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.routes import PerMatrix, Placement, Routes
-from hpc_fl.multidevice import DeviceLayout, layout_of, parts_of
-from hpc_fl.state import PartyStates
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import Groups, MixingMatrix
-from hpc_fl.topology.hierarchy import contract_to_groups, expand_to_nodes
+from hpc_fl.gossip.topology import Groups, MixingMatrix
+from hpc_fl.gossip.topology.hierarchy import contract_to_groups, expand_to_nodes
 
 MakeMixer = Callable[[Transport, Ledger, Placement], Mixer]
 
@@ -48,7 +48,7 @@ class _Span:
 
 
 class HierarchicalMixer(Mixer):
-    """Two-level gossip, for mixing matrices built by :func:`hpc_fl.topology.hierarchical`.
+    """Two-level gossip, for mixing matrices built by :func:`hpc_fl.gossip.topology.hierarchical`.
 
     A non-finite row is excluded from its group's mean. The ledger counts the sums as "allreduce" and the
     results that leaders send back as "broadcast", in addition to the traffic of the inner mixer.
@@ -193,6 +193,6 @@ def _levels(groups: Groups, matrix: MixingMatrix) -> tuple[MixingMatrix, Groups]
         if any(abs(given.get(j, 0.0) - made.get(j, 0.0)) > _CLOSE for j in given.keys() | made.keys()):
             raise TransportError(
                 f"mixing matrix: the weights of node {i} are not uniform within each group, or differ from "
-                "those of its own group; use hpc_fl.topology.hierarchical with these groups"
+                "those of its own group; use hpc_fl.gossip.topology.hierarchical with these groups"
             )
     return between, present

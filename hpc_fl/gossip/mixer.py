@@ -11,11 +11,11 @@ from hpc_fl.collectives.agreement import RECORD_BYTES, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.routes import PerMatrix, Placement, Routes, check_placement
-from hpc_fl.state import PartyStates
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 MixingHandle: TypeAlias = Running[tuple[int, ...]]
 """The handle of a gossip step in flight. Its result is the hosted nodes whose rows were not finite."""

@@ -9,10 +9,10 @@ from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import TAG, cut
 from hpc_fl.comm.transport import Buffer, Transport, exchange
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.multidevice.tensor import gather
 from hpc_fl.gossip.columns import SEGMENT, without_non_finite
 from hpc_fl.gossip.routes import Routes
-from hpc_fl.multidevice import parts_of
-from hpc_fl.multidevice.tensor import gather
 
 COLUMN_BYTES: Final = 1 << 24
 """The bytes of one column of all hosted rows. Each message is negotiated, so messages must be long."""

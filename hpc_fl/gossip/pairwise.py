@@ -41,6 +41,9 @@ from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
 from hpc_fl.comm.buffers import check_rank, unusable_buffer_error
 from hpc_fl.comm.transport import Request, RequestGroup, Transport, wait_until
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.rng import below, key
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.pairwise_service import (
@@ -53,9 +56,6 @@ from hpc_fl.gossip.pairwise_service import (
     AveragingService,
 )
 from hpc_fl.gossip.routes import Placement, Routes, gather_neighbours
-from hpc_fl.multidevice import place_like
-from hpc_fl.rng import below, key
-from hpc_fl.telemetry.ledger import Ledger
 
 
 @dataclass(frozen=True)

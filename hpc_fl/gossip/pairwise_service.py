@@ -17,9 +17,9 @@ from hpc_fl.collectives.dense.algorithm import keep_alive_on_error
 from hpc_fl.comm.transport import Request, RequestGroup, Transport, backoff_delays, wait_until
 from hpc_fl.comm.window import Exclusive
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import parts_of, place_like
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError, TransportTimeout
-from hpc_fl.multidevice import parts_of, place_like
-from hpc_fl.telemetry.ledger import Ledger
 
 HEADER: Final = 0x7E01
 VALUES: Final = 0x7E02

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import TransportError
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 Placement = tuple[Sequence[int], ...]
 """The nodes that each rank hosts, in ascending order. Every node appears once, and a rank may host none."""

@@ -26,7 +26,7 @@ import torch
 
 from hpc_fl.compression import Codec
 from hpc_fl.errors import CodecError
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 SQUEEZE: Final = 0.2
 """DeepSqueeze's step size divided by s. It is small because a payload carries many rounds' residuals."""

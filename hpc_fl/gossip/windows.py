@@ -18,10 +18,10 @@ from hpc_fl.collectives.agreement import handshake
 from hpc_fl.comm.transport import Transport
 from hpc_fl.comm.window import Floats, require_windows
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip.routes import gather_neighbours
-from hpc_fl.multidevice import place_like
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class _Slots:

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import torch
 from torch import nn
 
+from hpc_fl.elastic.scripts import RunStopped as RunStopped  # noqa: PLC0414
+from hpc_fl.elastic.scripts import describe_tensors
 from hpc_fl.horovod.encoding import Encoder
 from hpc_fl.horovod.objects import broadcast_optimizer_state, broadcast_parameters, broadcast_state
 from hpc_fl.horovod.places import rank, size
@@ -20,8 +22,6 @@ from hpc_fl.horovod.recovery import ElasticCall
 from hpc_fl.horovod.request import HorovodInternalError as HorovodInternalError  # noqa: PLC0414
 from hpc_fl.horovod.request import HostsUpdatedInterrupt as HostsUpdatedInterrupt  # noqa: PLC0414
 from hpc_fl.horovod.world import is_initialized, uses_store, world
-from hpc_fl.resilience.scripts import RunStopped as RunStopped  # noqa: PLC0414
-from hpc_fl.resilience.scripts import describe_tensors
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.errors import ConfigError, WireError
-from hpc_fl.slots import as_bytes
 
 _COLLECTIONS: Final = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: Final = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}

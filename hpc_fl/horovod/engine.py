@@ -27,10 +27,10 @@ from hpc_fl.collectives.collective import with_thread_context
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.comm.control import allgather_integers, allgather_json
 from hpc_fl.comm.transport import CallCounters, Transport, backoff_delays
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.spans import Trace
 from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.horovod.request import CollectiveRequest, Described, HorovodInternalError
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.telemetry.spans import Trace
 
 _JOINED: Final = 1
 _LEAVING: Final = 2

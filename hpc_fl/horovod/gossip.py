@@ -15,18 +15,18 @@ from torch.optim import Optimizer
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import FP16, Codec
+from hpc_fl.core.multidevice import concatenate
 from hpc_fl.errors import TransportError
+from hpc_fl.gossip.topology import exponential, one_peer_exponential, ring, torus
 from hpc_fl.horovod.combine import Average
 from hpc_fl.horovod.compressors import Compression, Compressor, Encoding
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.reduce import grouped_allreduce_
 from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.world import ProcessSet, engine_of
-from hpc_fl.multidevice import concatenate
 from hpc_fl.optimizers.local import ranks_differing_from_root
 from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.strategies import DPSGD
-from hpc_fl.topology import exponential, one_peer_exponential, ring, torus
 
 TOPOLOGIES: Final = {make.__name__: make for make in (exponential, one_peer_exponential, ring, torus)}
 """The topology constructors by name. Each takes the number of ranks."""

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.membership.base import Generation, Membership, RunEndedError
-from hpc_fl.comm.membership.protocol import Rules
-from hpc_fl.comm.membership.worker import StoreMembership
+from hpc_fl.comm.membership_protocol import Rules
 from hpc_fl.comm.transport import Transport
+from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
+from hpc_fl.elastic.membership.worker import StoreMembership
 from hpc_fl.errors import EXIT_FAILURE, EXIT_OK, DeadRanksError, TransportError
 
 

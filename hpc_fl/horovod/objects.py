@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.horovod.encoding import Decoder, Encoder
 from hpc_fl.horovod.gather import allgather, broadcast_, broadcast_async_
 from hpc_fl.horovod.places import rank
 from hpc_fl.horovod.world import ProcessSet, engine_of, global_process_set, is_waiting, uses_store
 from hpc_fl.optimizers.bucket import give_placeholders
-from hpc_fl.slots import as_bytes
 
 
 def broadcast_parameters(

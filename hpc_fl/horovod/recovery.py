@@ -1,4 +1,4 @@
-"""One call of an elastic function, as the attempts of :func:`hpc_fl.resilience.elastic.run_elastic`.
+"""One call of an elastic function, as the attempts of :func:`hpc_fl.elastic.loop.run_elastic`.
 
 The state's handlers keep the saved objects, because scripts may bring handlers of their own. The replicas
 record which commit each rank has saved, and so decide from which rank the others load their state.
@@ -13,21 +13,21 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
+from hpc_fl.checkpoint.store import Snapshot
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers, allgather_json
-from hpc_fl.comm.membership.base import Membership, RunEndedError
-from hpc_fl.comm.membership.ulfm import UlfmMembership
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.elastic.loop import Attempt, NewcomersWaitError, Verdict, run_elastic
+from hpc_fl.elastic.membership.base import Membership, RunEndedError
+from hpc_fl.elastic.membership.ulfm import UlfmMembership
+from hpc_fl.elastic.replicas import Replicas
+from hpc_fl.elastic.scripts import exit_for, stop_together
 from hpc_fl.errors import ConfigError, DeadRanksError
 from hpc_fl.horovod.group import FixedMembership, ScriptMembership
 from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError, HostsUpdatedInterrupt
 from hpc_fl.horovod.world import engine_of, global_process_set, is_initialized, restart, world
-from hpc_fl.resilience.checkpoint import Snapshot
-from hpc_fl.resilience.elastic import Attempt, NewcomersWaitError, Verdict, run_elastic
-from hpc_fl.resilience.replicas import Replicas
-from hpc_fl.resilience.scripts import exit_for, stop_together
-from hpc_fl.telemetry.log import print_and_log
 
 T = TypeVar("T")
 

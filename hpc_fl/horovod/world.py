@@ -13,16 +13,16 @@ from typing import Any, Final, Protocol
 
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.membership.base import RunEndedError
-from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.spans import Trace
+from hpc_fl.elastic.membership.base import RunEndedError
+from hpc_fl.elastic.scripts import admit, exit_for
 from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.group import ScriptMembership
 from hpc_fl.horovod.request import CollectiveRequest, HorovodInternalError
-from hpc_fl.resilience.scripts import admit, exit_for
-from hpc_fl.telemetry.spans import Trace
 
 _GENERATIONS: Final = count()
 _NOT_YET_JOINED: Final = (

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
+from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import ModelError
-from hpc_fl.telemetry.units import format_bytes
 
 
 class OverBudget(BaseException):

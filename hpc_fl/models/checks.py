@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils import _pytree as pytree
 
+from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, Output, describe_inputs, invoke, read_output
 from hpc_fl.errors import ModelError
-from hpc_fl.forward import PLAIN_CALL, Arguments, ModelCall, Output, describe_inputs, invoke, read_output
 from hpc_fl.models.preserve import preserved_buffers
 
 

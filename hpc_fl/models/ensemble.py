@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
-from hpc_fl.forward import logits_of
+from hpc_fl.core.forward import logits_of
 from hpc_fl.models.int8 import load_weights
 
 Combine = Literal["mean", "vote"]

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from hpc_fl.forward import PLAIN_CALL, ModelCall, read_output
+from hpc_fl.core.forward import PLAIN_CALL, ModelCall, read_output
 
 _NO_MATRICES: Final = (nn.Embedding, nn.EmbeddingBag, nn.LayerNorm)
 """Layers whose weights are looked up or multiplied elementwise."""

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.slots import as_bytes, named_tensors
 from hpc_fl.models.deferred import DeferredTensor, materialize
-from hpc_fl.multidevice import parts_of
-from hpc_fl.slots import as_bytes, named_tensors
 
 Digest = tuple[tuple[int, ...], torch.dtype, int]
 """A tensor's shape, dtype and checksum."""

@@ -1,16 +1,21 @@
 """Distributed optimisers for data-parallel training loops that communicate in ``step()``."""
 
-from hpc_fl.optimizers.asynchronous import AsynchronousOptimizer
-from hpc_fl.optimizers.decentralised import DecentralisedOptimizer
-from hpc_fl.optimizers.diloco import DiLoCo
-from hpc_fl.optimizers.elastic_diloco import ElasticDiLoCo
-from hpc_fl.optimizers.moments import Moments
-from hpc_fl.optimizers.onebit_adam import OneBitAdam
-from hpc_fl.optimizers.onebit_lamb import OneBitLamb
-from hpc_fl.optimizers.synchronous import SynchronousOptimizer
-from hpc_fl.optimizers.zero_one_adam import ZeroOneAdam
-from hpc_fl.resilience.scripts import RunStopped
-from hpc_fl.training.optim import Combined
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from hpc_fl.elastic.scripts import RunStopped
+    from hpc_fl.optimizers.asynchronous import AsynchronousOptimizer
+    from hpc_fl.optimizers.decentralised import DecentralisedOptimizer
+    from hpc_fl.optimizers.diloco import DiLoCo
+    from hpc_fl.optimizers.elastic_diloco import ElasticDiLoCo
+    from hpc_fl.optimizers.moments import Moments
+    from hpc_fl.optimizers.onebit_adam import OneBitAdam
+    from hpc_fl.optimizers.onebit_lamb import OneBitLamb
+    from hpc_fl.optimizers.synchronous import SynchronousOptimizer
+    from hpc_fl.optimizers.zero_one_adam import ZeroOneAdam
+    from hpc_fl.training.optim import Combined
 
 __all__ = [
     "AsynchronousOptimizer",
@@ -25,3 +30,5 @@ __all__ = [
     "SynchronousOptimizer",
     "ZeroOneAdam",
 ]
+
+__getattr__ = lazy_exports(__name__)

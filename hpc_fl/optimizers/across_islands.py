@@ -18,10 +18,10 @@ from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.optimizers.island import Island
 from hpc_fl.optimizers.local_shard import checksum
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class Description(NamedTuple):

@@ -13,8 +13,8 @@ from hpc_fl.collectives.collective import Running
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.errors import ConfigError
 from hpc_fl.gossip.pairwise import Averaged, PairwiseAverager
+from hpc_fl.gossip.topology import Schedule, Topology
 from hpc_fl.optimizers.local import LocalOptimizer
-from hpc_fl.topology import Schedule, Topology
 
 
 @dataclass(eq=False)

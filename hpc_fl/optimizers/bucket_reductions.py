@@ -9,8 +9,8 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.optimizers.bucket import Bucket
-from hpc_fl.telemetry.ledger import Ledger
 
 
 class BucketReductions:

@@ -13,10 +13,10 @@ from torch import Tensor
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array
 from hpc_fl.errors import ConfigError
+from hpc_fl.gossip.topology import Topology
 from hpc_fl.optimizers.local import LocalOptimizer
 from hpc_fl.optimizers.neighbours import NeighbourGossip
 from hpc_fl.strategies import DPSGD, Decentralised
-from hpc_fl.topology import Topology
 
 _COUNTS: Final = "counts"
 

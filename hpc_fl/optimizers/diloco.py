@@ -19,19 +19,19 @@ from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.compression.specs import Spec
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.state import substate
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
-from hpc_fl.flat import FlatModel
+from hpc_fl.exchange.robust import SendersMean
 from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
 from hpc_fl.optimizers.island import island_of
 from hpc_fl.optimizers.island_streams import IslandStreams
 from hpc_fl.optimizers.island_training import TrainingWatch, Use, saved_parameters
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
-from hpc_fl.robust import SendersMean
-from hpc_fl.state import substate
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
-from hpc_fl.telemetry.ledger import Ledger
 
 T = TypeVar("T")
 

@@ -21,23 +21,23 @@ from typing import Any, Final, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
+from hpc_fl.checkpoint.store import Snapshot
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_integers
-from hpc_fl.comm.membership.base import Membership, RunEndedError
-from hpc_fl.comm.membership.protocol import Ticket
-from hpc_fl.comm.membership.ulfm import UlfmMembership
+from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.threads.transport import solo
+from hpc_fl.core.state import party_substates
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.elastic.loop import Attempt, run_elastic
+from hpc_fl.elastic.membership.base import Membership, RunEndedError
+from hpc_fl.elastic.membership.ulfm import UlfmMembership
+from hpc_fl.elastic.replicas import Found, Replicas
+from hpc_fl.elastic.scripts import admit, describe_tensors, exit_for, stop_together
 from hpc_fl.errors import ConfigError, DeadRanksError, TransportError, listed
 from hpc_fl.optimizers.across_islands import digest
 from hpc_fl.optimizers.diloco import DiLoCo
 from hpc_fl.optimizers.island import Island
 from hpc_fl.optimizers.journal import Journal, JournaledStreams, RevertibleShard
-from hpc_fl.resilience.checkpoint import Snapshot
-from hpc_fl.resilience.elastic import Attempt, run_elastic
-from hpc_fl.resilience.replicas import Found, Replicas
-from hpc_fl.resilience.scripts import admit, describe_tensors, exit_for, stop_together
-from hpc_fl.state import party_substates
-from hpc_fl.telemetry.log import print_and_log
 
 T = TypeVar("T")
 

@@ -13,10 +13,10 @@ from torch import Tensor
 
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.control import allgather_integers
+from hpc_fl.core.state import substate
 from hpc_fl.exchange import Updates
 from hpc_fl.optimizers.across_islands import AcrossIslands
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
-from hpc_fl.state import substate
 from hpc_fl.strategies.streams import Fragment, PartyModel, Streams
 
 logger = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Reduced
+from hpc_fl.core.flat import Segment
 from hpc_fl.errors import few
-from hpc_fl.flat import Segment
 
 
 def reported_late_elements(reduced: Reduced, parameters: int) -> NDArray[np.int64]:

@@ -13,10 +13,10 @@ from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.reduction import Ranks, transport_of
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError, few
 from hpc_fl.exchange import Transforms
-from hpc_fl.flat import FlatModel
-from hpc_fl.telemetry.ledger import Ledger
 
 GRADIENT: Final = "gradient"
 """The name under which transforms receive a rank's gradient and the mean gradient."""

@@ -10,12 +10,12 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.flat import FlatModel, Segment
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.slots import Slot, as_bytes, running_statistics
 from hpc_fl.errors import ModelError
-from hpc_fl.flat import FlatModel, Segment
-from hpc_fl.multidevice import parts_of
 from hpc_fl.optimizers.island import fsdp_units, is_dtensor
 from hpc_fl.optimizers.local import require_one_device
-from hpc_fl.slots import Slot, as_bytes, running_statistics
 from hpc_fl.strategies.streams import split_into_fragments
 
 

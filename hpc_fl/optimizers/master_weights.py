@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from hpc_fl.flat import FlatModel
+from hpc_fl.core.flat import FlatModel
 
 
 class MasterWeights:

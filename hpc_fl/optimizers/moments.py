@@ -18,13 +18,13 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.collective import Reduced, Reduction
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers.late_gradients import mean_variances, reported_late_elements, warn_late_elements
 from hpc_fl.optimizers.local import GRADIENT, PerStep
 from hpc_fl.optimizers.master_weights import MasterWeights
-from hpc_fl.state import flatten_state, substate
 
 _STEPS: Final = "steps"
 _MASTER: Final = "master"

@@ -13,15 +13,15 @@ from torch import Tensor
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.compression.arrays import all_finite, as_array
+from hpc_fl.core.flat import STATISTICS
+from hpc_fl.core.state import flatten_state, substate
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange import GossipExchange
 from hpc_fl.exchange.gossip import PendingMixing
-from hpc_fl.flat import STATISTICS
 from hpc_fl.gossip import mixing
-from hpc_fl.state import flatten_state, substate
+from hpc_fl.gossip.topology import Topology
 from hpc_fl.strategies import MODEL, Decentralised, LocalWorkResult, Own, legacy, schedule_of
 from hpc_fl.strategies.decentralised import allocate_mixed_buffers
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import Topology
 
 _MIXER: Final = "mixer"
 

@@ -12,9 +12,9 @@ from torch import Tensor
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.collective import Reduced
 from hpc_fl.compression import Codec
+from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.optimizers.bucket import Bucket
 from hpc_fl.optimizers.local import GRADIENT, LocalOptimizer
-from hpc_fl.state import flatten_state, substate
 
 
 @dataclass(eq=False)

@@ -16,10 +16,10 @@ from torch import nn
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.slots import named_tensors
+from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import ModelError
 from hpc_fl.models.deferred import DeferredTensor, host_bytes
-from hpc_fl.slots import named_tensors
-from hpc_fl.telemetry.units import format_bytes
 
 _PROC: Final = Path("/proc")
 _CGROUPS: Final = Path("/sys/fs/cgroup")

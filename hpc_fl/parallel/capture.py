@@ -21,8 +21,10 @@ from torch.export.graph_signature import InputKind
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hpc_fl.core.forward import Arguments, split_keywords
+from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.core.slots import named_tensors, named_weights, replace_tensors
 from hpc_fl.errors import ModelError
-from hpc_fl.forward import Arguments, split_keywords
 from hpc_fl.models.compiled import disable_compilation, uncompiled_name
 from hpc_fl.models.deferred import deferred_tensors
 from hpc_fl.parallel.aliases import reached_by_gradients
@@ -35,8 +37,6 @@ from hpc_fl.parallel.rewrite import (
     keep_values_before_assignments,
 )
 from hpc_fl.parallel.samples import batch_symbols, divide, find_batched_inputs, microbatch_sizes
-from hpc_fl.rng import GLOBAL_GENERATORS
-from hpc_fl.slots import named_tensors, named_weights, replace_tensors
 
 _IMAGE_DIMENSIONS: Final = 4
 

@@ -7,10 +7,10 @@ from string import ascii_lowercase, digits
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from hpc_fl.comm.control import allgather_json
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds, plain_table
 from hpc_fl.parallel.plan import Plan
 from hpc_fl.parallel.schedule import TaskKind, Timeline
 from hpc_fl.parallel.split import Split
-from hpc_fl.telemetry.units import format_bytes, format_seconds, plain_table
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torch import nn
 
-from hpc_fl.slots import named_tensors
+from hpc_fl.core.slots import named_tensors
 
 
 class TensorSize(NamedTuple):

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from hpc_fl.comm.buffers import is_split
 from hpc_fl.comm.transport import Buffer
-from hpc_fl.slots import as_bytes
+from hpc_fl.core.slots import as_bytes
 
 DTYPES: Final = (
     *(torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64, torch.complex128),

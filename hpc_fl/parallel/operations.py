@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from hpc_fl.core.rng import key
 from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics, add_, batch_norm
-from hpc_fl.rng import key
 
 aten: Final = torch.ops.aten
 

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from hpc_fl.comm.buffers import is_split
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.slots import Slot, as_bytes, named_tensors, named_weights
 from hpc_fl.errors import ModelError
-from hpc_fl.multidevice import place_like
 from hpc_fl.parallel.messages import receive_value, send_value
-from hpc_fl.slots import Slot, as_bytes, named_tensors, named_weights
 
 
 class TensorOwnership:

@@ -17,8 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.rng import key
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.multidevice import place_like
 from hpc_fl.parallel.links import OWNERSHIP_TAG, Links, MessageKey, RankLinks
 from hpc_fl.parallel.operations import add_gradient
 from hpc_fl.parallel.ownership import TensorOwnership
@@ -26,7 +27,6 @@ from hpc_fl.parallel.plan import Checkpointing, recomputes_activations
 from hpc_fl.parallel.schedule import Schedule, Task, TaskKind, make_schedule
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.rng import key
 
 Loss = Callable[[dict[str, Any], int], Tensor]
 """A function from the module's outputs by name and a micro-batch's index to its scalar loss."""

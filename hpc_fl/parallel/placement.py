@@ -5,10 +5,10 @@ from collections.abc import Collection, Iterable
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.multidevice.layers import split_rows
+from hpc_fl.core.slots import Slot, replace_tensors
 from hpc_fl.models.deferred import materialize
-from hpc_fl.multidevice.layers import split_rows
 from hpc_fl.parallel.pipeline import Pipeline
-from hpc_fl.slots import Slot, replace_tensors
 
 
 def place_tensors(

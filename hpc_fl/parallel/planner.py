@@ -11,8 +11,8 @@ from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import ConfigError
-from hpc_fl.forward import Arguments
 from hpc_fl.parallel.balance import balance, relaxed_limits
 from hpc_fl.parallel.capacity import allocated_on, fair_shares
 from hpc_fl.parallel.capture import TRACING, Capture, capture

@@ -10,17 +10,17 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hpc_fl.forward import Arguments
+from hpc_fl.core.forward import Arguments
+from hpc_fl.core.multidevice import parts_of as shards_of
+from hpc_fl.core.multidevice.layers import split_rows
+from hpc_fl.core.slots import named_tensors, named_weights
 from hpc_fl.models.deferred import materialize
-from hpc_fl.multidevice import parts_of as shards_of
-from hpc_fl.multidevice.layers import split_rows
 from hpc_fl.parallel.capacity import free_bytes
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.cut import Layer, StageGraph, compile_stages
 from hpc_fl.parallel.randomness import seeded
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
-from hpc_fl.slots import named_tensors, named_weights
 
 _REPEATS: Final = 5
 

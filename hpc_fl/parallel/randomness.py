@@ -15,7 +15,7 @@ from torch import fx
 from torch._ops import HigherOrderOperator, OpOverload
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
-from hpc_fl.multidevice.forward import tensors_in
+from hpc_fl.core.multidevice.forward import tensors_in
 from hpc_fl.parallel.operations import RANDOM, PassContext
 
 _DEFAULT_GENERATORS: Final = RLock()

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
+from hpc_fl.core.forward import Arguments
 from hpc_fl.errors import ModelError
-from hpc_fl.forward import Arguments
 from hpc_fl.parallel.capture import TRACING, Capture, capture
 from hpc_fl.parallel.cut import Layer, barred_places, layers_between
 from hpc_fl.parallel.python_state import comparable, differences

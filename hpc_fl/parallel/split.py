@@ -10,11 +10,12 @@ from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.forward import Arguments
+from hpc_fl.core.multidevice.forward import DeviceDispatcher
+from hpc_fl.core.slots import Slot, named_tensors
 from hpc_fl.errors import ModelError
-from hpc_fl.forward import Arguments
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred import build_deferred
-from hpc_fl.multidevice.forward import DeviceDispatcher
 from hpc_fl.parallel.capture import Capture
 from hpc_fl.parallel.cut import Layer, compile_stages
 from hpc_fl.parallel.loss_weights import BatchLoss
@@ -31,7 +32,6 @@ from hpc_fl.parallel.samples import divide
 from hpc_fl.parallel.stage import Stage
 from hpc_fl.parallel.tensor_parallel import shardable, sharded
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.slots import Slot, named_tensors
 
 _KEPT_TRACES: Final = 8
 """A script that alternates between this many modes is traced once for each."""

@@ -7,12 +7,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice import MultiDeviceTensor
-from hpc_fl.multidevice.layers import split_rows
+from hpc_fl.core.multidevice import MultiDeviceTensor
+from hpc_fl.core.multidevice.layers import split_rows
+from hpc_fl.core.slots import LARGE_BUFFER
 from hpc_fl.parallel.batchnorm import DeferredBatchNormStatistics
 from hpc_fl.parallel.cut import StageGraph
 from hpc_fl.parallel.operations import PassContext
-from hpc_fl.slots import LARGE_BUFFER
 
 Values = Sequence[Any]
 """Tensors, or integers that depend on the batch size."""

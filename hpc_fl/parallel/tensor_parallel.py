@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
 
-from hpc_fl.multidevice import MultiDeviceTensor
-from hpc_fl.multidevice.layers import (
+from hpc_fl.core.multidevice import MultiDeviceTensor
+from hpc_fl.core.multidevice.layers import (
     column_parallel,
     expert_parallel,
     join_on,

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils import _pytree as pytree
 
+from hpc_fl.core.forward import Arguments, invoke
 from hpc_fl.errors import ModelError
-from hpc_fl.forward import Arguments, invoke
 from hpc_fl.models.preserve import preserved_buffers
 from hpc_fl.parallel.capture import Capture, without_compilation
 from hpc_fl.parallel.cut import Layer, compile_stages

@@ -13,8 +13,8 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.clip import clip_rows
-from hpc_fl.telemetry.ledger import Ledger
 
 AddUp = Callable[[float, float], float]
 """Sums a number over the ranks and adds noise with the given standard deviation (collective)."""

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.privacy.record import SampleUses
-from hpc_fl.training.batches import BatchPlan
+from hpc_fl.training.batching.batches import BatchPlan
 
 _GAPS_AT_ONCE: Final = 1024
 

@@ -13,7 +13,7 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 
 @dataclass(frozen=True)

@@ -20,24 +20,24 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.data.batch import Batch
-from hpc_fl.data.parties import PartyStore, Request
-from hpc_fl.flat import FlatModel
+from hpc_fl.data.stores.parties import PartyStore, Request
 from hpc_fl.privacy.batches import PoissonSampler, PrivateBatch, Sampler, ShuffleSampler
 from hpc_fl.privacy.mechanism import ClippedSum, GaussianMechanism
 from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.per_sample import Chunk, PerSampleGradients
 from hpc_fl.privacy.public_batch import run_on_public_batch
 from hpc_fl.privacy.record import Event, Group, PrivacyRecord, SampleUses
-from hpc_fl.slots import as_bytes
-from hpc_fl.training.batches import BatchPlan
+from hpc_fl.training.batching.batches import BatchPlan
+from hpc_fl.training.batching.feed import TensorFeed
+from hpc_fl.training.batching.upload import upload
 from hpc_fl.training.determinism import seed_generators
 from hpc_fl.training.executor import LocalBuffers, LocalWork, StepHook, Trained, step_count
-from hpc_fl.training.feed import TensorFeed
-from hpc_fl.training.loop import LocalStepper, LoopExecutor, Step
-from hpc_fl.training.losses import Loss
+from hpc_fl.training.executors.loop import LocalStepper, LoopExecutor, Step
+from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
-from hpc_fl.training.upload import upload
 
 logger = logging.getLogger(__name__)
 

@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
-from hpc_fl.telemetry.ledger import Ledger
 
 _REQUEST, _LENGTH, _MESSAGE = 4720, 4721, 4722
 _PULL, _PUSH, _END = range(3)

@@ -18,12 +18,12 @@ from hpc_fl.comm.control import broadcast_bytes
 from hpc_fl.comm.gate import declare, protected
 from hpc_fl.comm.gate.kinds.updates import OPENED_SUMS
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.fixed_point import FixedPoint
 from hpc_fl.privacy.homomorphic import SCHEMES, HomomorphicScheme
 from hpc_fl.privacy.masks import derive_shared_key
 from hpc_fl.privacy.secure_sum import SecureSum, add_noise
-from hpc_fl.telemetry.ledger import Ledger
 
 _NONCE: Final = bytes(12)
 _LENGTH: Final = 4711

@@ -18,8 +18,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.backends import cpu
-from hpc_fl.backends.fixed_point import BLOCK, NOT_FINITE, ZERO_EXPONENT, blocks_of
+from hpc_fl.compression.backends import cpu
+from hpc_fl.compression.backends.fixed_point import BLOCK, NOT_FINITE, ZERO_EXPONENT, blocks_of
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.masks import Words  # needs the privacy extra

@@ -21,8 +21,8 @@ from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.gate import declare, protected
 from hpc_fl.comm.gate.kinds.updates import SUM_KEYS, SUM_SCALES
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.masks import KeyStream, Words, derive_shared_key
-from hpc_fl.telemetry.ledger import Ledger
 
 _LEVEL_BITS: Final = 8
 _FEW_WORDS: Final = 256

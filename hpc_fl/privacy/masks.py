@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
 
-from hpc_fl.backends import cpu
+from hpc_fl.compression.backends import cpu
 
 Words = NDArray[np.uint32]
 _BLOCK: Final = 16

@@ -23,7 +23,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.multidevice import MultiDeviceTensor, parts_of, place_like
+from hpc_fl.core.multidevice import MultiDeviceTensor, parts_of, place_like
 from hpc_fl.privacy.record import Event, Group, PrivacyRecord
 
 _NORM_BLOCK: Final = 2048

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Final, Literal
 
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError, few
-from hpc_fl.flat import FlatModel
 from hpc_fl.models.preserve import Digest, digest, state_tensors
 from hpc_fl.privacy.record import PrivacyRecord
 

@@ -18,13 +18,13 @@ from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import OPENED_SUMS
 from hpc_fl.comm.transport import Transport
-from hpc_fl.multidevice import place_like
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.clip import Clip
 from hpc_fl.privacy.mechanism import GaussianMechanism, row_norms
 from hpc_fl.privacy.record import Event, PrivacyRecord
 from hpc_fl.privacy.sampling import SecretCohort
-from hpc_fl.telemetry.ledger import Ledger
 from hpc_fl.training.context import Round
 
 

@@ -22,14 +22,14 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import logits_of
+from hpc_fl.core.slots import cast_input
 from hpc_fl.data.batch import Batch
 from hpc_fl.errors import ModelError
-from hpc_fl.flat import FlatModel
-from hpc_fl.forward import logits_of
 from hpc_fl.privacy.layerwise import LayerCall, UnsupportedOperationError, checked_forward, gather_gradients
-from hpc_fl.slots import cast_input
-from hpc_fl.training.losses import LOSSES, BalancedCrossEntropy, Loss
-from hpc_fl.training.objective import loss_weight, mean_loss
+from hpc_fl.training.objectives.losses import LOSSES, BalancedCrossEntropy, Loss
+from hpc_fl.training.objectives.objective import loss_weight, mean_loss
 
 logger = logging.getLogger(__name__)
 

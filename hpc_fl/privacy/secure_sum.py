@@ -27,6 +27,7 @@ from hpc_fl.collectives.dense.ring import Ring, RingPlan
 from hpc_fl.comm.gate import declare, protected
 from hpc_fl.comm.gate.kinds.updates import SUM_KEYS
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.fixed_point import (
     NOT_FINITE,
     FixedPoint,
@@ -39,7 +40,6 @@ from hpc_fl.privacy.masked_allreduce import MaskedAllreduce
 from hpc_fl.privacy.masks import Masks, Words
 from hpc_fl.privacy.member import SEALED_SHARES_BYTES, Member, PublicKeys, unmasking_streams
 from hpc_fl.privacy.shamir import SHARE
-from hpc_fl.telemetry.ledger import Ledger
 
 _KEY: Final = 32
 _NO_NOISE: Final = 0.0, 0.0

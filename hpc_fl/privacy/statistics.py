@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.privacy.packages import require_packages
-from hpc_fl.telemetry.ledger import Ledger
 
 if TYPE_CHECKING:
     from hpc_fl.privacy.masked_allreduce import MaskedAllreduce

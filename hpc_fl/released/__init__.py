@@ -12,16 +12,17 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any, Final
 
+from hpc_fl.released.paths import PATHS, FormerPaths, current_path
 from hpc_fl.released.renamed import RENAMED, MovedModules
 
 _NAMES: Final[dict[str, dict[str, str]]] = {
-    "hpc_fl.assemble.parts": {"assemble.model": "CASTS make_model"},
-    "hpc_fl.assemble.stages": {"assemble.memory": "plan_stages"},
-    "hpc_fl.bench": {"netlab.lab": "NetLab"},
+    "hpc_fl.engine.assemble.parts": {"engine.assemble.models.model": "CASTS make_model"},
+    "hpc_fl.engine.assemble.models.stages": {"engine.assemble.models.memory": "plan_stages"},
+    "hpc_fl.bench": {"cluster.netlab.lab": "NetLab"},
     "hpc_fl.build": {
-        "assemble": "COHORTS EXCHANGES make_codec make_dataset make_partition pick_device",
-        "assemble.parts": "make_decentralised make_strategy",
-        "assemble.work": "make_loss",
+        "engine.assemble": "COHORTS EXCHANGES make_codec make_dataset make_partition pick_device",
+        "engine.assemble.parts": "make_decentralised make_strategy",
+        "engine.assemble.training.work": "make_loss",
         "collectives.reduction": "REDUCTIONS",
         "compression.registry": "CODECS",
         "gossip": "MIXERS",
@@ -41,7 +42,7 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
             "neighbor_allgather neighbor_allreduce"
         ),
         "released.forms": "ChocoMixer SqueezeMixer twolevel_bytes",
-        "state": "NodeStates=PartyStates",
+        "core.state": "NodeStates=PartyStates",
     },
     "hpc_fl.collectives.dense": {"collectives": "DenseAllreduce dense_bytes"},
     "hpc_fl.collectives.dense.ring": {"collectives.dense.halves": "Halves"},
@@ -55,40 +56,40 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         ),
         "config.timing": "Attack Pace Simulate Ssp",
     },
-    "hpc_fl.config.section": {"limits": "Count Fraction NotNegative Positive Share"},
+    "hpc_fl.config.section": {"core.limits": "Count Fraction NotNegative Positive Share"},
     "hpc_fl.data": {
-        "data.label_distribution": "draw label_matrix table",
-        "data.synthetic": "SyntheticSource=_Synthetic",
+        "data.splits.label_distribution": "draw label_matrix table",
+        "data.builtin.synthetic": "SyntheticSource=_Synthetic",
     },
-    "hpc_fl.data.tables.names": {"data.tables.selection": "choose=select_columns"},
-    "hpc_fl.data.tables.table": {"data.tables.parquet": "open_parquet read_parquet"},
-    "hpc_fl.data.tables.workbook": {"released.forms": "as_csv"},
+    "hpc_fl.tables.readers.names": {"tables.readers.selection": "choose=select_columns"},
+    "hpc_fl.tables.readers.table": {"tables.readers.parquet": "open_parquet read_parquet"},
+    "hpc_fl.tables.readers.workbook": {"released.forms": "as_csv"},
     "hpc_fl.parallel.plan": {"parallel.planner": "BALANCES make_plan"},
-    "hpc_fl.resilience.files": {"released.forms": "read_tensors"},
-    "hpc_fl.rounds": {
+    "hpc_fl.checkpoint.files": {"released.forms": "read_tensors"},
+    "hpc_fl.engine.rounds": {
         "released.forms": "part",
-        "rounds.deadline": "Clock=RoundDeadline",
-        "rounds.global_model": "AgreedRounds=GlobalModelRounds",
+        "engine.rounds.deadline": "Clock=RoundDeadline",
+        "engine.rounds.global_model": "AgreedRounds=GlobalModelRounds",
     },
     "hpc_fl.strategies": {
-        "state": "PartyStates State",
+        "core.state": "PartyStates State",
         "strategies.decentralised": "Gossip=Decentralised MASS",
         "strategies.strategy": "Averaging",
     },
-    "hpc_fl.telemetry": {
+    "hpc_fl.core.telemetry": {
         "released.forms": "Totals",
-        "telemetry.events": (
+        "core.telemetry.events": (
             "CheckpointWritten Event Notice PartyLeftOut Recorder RoundFinished RunFinished RunStarted Sink"
         ),
-        "telemetry.jsonl": "EVENTS_FILE JsonlSink",
-        "telemetry.progress": "ProgressSink",
-        "telemetry.spans": "PHASES Trace",
-        "telemetry.tensorboard": "TensorBoardSink",
+        "core.telemetry.jsonl": "EVENTS_FILE JsonlSink",
+        "core.telemetry.progress": "ProgressSink",
+        "core.telemetry.spans": "PHASES Trace",
+        "core.telemetry.tensorboard": "TensorBoardSink",
     },
-    "hpc_fl.topology": {
+    "hpc_fl.gossip.topology": {
         "released.forms": "endless",
-        "topology.graph": "Edge",
-        "topology.topology": "periodic",
+        "gossip.topology.graph": "Edge",
+        "gossip.topology.topology": "periodic",
     },
     "hpc_fl.training.executor": {"strategies.legacy": "Correction"},
 }
@@ -111,7 +112,23 @@ _FILES: Final[dict[str, str]] = {
     "hpc_fl.telemetry": "recorder trace",
     "hpc_fl.topology": "dynamic static",
 }
-"""For each package: its removed modules, whose names are now looked up in the package itself."""
+"""For each package, by its former path: its removed modules, whose names are now in the package itself."""
+
+_SHADOWED: Final[dict[str, str]] = {
+    "hpc_fl.data": "files synthetic text",
+    "hpc_fl.gossip": "neighbor_allreduce",
+}
+"""For each package: its moved modules that have the name of one of its functions."""
+
+_MOVED_MEMBERS: Final[dict[str, dict[str, str]]] = {}
+"""For each package: the current paths of its members that have moved, by their former names."""
+for _old, _new in PATHS.items():
+    _package, _, _member = f"hpc_fl.{_old}".rpartition(".")
+    _MOVED_MEMBERS.setdefault(current_path(_package), {})[_member] = f"hpc_fl.{_new}"
+
+_FORMER_FILES: Final = {
+    current_path(old): [f"{old}.{file}" for file in files.split()] for old, files in _FILES.items()
+}
 
 _OBSOLETE_ARGUMENTS: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.comm.horovod.transport": {"HorovodTransport": "direct_device"},
@@ -123,7 +140,7 @@ device buffers, which the transports now find by themselves.
 """
 
 _FORMER_METHODS: Final[dict[str, dict[str, dict[str, str]]]] = {
-    "hpc_fl.assemble.description": {"RunContext": {"facts": "describe_run", "remarks": "run_notices"}},
+    "hpc_fl.engine.assemble.description": {"RunContext": {"facts": "describe_run", "remarks": "run_notices"}},
 }
 """For each module and class: the former methods that are now functions of that module."""
 
@@ -131,7 +148,8 @@ _FORMER_METHODS: Final[dict[str, dict[str, dict[str, str]]]] = {
 def restore(package: ModuleType) -> None:
     """Add the old names, removed modules and obsolete keywords to a package that has just been loaded."""
     name, own = package.__name__, getattr(package, "__getattr__", None)
-    gone = [f"{name}.{file}" for file in _FILES.get(name, "").split()]
+    gone = {file.rpartition(".")[2]: file for file in _FORMER_FILES.get(name, ())}
+    moved = _MOVED_MEMBERS.get(name, {})
     path = name.removeprefix("hpc_fl.")
     names = {
         old: (place, new or old)
@@ -146,14 +164,18 @@ def restore(package: ModuleType) -> None:
         if own is not None:
             with suppress(AttributeError):
                 return own(wanted)
-        if f"{name}.{wanted}" in gone:
-            return sys.modules[f"{name}.{wanted}"]
+        if wanted in gone:
+            return sys.modules[gone[wanted]]
+        if wanted in moved:
+            return import_module(moved[wanted])
         raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
 
     vars(package)["__getattr__"] = find
-    for file in gone:
-        # A real import would replace the package's attribute of the same name, such as data.digits.
-        sys.modules[file] = _file(file, package)
+    # A real import would replace the package's attribute of the same name, such as data.digits.
+    for file in gone.values():
+        sys.modules[file] = _file(file, name)
+    for member in _SHADOWED.get(name, "").split():
+        sys.modules[f"{name}.{member}"] = _file(f"{name}.{member}", moved[member])
     for class_name, keywords in _OBSOLETE_ARGUMENTS.get(name, {}).items():
         _accept_keywords(getattr(package, class_name), keywords.split())
     for class_name, methods in _FORMER_METHODS.get(name, {}).items():
@@ -172,15 +194,15 @@ def _accept_keywords(cls: Any, keywords: Sequence[str]) -> None:
     cls.__init__ = accepting
 
 
-def _file(name: str, package: ModuleType) -> ModuleType:
-    """Return a placeholder module that forwards attribute lookups to ``package``."""
+def _file(name: str, home: str) -> ModuleType:
+    """Return a placeholder module that forwards attribute lookups to the module ``home``."""
 
     def find(wanted: str) -> Any:
         if wanted.startswith("__"):
             raise AttributeError(f"module {name!r} has no attribute {wanted!r}")
-        return getattr(package, wanted)
+        return getattr(import_module(home), wanted)
 
-    module = ModuleType(name, f"Moved into {package.__name__}.")
+    module = ModuleType(name, f"Moved into {home}.")
     module.__spec__ = ModuleSpec(name, None)
     vars(module)["__getattr__"] = find
     return module
@@ -201,9 +223,8 @@ class _Finder:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         renamed = fullname.startswith("hpc_fl.") and fullname.removeprefix("hpc_fl.") in RENAMED
-        if not renamed and all(
-            fullname not in table for table in (_NAMES, _FILES, _OBSOLETE_ARGUMENTS, _FORMER_METHODS)
-        ):
+        tables = _NAMES, _FORMER_FILES, _MOVED_MEMBERS, _OBSOLETE_ARGUMENTS, _FORMER_METHODS
+        if not renamed and all(fullname not in table for table in tables):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:
@@ -211,7 +232,8 @@ class _Finder:
         return spec
 
 
-sys.meta_path[:0] = _Finder(), MovedModules()
+sys.meta_path[:0] = _Finder(), MovedModules(), FormerPaths()
 sys.modules["hpc_fl.build"] = _build = ModuleType("hpc_fl.build", "A package that is gone.")
 vars(sys.modules["hpc_fl"])["build"] = _build
 restore(_build)
+restore(sys.modules["hpc_fl"])

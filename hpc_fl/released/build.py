@@ -1,4 +1,4 @@
-"""The former ``hpc_fl.build`` package, implemented with :mod:`hpc_fl.assemble`."""
+"""The former ``hpc_fl.build`` package, implemented with :mod:`hpc_fl.engine.assemble`."""
 
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
@@ -6,16 +6,17 @@ from typing import Any, Final, NoReturn
 import torch
 from torch import nn
 
-from hpc_fl import assemble, data, models, strategies, topology
-from hpc_fl.assemble import parts
+from hpc_fl import data, models, strategies
 from hpc_fl.collectives.cost import choose_codec
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.engine import assemble
+from hpc_fl.engine.assemble import parts
 from hpc_fl.errors import ConfigError
-from hpc_fl.flat import FlatModel
-from hpc_fl.gossip import Placement
-from hpc_fl.topology import Schedule
+from hpc_fl.gossip import Placement, topology
+from hpc_fl.gossip.topology import Schedule
 from hpc_fl.training.cohort import Cohort
 
 

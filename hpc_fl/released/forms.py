@@ -8,18 +8,18 @@ from pathlib import Path
 from torch import Tensor
 
 from hpc_fl import gossip
+from hpc_fl.checkpoint.files import FileRecord
+from hpc_fl.checkpoint.lazy import materialize_all
+from hpc_fl.checkpoint.tensor_file import open_tensors
 from hpc_fl.collectives.dense.algorithm import cut, length
 from hpc_fl.collectives.dense.ring import ring_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.core.state import PartyStates, party_substates
+from hpc_fl.core.telemetry import totals
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip import Placement
-from hpc_fl.resilience.files import FileRecord
-from hpc_fl.resilience.lazy import materialize_all
-from hpc_fl.resilience.tensor_file import open_tensors
-from hpc_fl.state import PartyStates, party_substates
-from hpc_fl.telemetry import totals
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import Graph, Topology, varying
+from hpc_fl.gossip.topology import Graph, Topology, varying
 
 
 class ChocoMixer(gossip.ChocoMixer):
@@ -75,7 +75,7 @@ class Totals(totals.Totals):
 
 
 def endless(name: str, size: int, graph: Callable[[int], Graph], window: int | None = None) -> Topology:
-    """Return a topology with a new graph in every round. See :func:`hpc_fl.topology.varying`."""
+    """Return a topology with a new graph in every round. See :func:`hpc_fl.gossip.topology.varying`."""
     return varying(size, graph, name=name, window=window)
 
 
@@ -104,7 +104,7 @@ def twolevel_bytes(n: int, nodes: Sequence[int], rank: int, *, shared: bool) -> 
 
 def as_csv(path: Path, target: str) -> tuple[str, str]:
     """Return a workbook's sheet as CSV text, and a remark that names the sheet."""
-    from hpc_fl.data.tables.workbook import read_sheet
+    from hpc_fl.tables.readers.workbook import read_sheet
 
     sheet, remark = read_sheet(path, target)
     return sheet.text, remark

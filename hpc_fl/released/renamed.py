@@ -8,13 +8,13 @@ from typing import Any, Final
 
 MOVED: Final[dict[str, dict[str, str]]] = {
     "assemble.before": {
-        "assemble.resume": (
+        "engine.assemble.data.resume": (
             "Before=ResumeInfo NOTHING=NEW_RUN known_before=read_resume_info may_be_away=allows_absent_sites"
         )
     },
-    "assemble.linked": {"assemble.alignment": "Linked=AlignedTables linked=align_tables"},
-    "assemble.pace": {"assemble.scheduler": "buffer_of=buffer_size make_pace=in_virtual_time"},
-    "assemble.site": {"assemble.context": "Site=RunContext make_site=make_context"},
+    "assemble.linked": {"sites.data.alignment": "Linked=AlignedTables linked=align_tables"},
+    "assemble.pace": {"engine.assemble.scheduler": "buffer_of=buffer_size make_pace=in_virtual_time"},
+    "assemble.site": {"engine.assemble.context": "Site=RunContext make_site=make_context"},
     "collectives.sparse.largest": {
         "collectives.sparse.global_topk": "Largest=GlobalTopK gathered=allgather_selected"
     },
@@ -26,34 +26,36 @@ MOVED: Final[dict[str, dict[str, str]]] = {
         )
     },
     "comm.measured": {"comm.measurement_cache": "KeptAnswer=CachedMeasurement slowest=max_over_ranks"},
-    "comm.tls.parcels": {"comm.tls.serialization": "packed=pack_fields unpacked=unpack_fields"},
+    "comm.tls.parcels": {"sites.tls.serialization": "packed=pack_fields unpacked=unpack_fields"},
     "config.pairing": {
         "config.compatibility": ("problems_of=check_config problems_of_counts=check_party_counts")
     },
-    "counter": {"rng": ""},
+    "counter": {"core.rng": ""},
     "data.linked": {
-        "data.vertical_table": ("LinkedRows=AlignedRows LinkedTable=VerticalTable alike=normalise_id")
+        "tables.vertical_table": ("LinkedRows=AlignedRows LinkedTable=VerticalTable alike=normalise_id")
     },
-    "data.picture": {"data.label_distribution": ""},
+    "data.picture": {"data.splits.label_distribution": ""},
     "data.recipe": {
-        "data.preprocessing": "Recipe=Preprocessor",
-        "data.categories": "answers=are_yes_no meaning=category_normaliser order_of=sorted_categories",
+        "tables.preprocessing.preprocessor": "Recipe=Preprocessor",
+        "tables.preprocessing.categories": (
+            "answers=are_yes_no meaning=category_normaliser order_of=sorted_categories"
+        ),
     },
     "data.tables.form": {
-        "data.tables.layout": ("Form=TableLayout find_form=detect_layout is_beside=is_blank_or_comment")
+        "tables.readers.layout": ("Form=TableLayout find_form=detect_layout is_beside=is_blank_or_comment")
     },
-    "data.tables.opening": {"data.tables.typed": "", "data.tables.formats": ""},
+    "data.tables.opening": {"tables.readers.typed": "", "tables.readers.formats": ""},
     "data.tables.separated": {
-        "data.tables.delimited": "open_separated=open_delimited read_separated=read_delimited"
+        "tables.readers.delimited": "open_separated=open_delimited read_separated=read_delimited"
     },
-    "data.tables.words": {"data.tables.type_inference": "Words=UntypedColumn"},
-    "data.told": {"data.column_summary": "Told=ColumnSummary"},
+    "data.tables.words": {"tables.readers.type_inference": "Words=UntypedColumn"},
+    "data.told": {"tables.preprocessing.column_summary": "Told=ColumnSummary"},
     "exchange.common": {"exchange.shared_indices": "CommonElements=SharedIndices"},
     "exchange.elements": {
         "exchange.personal_sparsity": ("OwnElements=PersonalSparsifier Unsent=LocalResidualSparsifier")
     },
     "formats": {
-        "migrations": (
+        "checkpoint.migrations": (
             "Checkpoint=MigratableSnapshot MEANT_BY_NULL=LEGACY_NULL_VALUES Step=Migration "
             "checkpoint_of_today=migrate_checkpoint config_of_today=migrate_config "
             "require_known=require_known_format unsaid_format=infer_format"
@@ -67,63 +69,67 @@ MOVED: Final[dict[str, dict[str, str]]] = {
     "parallel.proof": {"parallel.trace_check": "require_same=require_same_gradients"},
     "parallel.shards": {"parallel.tensor_parallel": "Apart=ShardedValue"},
     "parallel.shares": {"parallel.loss_weights": ""},
-    "prediction.picture": {"prediction.display": "growth_of=growth_table table_of=forecast_table"},
+    "prediction.picture": {"cluster.prediction.display": "growth_of=growth_table table_of=forecast_table"},
     "privacy.budget": {"released.privacy_budget": ""},
     "privacy.integers": {"privacy.fixed_point": "Integers=FixedPoint"},
     "privacy.intersection": {"privacy.psi": "common=intersect"},
     "privacy.schemes": {"privacy.homomorphic": "Scheme=HomomorphicScheme"},
     "privacy.steps": {"privacy.dp_sgd": "", "privacy.per_sample": ""},
-    "report.pace": {"report.staleness": "who_when=training_timeline"},
-    "resilience.behind": {"resilience.rejoin": "read_behind=read_for_rejoin"},
+    "report.pace": {"engine.report.staleness": "who_when=training_timeline"},
+    "resilience.behind": {"checkpoint.rejoin": "read_behind=read_for_rejoin"},
     "resilience.survival": {"released.survival": ""},
-    "rounds.agreed": {"rounds.global_model": "AgreedRounds=GlobalModelRounds"},
-    "rounds.ahead": {"rounds.asynchronous.overlap": "Ahead=OverlapScheduler"},
-    "rounds.apart": {"rounds.asynchronous.push_pull": "Apart=PushPullExecutor Legs=Pulls"},
-    "rounds.aside": {"rounds.asynchronous.background": "Aside=BackgroundTrainer Done=BackgroundResult"},
-    "rounds.balance": {"rounds.callbacks.balancing": "Balance=LoadBalancing Placement=PartyPlacement"},
-    "rounds.clock": {"rounds.deadline": "Clock=RoundDeadline"},
-    "rounds.distil": {"rounds.callbacks.distillation": "Distiller=Distillation"},
-    "rounds.goal": {"rounds.callbacks.early_stopping": "Goal=EarlyStopping"},
-    "rounds.kept": {"rounds.rollback": "Kept=PartyStateRollback"},
-    "rounds.live": {"rounds.asynchronous.realtime": "Live=RealTimeScheduler"},
+    "rounds.agreed": {"engine.rounds.global_model": "AgreedRounds=GlobalModelRounds"},
+    "rounds.ahead": {"engine.rounds.asynchronous.overlap": "Ahead=OverlapScheduler"},
+    "rounds.apart": {"engine.rounds.asynchronous.push_pull": "Apart=PushPullExecutor Legs=Pulls"},
+    "rounds.aside": {
+        "engine.rounds.asynchronous.background": "Aside=BackgroundTrainer Done=BackgroundResult"
+    },
+    "rounds.balance": {"engine.callbacks.balancing": "Balance=LoadBalancing Placement=PartyPlacement"},
+    "rounds.clock": {"engine.rounds.deadline": "Clock=RoundDeadline"},
+    "rounds.distil": {"engine.callbacks.distillation": "Distiller=Distillation"},
+    "rounds.goal": {"engine.callbacks.early_stopping": "Goal=EarlyStopping"},
+    "rounds.kept": {"engine.rounds.rollback": "Kept=PartyStateRollback"},
+    "rounds.live": {"engine.rounds.asynchronous.realtime": "Live=RealTimeScheduler"},
     "rounds.pace": {
-        "rounds.asynchronous.virtual_time": (
+        "engine.rounds.asynchronous.virtual_time": (
             "Asynchronous=VirtualAsynchronous Bounded=VirtualSSP Pace=ArrivalScheduler "
             "Synchronous=VirtualSynchronous Times=Durations Version=Arrivals"
         )
     },
-    "rounds.prune": {"rounds.callbacks.pruning": ""},
-    "rounds.pupil": {"rounds.student": "Pupil=StudentTrainer"},
+    "rounds.prune": {"engine.callbacks.pruning": ""},
+    "rounds.pupil": {"engine.rounds.student": "Pupil=StudentTrainer"},
     "strategies.earlier": {
         "strategies.legacy": ("agreed=adapt_global_strategy decentralised=adapt_gossip_strategy")
     },
-    "training.chances": {"training.binary_metrics": "area=auroc counts_of=log_odds_histogram"},
+    "training.chances": {"training.evaluation.binary_metrics": "area=auroc counts_of=log_odds_histogram"},
 }
 """For each old module: the modules that hold its contents now, each with its renamed names as OLD=NEW."""
 
 RENAMED: Final[dict[str, str]] = {
-    "assemble": "Site=RunContext make_site=make_context",
-    "assemble.apply": "Scores=Predictions scores_of=to_predictions",
-    "assemble.parts": (
+    "engine.assemble": "Site=RunContext make_site=make_context",
+    "sites.export.apply": "Scores=Predictions scores_of=to_predictions",
+    "engine.assemble.parts": (
         "find=import_function no_rows=empty_batch personal_of=personal_patterns takes=has_parameter"
     ),
-    "assemble.stages": ("backward_of=pipeline_backward require_apart=require_independent_samples"),
-    "assemble.work": "steps_of_each=steps_per_party",
-    "backends.backend": "Checked=CheckedBackend",
-    "backends.bits": "Bits=BitKernels",
-    "backends.chunks": ("Chunks=ChunkKernels LONGEST=MAX_CHUNK_SIZE sent=selected_count"),
-    "backends.cupy_launcher": "OLDEST=MIN_COMPUTE_CAPABILITY",
-    "backends.signature": "Kept=NextResidual Take=AsBackendArray eighths=bitmask_bytes",
-    "backends.sparse": "Sparse=SparseKernels",
-    "batch.allocation": "Request=AllocationRequest settle=resolve_request",
-    "batch.defaults": "Site=ClusterDefaults read_site=read_cluster_defaults",
-    "batch.script": "NUMBER=JOB_ID_FILE",
-    "batch.slurm": (
+    "engine.assemble.models.stages": (
+        "backward_of=pipeline_backward require_apart=require_independent_samples"
+    ),
+    "engine.assemble.training.work": "steps_of_each=steps_per_party",
+    "compression.backends.backend": "Checked=CheckedBackend",
+    "compression.backends.bits": "Bits=BitKernels",
+    "compression.backends.chunks": ("Chunks=ChunkKernels LONGEST=MAX_CHUNK_SIZE sent=selected_count"),
+    "compression.backends.cupy_launcher": "OLDEST=MIN_COMPUTE_CAPABILITY",
+    "compression.backends.signature": "Kept=NextResidual Take=AsBackendArray eighths=bitmask_bytes",
+    "compression.backends.sparse": "Sparse=SparseKernels",
+    "cluster.slurm.allocation": "Request=AllocationRequest settle=resolve_request",
+    "cluster.slurm.defaults": "Site=ClusterDefaults read_site=read_cluster_defaults",
+    "cluster.slurm.script": "NUMBER=JOB_ID_FILE",
+    "cluster.slurm.commands": (
         "Job=SlurmJob Nodes=NodeGroup ask=run_slurm_command end=cancel_job said=command_message "
         "seconds=parse_time_limit"
     ),
-    "batch.submit": "send=submit_job try_out=warn_if_unschedulable",
-    "batch.sweep": "ALONE=SINGLE_RUN Task=SweepTask",
+    "cluster.slurm.submit": "send=submit_job try_out=warn_if_unschedulable",
+    "cluster.slurm.sweep": "ALONE=SINGLE_RUN Task=SweepTask",
     "bench.accuracy": "BARS=TARGETS Found=RunResults",
     "bench.collectives.records": "PAYS=BREAK_EVEN",
     "bench.convergence": "BARRED=WITH_TARGET POINTS=MARGIN",
@@ -158,10 +164,10 @@ RENAMED: Final[dict[str, str]] = {
     "comm.mpi.operations": ("DEATHS=RANK_FAILURE_ERRORS Length=ExpectedLength in_parts=with_displacements"),
     "comm.runtime": "HEARS_OF_DEATHS=FAULT_TOLERANT_TRANSPORTS",
     "comm.threads.hub": "Pending=HubRequest Shelf=WindowMemory",
-    "comm.tls.hub": (
+    "sites.tls.hub": (
         "AGAIN=RETRY_SECONDS DistantHub=RemoteHub PATIENCE=CONNECT_TIMEOUT framed=frame_message"
     ),
-    "comm.tls.keys": "context=tls_context",
+    "sites.tls.keys": "context=tls_context",
     "comm.transport": (
         "Calls=CallCounters KNOWN=CALLS_BY_GROUP Repeated=RepeatedAllreduce Several=RequestGroup "
         "naps=backoff_delays"
@@ -184,19 +190,19 @@ RENAMED: Final[dict[str, str]] = {
         "LinkedTable=VerticalTable Recipe=Preprocessor Unprepared=RawSiteTables "
         "coded_apart=label_offset_warnings together=fit_preprocessing"
     ),
-    "data.files": "matching=matching_files",
+    "tables.files": "matching=matching_files",
     "data.fingerprint": "Facts=Fingerprint",
     "data.local": ("at_hand=with_parties_loaded coded_apart=label_offset_warnings"),
-    "data.prepare": (
+    "tables.preprocessing.prepare": (
         "SumUp=SumOverSites Tell=GatherJson Unprepared=RawSiteTables together=fit_preprocessing"
     ),
-    "data.rows": "Dealt=SlicedRows Sampled=SampledRows",
-    "data.tables": "read_separated=read_delimited",
-    "data.tables.cells": "numbers=parse_numbers",
-    "data.tables.names": ("as_named=display_names is_number=is_id_name plain=normalise_name"),
-    "data.tables.raw": "Known=KnownType Order=DateOrder",
-    "data.tables.table": "Place=CellLocator numbering=describe_id_values",
-    "data.tables.text": "Text=TextFile",
+    "data.splits.rows": "Dealt=SlicedRows Sampled=SampledRows",
+    "tables.readers": "read_separated=read_delimited",
+    "tables.readers.cells": "numbers=parse_numbers",
+    "tables.readers.names": ("as_named=display_names is_number=is_id_name plain=normalise_name"),
+    "tables.readers.raw": "Known=KnownType Order=DateOrder",
+    "tables.readers.table": "Place=CellLocator numbering=describe_id_values",
+    "tables.readers.text": "Text=TextFile",
     "exchange": "Mixed=ExchangeResult",
     "exchange.exchange": "Exchanging=PendingExchange Mixed=ExchangeResult",
     "exchange.gossip": "Mixing=PendingMixing",
@@ -220,16 +226,20 @@ RENAMED: Final[dict[str, str]] = {
     "horovod.request": "Request=CollectiveRequest",
     "horovod.tensors": "described=shape_facts plain=detached",
     "horovod.world": "World=HorovodWorld",
-    "launch.horovodrun": ("Given=HorovodrunOptions Option=OptionTranslation take=extract_horovodrun_options"),
-    "launch.job": "Job=MpirunJob",
-    "launch.liveness": "named=format_ranks sign_lost=report_dead_ranks",
-    "launch.watchdog": "runs=is_running",
-    "limits": "Whole=NonNegativeInt",
+    "comm.launch.horovodrun": (
+        "Given=HorovodrunOptions Option=OptionTranslation take=extract_horovodrun_options"
+    ),
+    "comm.launch.job": "Job=MpirunJob",
+    "comm.launch.liveness": "named=format_ranks sign_lost=report_dead_ranks",
+    "comm.launch.watchdog": "runs=is_running",
+    "core.limits": "Whole=NonNegativeInt",
     "models": "Ensemble=EnsembleModule",
     "models.checks": "Trial=TrialResult try_out=trial_forward",
     "models.ensemble": ("Ensemble=EnsembleModule ballot=member_contribution verdict=combine_contributions"),
-    "netlab.lab": "end=remove_lab",
-    "netlab.namespaces": ("Layout=LabLayout run_whole=run_in_pid_namespace why_not=unavailable_reason"),
+    "cluster.netlab.lab": "end=remove_lab",
+    "cluster.netlab.namespaces": (
+        "Layout=LabLayout run_whole=run_in_pid_namespace why_not=unavailable_reason"
+    ),
     "optimizers.buckets": "Leaving=BucketWait Tuning=BucketSizeTuner cut=pack_buckets",
     "optimizers.local": (
         "ranks_with_other=ranks_differing_from_root require_one_start=require_identical_models"
@@ -246,25 +256,25 @@ RENAMED: Final[dict[str, str]] = {
     "parallel.plan": "Options=PipelineOptions keeps_little=recomputes_activations",
     "parallel.samples": ("by_sample=find_batched_inputs size_of=batch_symbols sizes_of=microbatch_sizes"),
     "parallel.schedule": "Kind=TaskKind",
-    "prediction.forecast": "Round=RoundForecast",
-    "prediction.job": "Job=Workload job_of=workload_of",
-    "prediction.machine": "joined=average_machines",
-    "prediction.simulate": "Outcome=SimulationResult",
+    "cluster.prediction.forecast": "Round=RoundForecast",
+    "cluster.prediction.job": "Job=Workload job_of=workload_of",
+    "cluster.prediction.machine": "joined=average_machines",
+    "cluster.prediction.simulate": "Outcome=SimulationResult",
     "privacy.masks": "Stream=KeyStream agree=derive_shared_key",
     "privacy.member": ("Public=PublicKeys SEALED=SEALED_SHARES_BYTES left_over=unmasking_streams"),
     "privacy.shamir": "weights_at=lagrange_coefficients",
-    "report.canvas": ("thinned=downsample whole_rounds=integer_ticks write_picture=save_figure"),
-    "report.comparison": "near=baseline_requirement",
-    "report.drawing": "MOST_NAMED=MAX_LABELLED_NODES",
-    "report.groups": "CHOSEN=AUTOMATIC_KEYS Group=RunGroup short=short_key",
-    "report.roofline": "Limits=RoundCost",
-    "report.sites": "accounts=read_audit_logs",
-    "robust.attack": "Broken=NanAttack LIES=UPDATE_FORGERIES",
-    "rounds.selection": "likely=optimal_probabilities",
-    "rounds.vertical": "Apart=LocalColumns",
-    "rundir": "continued=config_for_resume how_to_go_on=resume_hint",
-    "slots": ("Constant=ConstantBuffer Share=ModelShare Whole=UnsplitShare fitting_input=cast_input"),
-    "state": (
+    "engine.report.canvas": ("thinned=downsample whole_rounds=integer_ticks write_picture=save_figure"),
+    "engine.report.comparison": "near=baseline_requirement",
+    "engine.report.drawing": "MOST_NAMED=MAX_LABELLED_NODES",
+    "engine.report.groups": "CHOSEN=AUTOMATIC_KEYS Group=RunGroup short=short_key",
+    "engine.report.roofline": "Limits=RoundCost",
+    "sites.report.audit_summary": "accounts=read_audit_logs",
+    "exchange.robust.attack": "Broken=NanAttack LIES=UPDATE_FORGERIES",
+    "engine.rounds.selection": "likely=optimal_probabilities",
+    "engine.rounds.vertical": "Apart=LocalColumns",
+    "engine.rundir": "continued=config_for_resume how_to_go_on=resume_hint",
+    "core.slots": ("Constant=ConstantBuffer Share=ModelShare Whole=UnsplitShare fitting_input=cast_input"),
+    "core.state": (
         "part_of=substate part_of_parties=party_substates parties_together=flatten_party_states "
         "together=flatten_state"
     ),
@@ -274,25 +284,25 @@ RENAMED: Final[dict[str, str]] = {
     "strategies.fedasync": "AGES=STALENESS_DISCOUNTS",
     "strategies.specs": ("AgreedSpec=GlobalModelSpec MixedSpec=GossipSpec Spec=StrategySpec"),
     "strategies.streams": "Local=PartyModel cut=split_into_fragments",
-    "topology.hierarchy": (
+    "gossip.topology.hierarchy": (
         "contracted=contract_to_groups expanded=expand_to_nodes remaining=restrict_groups"
     ),
-    "training.auto": (
+    "training.executors.auto": (
         "Choice=ExecutorChoice choose=measure_fastest_executor steps_a_second=measure_steps_per_second"
     ),
     "training.cohort": "Drawn=RandomCohort Listed=FixedCohort",
     "training.context": "serving=with_round",
     "training.executor": "Corrected=GradientHook rows_of=starting_rows",
-    "training.group": "width_of=padded_width",
-    "training.losses": "Balanced=BalancedCrossEntropy",
-    "training.measure": "share_of=rank_sample_indices table_of=score_terms",
+    "training.executors.group": "width_of=padded_width",
+    "training.objectives.losses": "Balanced=BalancedCrossEntropy",
+    "training.evaluation.measure": "share_of=rank_sample_indices table_of=score_terms",
     "training.optim": "unmoved=preserve_values",
     "training.optimizer_state": (
         "moved_by=parameter_counts numbers_kept=state_elements_per_parameter "
         "remembered=extract_optimizer_state remind=load_optimizer_state"
     ),
-    "training.targets": "record_of=target_metrics sums_of=target_statistics",
-    "training.whole_gradient": "standing=frozen_epoch",
+    "training.evaluation.targets": "record_of=target_metrics sums_of=target_statistics",
+    "training.executors.whole_gradient": "standing=frozen_epoch",
 }
 """For each module that has not moved: its renamed names as OLD=NEW."""
 

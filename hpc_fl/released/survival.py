@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from typing import TypeVar
 
-from hpc_fl.comm.membership.base import RunEndedError
-from hpc_fl.comm.membership.ulfm import UlfmMembership
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.launch.liveness import format_ranks
-from hpc_fl.resilience.elastic import Attempt, run_elastic
-from hpc_fl.resilience.replicas import Replicas
+from hpc_fl.elastic.loop import Attempt, run_elastic
+from hpc_fl.elastic.membership.base import RunEndedError
+from hpc_fl.elastic.membership.ulfm import UlfmMembership
+from hpc_fl.elastic.replicas import Replicas
 
 T = TypeVar("T")
 

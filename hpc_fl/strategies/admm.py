@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import softshrink
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.dual import WAY, Dual, proximal_dual_hook
 from hpc_fl.strategies.specs import AdmmSpec
 from hpc_fl.strategies.strategy import ServerState

@@ -9,7 +9,7 @@ equations 20 to 22; Tang, Lian, Yan, Zhang, Liu: D2: Decentralized Training over
 The corrections x_i - psi_i must sum to zero over the parties, and nothing restores that sum. Rounding errors
 of the mixing would accumulate in it and move the models off the optimum, faster at small learning rates.
 Therefore only the high mantissa bits of a model are mixed, few enough that their products with the weights of
-:func:`hpc_fl.topology.weights.lazy` are exact. The party adds its low bits back afterwards.
+:func:`hpc_fl.gossip.topology.weights.lazy` are exact. The party adds its low bits back afterwards.
 """
 
 from dataclasses import dataclass

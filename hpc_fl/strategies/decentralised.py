@@ -12,11 +12,11 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.state import PartyStates
 from hpc_fl.errors import TopologyError
-from hpc_fl.flat import FlatModel
-from hpc_fl.state import PartyStates
+from hpc_fl.gossip.topology import Rule, Schedule, Topology, push_sum
 from hpc_fl.strategies.legacy import DecentralisedNames
-from hpc_fl.topology import Rule, Schedule, Topology, push_sum
 from hpc_fl.training.context import Round
 from hpc_fl.training.executor import StepHook
 

@@ -3,7 +3,7 @@
 Sun, Chen, Bian, Liu, Liu: Ensemble-Compression: A New Method for Parallel Training of Deep Neural Networks,
 ECML PKDD 2017, distil on the parties' own samples. Lin, Kong, Stich, Jaggi: Ensemble Distillation for Robust
 Model Fusion in Federated Learning, NeurIPS 2020, algorithm 1, distil on shared unlabelled samples. The
-distillation itself is in :mod:`hpc_fl.rounds.callbacks.distillation`.
+distillation itself is in :mod:`hpc_fl.engine.callbacks.distillation`.
 """
 
 from dataclasses import dataclass

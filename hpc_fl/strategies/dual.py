@@ -7,8 +7,8 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
+from hpc_fl.core.state import PartyStates, State
 from hpc_fl.exchange.delivery import Delivery
-from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.strategy import ServerState, Strategy
 from hpc_fl.training.executor import GradientHook, StepHook, Trained
 

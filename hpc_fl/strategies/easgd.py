@@ -12,8 +12,8 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from hpc_fl.core.state import PartyStates, State
 from hpc_fl.exchange.delivery import Delivery
-from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.dual import WAY, OffsetStrategy
 from hpc_fl.strategies.specs import EasgdSpec
 from hpc_fl.strategies.strategy import ServerState

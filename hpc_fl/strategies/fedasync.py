@@ -10,7 +10,7 @@ from typing import Final
 
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.specs import FedAsyncSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy
 from hpc_fl.training.executor import Trained

@@ -17,7 +17,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.fedasync import STALENESS_DISCOUNTS
 from hpc_fl.strategies.specs import FedBuffSpec
 from hpc_fl.strategies.strategy import ServerState, Strategy

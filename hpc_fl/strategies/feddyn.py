@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.dual import WAY, Dual, proximal_dual_hook
 from hpc_fl.strategies.specs import FedDynSpec
 from hpc_fl.strategies.strategy import ServerState

@@ -15,7 +15,7 @@ from statistics import median
 
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.fedavgm import FedAvgM
 from hpc_fl.strategies.specs import FedNovaSpec
 from hpc_fl.strategies.strategy import ServerState

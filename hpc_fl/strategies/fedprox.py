@@ -6,7 +6,7 @@ algorithm 2. Party i minimises its loss plus mu/2 ||x_i - x||^2: its local steps
 
 from dataclasses import dataclass
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.fedavg import FedAvg
 from hpc_fl.strategies.specs import FedProxSpec
 from hpc_fl.strategies.strategy import ServerState

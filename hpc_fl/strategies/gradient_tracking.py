@@ -17,7 +17,7 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import GradientTrackingSpec
 from hpc_fl.training.executor import GradientHook, StepHook

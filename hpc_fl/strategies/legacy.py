@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar, cast
 
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.training.executor import GradientHook, StepHook
 
 S = TypeVar("S")

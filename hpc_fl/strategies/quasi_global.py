@@ -14,7 +14,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.state import PartyStates
+from hpc_fl.core.state import PartyStates
 from hpc_fl.strategies.decentralised import Decentralised, LocalWorkResult, Own
 from hpc_fl.strategies.specs import QuasiGlobalSpec
 from hpc_fl.training.executor import GradientHook, StepHook

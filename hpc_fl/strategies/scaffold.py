@@ -17,8 +17,8 @@ from typing import ClassVar, Final
 import torch
 from torch import Tensor
 
+from hpc_fl.core.state import PartyStates, State
 from hpc_fl.exchange.delivery import Delivery
-from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.fedavg import FedAvg
 from hpc_fl.strategies.specs import ScaffoldSpec
 from hpc_fl.strategies.strategy import ServerState

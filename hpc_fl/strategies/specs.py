@@ -7,7 +7,7 @@ This module imports neither NumPy nor torch, so that validating a configuration 
 from dataclasses import dataclass
 from typing import ClassVar, Final, Literal
 
-from hpc_fl.limits import Count, Fraction, NonNegativeInt, NotNegative, Positive, Share
+from hpc_fl.core.limits import Count, Fraction, NonNegativeInt, NotNegative, Positive, Share
 
 Weighting = Literal["samples", "equal", "tokens"]
 """A party's weight in the mean: its number of samples, 1, or its number of labelled tokens."""

@@ -14,8 +14,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.core.state import PartyStates, State
 from hpc_fl.exchange.delivery import Delivery
-from hpc_fl.state import PartyStates, State
 from hpc_fl.strategies.legacy import AgreedNames
 from hpc_fl.strategies.specs import Weighting
 from hpc_fl.training.context import Round

@@ -19,12 +19,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from hpc_fl.core.flat import Segment
+from hpc_fl.core.multidevice import layout_of, place_like
+from hpc_fl.core.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.errors import CheckpointError, ConfigError
 from hpc_fl.exchange import Exchange, ExchangeResult, Updates
 from hpc_fl.exchange.exchange import PendingExchange
-from hpc_fl.flat import Segment
-from hpc_fl.multidevice import layout_of, place_like
-from hpc_fl.state import PartyStates, flatten_party_states, party_substates
 from hpc_fl.strategies.diloco import DiLoCo
 
 

@@ -7,8 +7,8 @@ from typing import Any, Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_fl.core.rng import below, columns_of, key
 from hpc_fl.errors import ConfigError
-from hpc_fl.rng import below, columns_of, key
 from hpc_fl.training.seeding import Stream
 
 _NEWTON_STEPS: Final = 100

@@ -7,7 +7,7 @@ from typing import Final
 
 import torch
 
-from hpc_fl.rng import key
+from hpc_fl.core.rng import key
 
 
 def default_generators(devices: Iterable[torch.device]) -> list[torch.Generator]:

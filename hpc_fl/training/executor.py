@@ -14,13 +14,13 @@ from torch import Tensor
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import LOCAL_STATE, TRAINED_PARTIES
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.state import PartyStates
 from hpc_fl.data.batch import Batch
-from hpc_fl.data.parties import PartyStore
-from hpc_fl.flat import FlatModel
-from hpc_fl.multidevice import place_like
-from hpc_fl.state import PartyStates
-from hpc_fl.training.batches import LocalSteps
-from hpc_fl.training.losses import Loss
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.training.batching.batches import LocalSteps
+from hpc_fl.training.objectives.losses import Loss
 from hpc_fl.training.optim import OptimizerSpec
 
 Received: TypeAlias = Tensor | Sequence[Tensor]
@@ -39,7 +39,7 @@ class LocalWork:
         clip_norm: The largest L2 norm of a step's gradient.
         gradient_only: Take one batch and return minus its gradient (FedSGD), without optimiser or epochs.
         keep_optimizer: Keep each party's optimiser state across rounds.
-        variance_reduced: Use SVRG; see :mod:`hpc_fl.training.svrg`.
+        variance_reduced: Use SVRG; see :mod:`hpc_fl.training.executors.svrg`.
         accumulate: The number of parts into which a step's batch is split for gradient accumulation.
     """
 

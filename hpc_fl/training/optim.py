@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim.sgd import sgd
 
+from hpc_fl.core.multidevice import concatenate
 from hpc_fl.errors import ModelError
-from hpc_fl.multidevice import concatenate
 
 _EXTENDING: Final = threading.Lock()
 """Held while a table of an :class:`OptimizerSpec` grows. A background trainer shares the spec."""

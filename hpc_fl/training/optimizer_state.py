@@ -6,9 +6,9 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.state import substate
 from hpc_fl.errors import ConfigError
-from hpc_fl.flat import FlatModel
-from hpc_fl.state import substate
 from hpc_fl.training.optim import OptimizerSpec, Stepper
 
 _SIDE: Final = 4

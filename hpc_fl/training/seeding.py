@@ -9,7 +9,7 @@ from enum import IntEnum
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.rng import columns_of
+from hpc_fl.core.rng import columns_of
 
 
 class Stream(IntEnum):

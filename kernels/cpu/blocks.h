@@ -80,7 +80,7 @@ struct Blocks {
     void (*dequantize)(const uint8_t* codes, const uint8_t* end, int width, float scale, float weight, float* out,
                        int64_t n);
 
-    // The last three accept any n. hpc_fl/backends/dense.py defines them, but this scale_add returns the largest
+    // The last three accept any n. hpc_fl/compression/backends/dense.py defines them, but this scale_add returns the largest
     // magnitude of x.
     uint32_t (*scale_add)(const float* x, float weight, const float* y, float* out, int64_t n, bool streams);
     void (*to_halves)(const float* x, float weight, const uint16_t* y, bool bf16, uint16_t* out, float* rounded,

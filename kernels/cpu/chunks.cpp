@@ -1,4 +1,4 @@
-// Chunked top-k with quantised values. hpc_fl/backends/chunks.py defines the format.
+// Chunked top-k with quantised values. hpc_fl/compression/backends/chunks.py defines the format.
 //
 // The previous chunk's threshold predicts this chunk's k-th magnitude. The pass that computes g + e collects the
 // elements above a slightly lower bound, and bisection among them finds a threshold that selects k. If there are

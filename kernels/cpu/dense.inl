@@ -60,7 +60,7 @@ uint32_t scale_add(const float* x, float weight, const float* y, float* out, int
     return (y ? scale_add_in<true> : scale_add_in<false>)(x, weight, y, out, n, streams);
 }
 
-// Rounds to 16 bits, which the lower half of each lane receives. hpc_fl/backends/dense.py has the rules.
+// Rounds to 16 bits, which the lower half of each lane receives. hpc_fl/compression/backends/dense.py has the rules.
 template <bool bf16>
 inline I narrowed(F x) {
     constexpr int32_t GREATEST = bf16 ? 0x7f7f0000 : 0x477fe000, NOT_A_NUMBER = bf16 ? 0x7fc0 : 0x7e00;

@@ -81,7 +81,7 @@ inline int32_t nearest(float x) {
     return static_cast<int32_t>(x + shifter - shifter);
 }
 
-// Returns 16 random bits. `uniform` in hpc_fl/backends/bits.py has the formula and its source.
+// Returns 16 random bits. `uniform` in hpc_fl/compression/backends/bits.py has the formula and its source.
 inline int32_t drawn(uint32_t counter, uint32_t key1) {
     uint32_t x = (counter ^ counter >> 16) * 0x7feb352du;
     x = ((x ^ x >> 15) + key1) * 0x846ca68bu;

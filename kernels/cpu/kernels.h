@@ -1,4 +1,4 @@
-// The CPU kernels. hpc_fl/backends documents each one, with the same arguments in the same order.
+// The CPU kernels. hpc_fl/compression/backends documents each one, with the same arguments in the same order.
 //
 // module.cpp passes Python's arguments unvalidated, so each kernel checks its sizes with `require` before writing.
 #pragma once
@@ -40,7 +40,7 @@ struct Run {
     bool streams(int64_t n) const { return n / 16 >= grain; }
 };
 
-// The errors that kernels detect in data. hpc_fl/backends/refusal.py has the messages, in the same order.
+// The errors that kernels detect in data. hpc_fl/compression/backends/refusal.py has the messages, in the same order.
 enum Refusal {
     NOT_FINITE = 1, SPARSE_INDEX, SPARSE_VALUE, GAPS_MANY, GAPS_LONG, GAPS_END, MASK_BITS,
     BOUNDS, DESCENDING, BEYOND_MASK, RESIDUAL_WRITTEN,

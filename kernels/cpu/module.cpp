@@ -63,7 +63,7 @@ void raise(const std::exception_ptr& thrown, void*) {
     try {
         std::rethrow_exception(thrown);
     } catch (const Refused& refused) {
-        const nb::object error = nb::module_::import_("hpc_fl.backends.refusal")
+        const nb::object error = nb::module_::import_("hpc_fl.compression.backends.refusal")
                                      .attr("refusal")(static_cast<int>(refused.refusal), refused.a, refused.b, refused.c);
         PyErr_SetObject(error.type().ptr(), error.ptr());
     }

@@ -13,7 +13,7 @@ constexpr int64_t TURN = 4 * W;
 // Lane i holds the random bits of pair ORDER(i), so that first_halves and second_halves yield consecutive elements.
 constexpr uint32_t ORDER(int i) { return i / 2 % 2 * (W / 2) + i / 4 * 2 + i % 2; }
 
-// Returns the random bits of the element pairs j. `uniform` in hpc_fl/backends/bits.py has the formula.
+// Returns the random bits of the element pairs j. `uniform` in hpc_fl/compression/backends/bits.py has the formula.
 inline U drawn(U j, uint32_t k0, uint32_t k1) {
     U x = j + k0;
     x ^= x >> 16;

@@ -1,7 +1,7 @@
 // Fused gossip averaging of a row with the receive buffers (slots) of its neighbours.
 //
 // It is meant for rows of a few kilobytes, where a pass takes less time than a Python call, so it uses one thread
-// and the baseline instruction set. hpc_fl/backends/short_row.py documents the two methods.
+// and the baseline instruction set. hpc_fl/compression/backends/short_row.py documents the two methods.
 #pragma once
 #include <algorithm>
 #include <cstring>

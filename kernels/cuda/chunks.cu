@@ -1,4 +1,4 @@
-// Chunked top-k with quantised values. hpc_fl/backends/chunks.py defines the format.
+// Chunked top-k with quantised values. hpc_fl/compression/backends/chunks.py defines the format.
 //
 //   chunks_encode  12 B per element: a block holds a chunk in registers, finds the k-th magnitude bit by bit,
 //                  compacts the selected elements in shared memory, and writes the codes and the residual

@@ -17,7 +17,7 @@ DEVICE float scale_of(i64 i, i64 first, const signed char* exponents, const floa
     return scales[exponents[(first % SHARED + i) / SHARED] + 128];
 }
 
-// Returns 16 random bits. `uniform` in hpc_fl/backends/bits.py has the formula and its source.
+// Returns 16 random bits. `uniform` in hpc_fl/compression/backends/bits.py has the formula and its source.
 DEVICE int random_bits(u64 key, u64 place) {
     u32 x = (u32)(place + key + (place >> 32) * 0x9E3779B9u);
     x = (x ^ x >> 16) * 0x7FEB352Du;

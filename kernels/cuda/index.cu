@@ -38,7 +38,7 @@ struct Gaps {  // zero at the start of a call
     u64 found;
     u32 tickets;
 };
-static_assert(sizeof(Gaps) == 24, "hpc_fl/backends/cuda.py takes room for it");
+static_assert(sizeof(Gaps) == 24, "hpc_fl/compression/backends/cuda.py takes room for it");
 
 // Decodes the gap whose last byte is at p. At most 4 continuation bytes precede it.
 DEVICE u64 gap_ending_at(const u8* code, i64 p) {

@@ -20,7 +20,7 @@ struct Rule {
 
 DEVICE Rule rule_of(int width, u64 key) { return {width, (float)((1 << (width - 1)) - 1), (u32)key, (u32)(key >> 32)}; }
 
-// Returns the random bits of an element pair. `uniform` in hpc_fl/backends/bits.py has the formula and its source.
+// Returns the random bits of an element pair. `uniform` in hpc_fl/compression/backends/bits.py has the formula and its source.
 DEVICE u32 drawn(const Rule& rule, u64 pair) {
     u32 x = (u32)pair + rule.key0 + (u32)(pair >> 32) * 0x9E3779B9u;
     x ^= x >> 16;

@@ -27,7 +27,7 @@ struct TopK {  // zero at the start of a call
     u32 ties;       // the number of elements still to select among those that match these digits
     u32 bins[3][BINS];
 };
-static_assert(sizeof(TopK) == 24616, "hpc_fl/backends/cuda.py takes room for it");
+static_assert(sizeof(TopK) == 24616, "hpc_fl/compression/backends/cuda.py takes room for it");
 
 DEVICE int digit_shift(int level) { return level == 0 ? 20 : level == 1 ? 10 : 0; }
 

@@ -16,7 +16,7 @@ from mpi4py import MPI
 
 import hpc_fl
 from hpc_fl.comm.runtime import StopSignals
-from hpc_fl.multidevice import HostFallbackWarning
+from hpc_fl.core.multidevice import HostFallbackWarning
 
 TOPK = {"name": "topk", "ratio": 0.01}
 EXCHANGES = {

@@ -8,8 +8,8 @@ from matrix_cases import merge
 import hpc_fl
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.multidevice import parts_of
-from hpc_fl.session import Session
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.engine.session import Session
 
 CPU = {"device": "cpu"}
 GPU = {"device": "auto"}

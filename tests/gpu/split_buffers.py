@@ -8,9 +8,12 @@ from laws.codec_laws import CASES
 
 from hpc_fl.compression import Chain, Chunks, LowRank, RandomK, Ternary, Threshold, TopK
 from hpc_fl.compression.registry import CODECS
-from hpc_fl.multidevice import DeviceLayout
+from hpc_fl.core.multidevice import DeviceLayout
 
-MARKS = [pytest.mark.gpus(2), pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning")]
+MARKS = [
+    pytest.mark.gpus(2),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
+]
 
 N = 1003
 ODD = DeviceLayout.of([(37, "cuda:1"), (2, "cuda:0"), (520, "cuda:1"), (444, "cuda:0")])

@@ -15,11 +15,11 @@ from hpc_fl.collectives.sparse.scheme import pieces_for
 from hpc_fl.collectives.sparse.vector import sparse_size
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import QSGD, OneBit, SignSGD, Threshold, TopK
+from hpc_fl.core.multidevice import DeviceLayout
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import NotFiniteError, WireError
-from hpc_fl.multidevice import DeviceLayout
-from hpc_fl.telemetry import Ledger
 
-pytestmark = pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning")
+pytestmark = pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning")
 
 N = 1003
 TOPK = TopK(ratio=0.05)

@@ -8,8 +8,8 @@ import torch
 from laws.training_laws import config, params_of
 
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.session import Session
 
 
 @pytest.mark.sampled

@@ -14,12 +14,12 @@ from hpc_fl.collectives.dense.halves import Halves
 from hpc_fl.collectives.dense.ring import Ring
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import BF16, FP16, Identity, RandomK
+from hpc_fl.core.multidevice import DeviceLayout
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import TransportError
-from hpc_fl.multidevice import DeviceLayout
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.telemetry import Ledger
 
-pytestmark = pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning")
+pytestmark = pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning")
 
 CHUNK, CHUNKS = 256, 8
 N = CHUNK * CHUNKS - 5

@@ -6,13 +6,13 @@ from laws.training_laws import config
 from safetensors.torch import load_file
 
 import hpc_fl
+from hpc_fl.checkpoint import CheckpointStore, lazy
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.resilience import CheckpointStore, lazy
-from hpc_fl.session import Session
+from hpc_fl.engine.session import Session
 
 pytestmark = [
     pytest.mark.gpus(2),
-    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
 SETTINGS = {"rounds": 1, "parties": 2, "partition": "shuffle", "training": {"steps": 1, "batch_size": 8}}

@@ -7,13 +7,13 @@ import torch
 from torch import nn
 
 from hpc_fl import models
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
-from hpc_fl.flat import FlatModel
 from hpc_fl.privacy.dp_sgd import DpSgd, PrivateExecutor
 from hpc_fl.privacy.record import PrivacyRecord
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalBuffers, LocalWork
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.optim import OptimizerSpec
 
 pytestmark = pytest.mark.standin

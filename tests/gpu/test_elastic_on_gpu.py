@@ -11,14 +11,14 @@ from laws.training_laws import config
 from test_split_training import MOMENTUM, assert_same_result
 
 import hpc_fl
-from hpc_fl.comm.membership.coordinator import Coordinator
-from hpc_fl.comm.membership.protocol import Rules
-from hpc_fl.comm.membership.worker import StoreMembership
+from hpc_fl.comm.membership_protocol import Rules
+from hpc_fl.elastic.membership.coordinator import Coordinator
+from hpc_fl.elastic.membership.worker import StoreMembership
 from hpc_fl.errors import DeadRanksError
 
 pytestmark = [
     pytest.mark.gpus(2),
-    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
 SPLIT = {"balance": "layers", "microbatches": 2}

@@ -15,9 +15,9 @@ import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit
 from hpc_fl.compression.registry import CODECS
+from hpc_fl.core.multidevice import HostFallbackWarning
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.multidevice import HostFallbackWarning
-from hpc_fl.session import Session
 
 pytestmark = MARKS
 

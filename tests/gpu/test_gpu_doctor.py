@@ -3,8 +3,8 @@
 import pytest
 import standin
 
-from hpc_fl import doctor
-from hpc_fl.backends.cuda import Cuda
+from hpc_fl.cluster import doctor
+from hpc_fl.compression.backends.cuda import Cuda
 
 
 def test_working_kernels_need_no_advice():

@@ -20,7 +20,7 @@ from laws.kernel_checks import (
 )
 from laws.kernels import HOSTILE, LAWS, SIZES, data_of
 
-from hpc_fl.backends.choice import backend_of
+from hpc_fl.compression.backends.choice import backend_of
 from hpc_fl.errors import NotFiniteError
 
 cupy = pytest.importorskip("cupy", exc_type=ImportError)

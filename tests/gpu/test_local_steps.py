@@ -8,8 +8,8 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.session import Session
-from hpc_fl.training.loop import _is_finite
+from hpc_fl.engine.session import Session
+from hpc_fl.training.executors.loop import _is_finite
 
 pytestmark = pytest.mark.standin
 

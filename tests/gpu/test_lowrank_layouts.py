@@ -9,7 +9,7 @@ from split_buffers import MARKS, ODD, N, normal, on_host, unsplit
 from hpc_fl.collectives import LowRankMean
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import LowRank
-from hpc_fl.telemetry import Ledger
+from hpc_fl.core.telemetry import Ledger
 
 pytestmark = MARKS
 CODEC = LowRank(2, ((12, 9), (5,), (12, 9), (7,)) * 4 + ((13, 7),))

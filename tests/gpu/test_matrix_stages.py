@@ -24,7 +24,7 @@ from hpc_fl.errors import ConfigError
 
 pytestmark = [
     pytest.mark.gpus(2),
-    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
 EVERYTHING = os.environ.get("HPC_FL_MATRIX") == "all"

@@ -7,8 +7,8 @@ from matrix_cases import BASE
 
 import hpc_fl
 from hpc_fl.bench.round import SHAPES
+from hpc_fl.cluster.prediction import probe
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.prediction import probe
 
 
 def test_round_benchmark_stays_on_the_cpu_like_its_baseline():

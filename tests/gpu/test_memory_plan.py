@@ -9,10 +9,10 @@ from matrix_cases import make_case, merge
 from matrix_runner import GPU, run_leg
 
 import hpc_fl
-from hpc_fl.assemble import MemoryPlan
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.engine.assemble import MemoryPlan
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ModelError
-from hpc_fl.session import Session
 
 pytestmark = pytest.mark.standin
 

@@ -7,7 +7,7 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
 
 pytestmark = pytest.mark.gpus(2)
 

@@ -7,12 +7,12 @@ from laws.split_models import CASES, cross_entropy, gradients, make_case, plain_
 from torch import nn
 from unit.parallel.test_split_unusual import MODULES
 
-from hpc_fl.multidevice import parts_of
+from hpc_fl.core.multidevice import parts_of
 from hpc_fl.parallel import split
 
 pytestmark = [
     pytest.mark.gpus(2),
-    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
 GPUS = ["cuda:0", "cuda:1"]

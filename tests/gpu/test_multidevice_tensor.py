@@ -5,9 +5,9 @@ import standin
 import torch
 from laws import multidevice_laws as laws
 
-from hpc_fl.flat import FlatModel
-from hpc_fl.multidevice import DeviceLayout, concatenate, layout_of
-from hpc_fl.rounds.callbacks.pruning import Pruning
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.multidevice import DeviceLayout, concatenate, layout_of
+from hpc_fl.engine.callbacks.pruning import Pruning
 from hpc_fl.training.context import Round
 
 pytestmark = pytest.mark.gpus(2)

@@ -26,11 +26,11 @@ from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.torch import nccl as our_nccl
 from hpc_fl.comm.torch import sums, transport
 from hpc_fl.comm.torch.mesh import sever
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.gossip import DenseMixer, neighbor_allreduce
+from hpc_fl.gossip.topology import MixingMatrix
 from hpc_fl.parallel import split
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import MixingMatrix
 
 pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 

@@ -5,10 +5,10 @@ import shutil
 from pathlib import Path
 
 import pytest
+from hpc_fl.session import Session
 
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.session import Session
 
 pytestmark = pytest.mark.gpus(2)
 

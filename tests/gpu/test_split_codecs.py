@@ -8,8 +8,8 @@ from split_buffers import HALVES, LARGE, MARKS, ODD, N, codec_named, normal, on_
 
 from hpc_fl.compression import QSGD, ErrorFeedback, Payload, TopK
 from hpc_fl.compression.registry import CODECS
+from hpc_fl.core.multidevice import DeviceLayout, layout_of
 from hpc_fl.errors import CodecError, NotFiniteError
-from hpc_fl.multidevice import DeviceLayout, layout_of
 
 pytestmark = MARKS
 

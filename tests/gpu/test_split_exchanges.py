@@ -12,13 +12,13 @@ from hpc_fl.collectives import Allgather, DenseAllreduce, reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import ErrorFeedback, RandomK
 from hpc_fl.compression.registry import CODECS
+from hpc_fl.core.multidevice import layout_of
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.exchange import DenseExchange, PayloadExchange, ReducedExchange, Updates
+from hpc_fl.exchange.robust import Median
 from hpc_fl.exchange.secure import SecureExchange
 from hpc_fl.exchange.shared_indices import SharedIndices
-from hpc_fl.multidevice import layout_of
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.robust import Median
-from hpc_fl.telemetry import Ledger
 from hpc_fl.training.context import Round
 
 pytestmark = MARKS

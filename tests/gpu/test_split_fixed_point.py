@@ -5,8 +5,8 @@ import pytest
 import torch
 from split_buffers import MARKS, ODD, N, normal
 
-from hpc_fl.backends import backend_of
-from hpc_fl.backends.tensor_array import TensorArray
+from hpc_fl.compression.backends import backend_of
+from hpc_fl.compression.backends.tensor_array import TensorArray
 
 pytestmark = MARKS
 

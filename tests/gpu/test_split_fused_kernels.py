@@ -5,8 +5,8 @@ import pytest
 import torch
 from split_buffers import MARKS, ODD, N, normal
 
-from hpc_fl.backends import backend_of
 from hpc_fl.compression.arrays import as_array
+from hpc_fl.compression.backends import backend_of
 
 pytestmark = MARKS
 BOUNDS = np.array([0, 38, 600, N])

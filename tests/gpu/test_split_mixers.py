@@ -11,6 +11,8 @@ from split_buffers import MARKS, ODD, N, assert_split_saves_memory, codec_named,
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import BF16, OneBit
 from hpc_fl.compression.registry import CODECS
+from hpc_fl.core.multidevice import layout_of
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.gossip import (
     MIXERS,
     ClippedMixer,
@@ -20,9 +22,7 @@ from hpc_fl.gossip import (
     mixing,
     neighbor_allreduce,
 )
-from hpc_fl.multidevice import layout_of
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 pytestmark = MARKS
 

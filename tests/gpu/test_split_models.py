@@ -15,18 +15,18 @@ from torch import nn
 from torch.nn import functional
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.multidevice import parts_of
 from hpc_fl.parallel import split
 from hpc_fl.parallel.capture import TRACING
 from hpc_fl.parallel.plan import PipelineOptions
 from hpc_fl.parallel.planner import make_plan
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.session import Session
 
 pytestmark = [
     pytest.mark.gpus(2),
-    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
 GPUS = ["cuda:0", "cuda:1"]

@@ -9,14 +9,14 @@ from laws.training_laws import config
 from torch import nn
 
 import hpc_fl
-from hpc_fl.assemble.devices import main_device, make_workers
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.session import Session
 
 pytestmark = [
     pytest.mark.gpus(2),
-    pytest.mark.filterwarnings("error::hpc_fl.multidevice.HostFallbackWarning"),
+    pytest.mark.filterwarnings("error::hpc_fl.core.multidevice.HostFallbackWarning"),
 ]
 
 MOMENTUM = {"steps": 2, "batch_size": 6, "executor": "loop", "optimizer": {"lr": 0.05, "momentum": 0.9}}

@@ -7,13 +7,13 @@ import pytest
 import standin
 import torch
 
-from hpc_fl.backends import backend_of, download, on_device, upload
-from hpc_fl.backends.cupy_launcher import CupyLauncher
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import OneBit, TopK
+from hpc_fl.compression.backends import backend_of, download, on_device, upload
+from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
+from hpc_fl.core.multidevice import DeviceLayout
 from hpc_fl.errors import CodecError, NotFiniteError
-from hpc_fl.multidevice import DeviceLayout
 
 cupy = pytest.importorskip("cupy", exc_type=ImportError)
 

@@ -11,17 +11,17 @@ import standin
 import torch
 from laws.training_laws import config
 from laws.transport_laws import LAWS, split_in_two, staged_tensors
-from unit.comm.test_tls import NAMES, over_tls
+from unit.sites.tls.test_tls import NAMES, over_tls
 
 import hpc_fl
 from hpc_fl.collectives import allreduce
 from hpc_fl.collectives.collective import CollectiveQueue
+from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.comm.tls.keys import make_keys
 from hpc_fl.errors import TransportError
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.request import CollectiveRequest
-from hpc_fl.launch.mpirun import environment, mpirun_command
+from hpc_fl.sites.tls.keys import make_keys
 
 
 class HostOnlyTransport:

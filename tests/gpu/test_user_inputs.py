@@ -10,7 +10,7 @@ from matrix_runner import CPU, GPU, run_leg
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import hpc_fl
-from hpc_fl.robust.geometric_median import GeometricMedian
+from hpc_fl.exchange.robust.geometric_median import GeometricMedian
 
 
 @pytest.mark.parametrize("target", ["y", ["y", "z"]], ids=["one", "two"])

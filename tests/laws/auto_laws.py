@@ -13,7 +13,7 @@ from hpc_fl.collectives import AutoDense
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.measurement_cache import cache_path
 from hpc_fl.comm.transport import Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 from laws.dense_laws import agree, inputs, summed
 
 

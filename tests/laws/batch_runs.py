@@ -9,7 +9,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from hpc_fl import make_config
 from hpc_fl.comm.threads.transport import run_ranks, solo
-from hpc_fl.session import Result, Session
+from hpc_fl.engine.session import Result, Session
 
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 VOCABULARY = 11

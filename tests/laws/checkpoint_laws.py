@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from hpc_fl.checkpoint import CheckpointStore, Snapshot, files
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.errors import CheckpointError
-from hpc_fl.resilience import CheckpointStore, Snapshot, files
 
 PARTIES: Final = 5
 EVERYONE: Final = list(range(PARTIES))

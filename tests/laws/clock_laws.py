@@ -11,10 +11,10 @@ import torch
 from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import Ledger
+from hpc_fl.engine.rounds import RoundDeadline
+from hpc_fl.engine.session import Session
 from hpc_fl.exchange import DenseExchange, ExchangeResult, Updates
-from hpc_fl.rounds import RoundDeadline
-from hpc_fl.session import Session
-from hpc_fl.telemetry import Ledger
 from hpc_fl.training.executor import Trained
 from laws.training_laws import config
 

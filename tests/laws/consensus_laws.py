@@ -12,13 +12,13 @@ from torch import Tensor, nn
 
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel, Rule
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.data import ArraySource, PartyStore
 from hpc_fl.data.source import Array
-from hpc_fl.flat import FlatModel, Rule
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.training.evaluate import ConsensusEvaluator, Scores
+from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Scores
 from hpc_fl.training.executor import LocalBuffers
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.objectives.losses import LOSSES
 
 COUNTS = (4, 1, 0, 7, 3, 5, 2)
 """Samples of each party; party 2 has none."""

@@ -29,8 +29,8 @@ from hpc_fl.collectives.dense.algorithm import cut, length
 from hpc_fl.collectives.intranode import Node
 from hpc_fl.comm.buffers import host_array
 from hpc_fl.comm.transport import Buffer, Counts, Request, Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError
-from hpc_fl.telemetry.ledger import Ledger
 
 Floats = NDArray[np.float32]
 

@@ -13,6 +13,7 @@ from hpc_fl.collectives import Allgather, DenseAllreduce, Summed, dense_bytes
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity, Payload
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.exchange import (
     DenseExchange,
     Encoder,
@@ -23,7 +24,6 @@ from hpc_fl.exchange import (
     ReducedExchange,
     Updates,
 )
-from hpc_fl.telemetry import Ledger
 
 Make = Callable[[Transport, Ledger, Sequence[str]], Exchange]
 

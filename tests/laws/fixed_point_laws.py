@@ -6,7 +6,7 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.backends.fixed_point import BLOCK, blocks_of
+from hpc_fl.compression.backends.fixed_point import BLOCK, blocks_of
 from laws.kernel_checks import REFERENCE, Floats, Host, Subject, same_bits
 
 KEY: Final = 0xFEDCBA98F6543210

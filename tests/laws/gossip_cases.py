@@ -6,8 +6,8 @@ from typing import Final
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, QSGD, Codec, Identity, OneBit, TopK
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.gossip import ChocoMixer, DeepSqueezeMixer, DenseMixer, DirectMixer, Mixer, Placement
-from hpc_fl.telemetry import Ledger
 
 
 @dataclass(frozen=True)

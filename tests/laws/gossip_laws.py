@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, QSGD, Identity, OneBit
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import TransportError, WireError
 from hpc_fl.gossip import DenseMixer, HierarchicalMixer, Mixer, Placement, gossip_bytes
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import MixingMatrix
-from hpc_fl.topology.hierarchy import expand_to_nodes
+from hpc_fl.gossip.topology import MixingMatrix
+from hpc_fl.gossip.topology.hierarchy import expand_to_nodes
 from laws.gossip_cases import Case
 from laws.reduction_laws import Counting
 

@@ -10,14 +10,11 @@ from torch import Tensor, nn
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, TopK
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError, TopologyError
 from hpc_fl.exchange import Transforms
-from hpc_fl.flat import FlatModel
-from hpc_fl.optimizers import AsynchronousOptimizer, DecentralisedOptimizer, SynchronousOptimizer
-from hpc_fl.privacy import Clip
-from hpc_fl.strategies import ADPSGD, D2, DPSGD, SGP, GradientTracking, QuasiGlobal
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import (
+from hpc_fl.gossip.topology import (
     Topology,
     complete,
     directed_ring,
@@ -27,6 +24,9 @@ from hpc_fl.topology import (
     ring,
     star,
 )
+from hpc_fl.optimizers import AsynchronousOptimizer, DecentralisedOptimizer, SynchronousOptimizer
+from hpc_fl.privacy import Clip
+from hpc_fl.strategies import ADPSGD, D2, DPSGD, SGP, GradientTracking, QuasiGlobal
 
 FEATURES: Final = 9
 WANTED: Final = torch.zeros(2, FEATURES)

@@ -14,11 +14,11 @@ import torch
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.rounds import GossipRounds
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.rounds import GossipRounds
-from hpc_fl.session import Session
 from hpc_fl.strategies import MODEL
-from hpc_fl.telemetry import read_jsonl
 from laws.training_laws import params_of, run
 
 PLAIN: Final = {"epochs": 2, "batch_size": 8, "executor": "loop", "optimizer": {"name": "SGD", "lr": 0.05}}

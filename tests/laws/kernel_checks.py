@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from hpc_fl.backends.backend import Backend
-from hpc_fl.backends.chunks import code_bytes, selected_count
+from hpc_fl.compression.backends.backend import Backend
+from hpc_fl.compression.backends.chunks import code_bytes, selected_count
 from hpc_fl.errors import HpcFlError
 
 Floats = NDArray[np.float32]

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from hpc_fl.backends.chunks import code_bytes, selected_count
+from hpc_fl.compression.backends.chunks import code_bytes, selected_count
 from hpc_fl.errors import NotFiniteError, WireError
 from laws import fused_kernels
 from laws.fixed_point_laws import FIXED_POINT_LAWS

@@ -5,7 +5,7 @@ import warnings
 
 import torch
 
-from hpc_fl.multidevice import HostFallbackWarning, MultiDeviceTensor
+from hpc_fl.core.multidevice import HostFallbackWarning, MultiDeviceTensor
 from hpc_fl.training.optim import ELEMENTWISE, OptimizerSpec
 
 N = 12

@@ -8,9 +8,9 @@ import torch
 
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import FP16, OneBit
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip import NeighborAllreduce, neighbor_allgather, neighbor_allreduce
-from hpc_fl.telemetry import Ledger
 from laws.reduction_laws import Counting
 
 SIZES: Final = (0, 1, 7, 33, 1003, 70_000)

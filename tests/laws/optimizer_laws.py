@@ -17,11 +17,11 @@ from hpc_fl.collectives.reduction import reduction
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec, Identity, OneBit
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.exchange import Transforms
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import Moments, OneBitAdam, OneBitLamb, ZeroOneAdam
 from hpc_fl.privacy import Clip
-from hpc_fl.telemetry.ledger import Ledger
 
 Optimizer = TypeVar("Optimizer", bound=Moments)
 Make = Callable[..., Moments]

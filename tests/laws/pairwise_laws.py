@@ -9,9 +9,9 @@ import torch
 from numpy.typing import NDArray
 
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError, TransportTimeout
 from hpc_fl.gossip import Averaged, PairwiseAverager
-from hpc_fl.telemetry.ledger import Ledger
 
 EXCHANGES = 2000
 TRIES = 40

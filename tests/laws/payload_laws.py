@@ -8,8 +8,8 @@ import torch
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Chunks, Codec, ErrorFeedback, OneBit, TopK
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.exchange import Encoder, Exchange, Plain
-from hpc_fl.telemetry import Ledger
 from laws.exchange_laws import PARTIES, TOTAL, hosted, one, party, payloads, same_everywhere, updates
 
 WAYS: Final[dict[str, tuple[Codec, Callable[[Codec], Encoder]]]] = {

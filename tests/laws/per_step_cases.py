@@ -8,10 +8,10 @@ import torch
 from hpc_fl import optimizers
 from hpc_fl.collectives import reduction
 from hpc_fl.compression import OneBit, RandomK, TopK
-from hpc_fl.flat import FlatModel
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.gossip.topology import ring
 from hpc_fl.optimizers.local import PerStep
 from hpc_fl.strategies import GradientTracking
-from hpc_fl.topology import ring
 
 OPTIONS = {
     "OneBitAdam": [{"warmup": 2}],

@@ -40,8 +40,8 @@ from hpc_fl.compression import (
     Ternary,
     TopK,
 )
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import TransportError, WireError
-from hpc_fl.telemetry import Ledger
 
 N: Final = 1003
 SHAPES: Final = ((20, 30), (13,), (10, 5, 6), (90,))

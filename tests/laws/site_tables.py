@@ -8,7 +8,7 @@ from hpc_fl import data
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.session import Session
+from hpc_fl.engine.session import Session
 from laws.training_laws import QUIET
 
 

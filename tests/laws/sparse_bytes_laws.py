@@ -11,7 +11,7 @@ from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.collectives.sparse.global_topk import ROUNDS
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Payload, TopK
-from hpc_fl.telemetry import Ledger
+from hpc_fl.core.telemetry import Ledger
 from laws.sparse_laws import MAKERS, Make, buffer, random, reducing, same_everywhere, selected
 
 

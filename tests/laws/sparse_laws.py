@@ -18,8 +18,8 @@ from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Threshold, TopK, WarmUp
 from hpc_fl.compression.sparse import Sparse
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, NotFiniteError, TransportError
-from hpc_fl.telemetry import Ledger
 
 Array = NDArray[np.float32]
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import torch
 
+from hpc_fl.checkpoint import CheckpointStore, Snapshot
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.resilience import CheckpointStore, Snapshot
-from hpc_fl.session import Session
 from laws.training_laws import config, params_of, run
 
 SMALL: dict[str, Any] = {

@@ -8,8 +8,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl import topology
-from hpc_fl.topology import Schedule, Topology
+from hpc_fl.gossip import topology
+from hpc_fl.gossip.topology import Schedule, Topology
 
 Make = Callable[[int], Topology]
 

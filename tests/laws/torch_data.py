@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import Dataset, IterableDataset
 
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.session import Session
+from hpc_fl.engine.session import Session
 from laws.training_laws import config
 
 TRAINING = {"epochs": 2, "batch_size": 4, "optimizer": {"lr": 0.1}}

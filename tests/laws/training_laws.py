@@ -11,8 +11,8 @@ from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.session import Session
 
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 

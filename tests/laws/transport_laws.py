@@ -11,8 +11,8 @@ import torch
 
 from hpc_fl.comm.control import allgather_bytes, broadcast_bytes
 from hpc_fl.comm.transport import Buffer, Request, Shorter, Transport
+from hpc_fl.core.multidevice import MultiDeviceTensor
 from hpc_fl.errors import TransportError, TransportTimeout
-from hpc_fl.multidevice import MultiDeviceTensor
 
 Make = Callable[[Any], Buffer]
 

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from hpc_fl.assemble import make_dataset
 from hpc_fl.comm.transport import Transport
+from hpc_fl.engine.assemble import make_dataset
+from hpc_fl.engine.rounds import VerticalRounds
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.rounds import VerticalRounds
-from hpc_fl.session import Session
 from laws.training_laws import config, run
 
 VERTICAL: dict[str, Any] = {

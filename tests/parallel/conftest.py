@@ -5,9 +5,9 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
+from hpc_fl.comm.launch.liveness import let_mpirun_read
 from hpc_fl.comm.runtime import launched, start
 from hpc_fl.comm.transport import Transport
-from hpc_fl.launch.liveness import let_mpirun_read
 
 Report = pytest.TestReport
 _worlds: list[Transport] = []

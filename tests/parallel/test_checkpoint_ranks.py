@@ -17,8 +17,9 @@ from laws.checkpoint_laws import (
     write_rounds,
 )
 
+from hpc_fl.checkpoint import CheckpointStore, files
+from hpc_fl.checkpoint import store as checkpoint
 from hpc_fl.comm.transport import Transport
-from hpc_fl.resilience import CheckpointStore, checkpoint, files
 
 
 def truncate(path: Path) -> None:

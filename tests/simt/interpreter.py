@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.backends.cupy_launcher import CupyLauncher
+from hpc_fl.compression.backends.cupy_launcher import CupyLauncher
 
 HERE: Final = Path(__file__).parent
 SOURCES: Final = HERE.parents[1] / "kernels" / "cuda"

@@ -5,8 +5,8 @@ from pathlib import Path
 from laws.kernel_checks import Subject
 from simt.interpreter import Interpreter, Order
 
-from hpc_fl.backends.backend import CheckedBackend, host_array
-from hpc_fl.backends.cuda import Cuda
+from hpc_fl.compression.backends.backend import CheckedBackend, host_array
+from hpc_fl.compression.backends.cuda import Cuda
 
 
 def subject_on(launcher: Interpreter) -> Subject:

@@ -9,7 +9,7 @@ import pytest
 from simt.interpreter import FILES
 from standin.build import cached_build
 
-from hpc_fl.backends.cupy_launcher import OPTIONS, source
+from hpc_fl.compression.backends.cupy_launcher import OPTIONS, source
 
 ARCHITECTURES = (75, 80, 90, 100, 120)  # One for each major compute capability.
 MAX_STACK_BYTES = 24  # sign_pack spills six registers on sm_100.

@@ -8,9 +8,9 @@ from pathlib import Path
 from mpi4py import MPI
 
 import hpc_fl
-from hpc_fl.assemble.checkpointer import Checkpointer
+from hpc_fl.checkpoint import CheckpointStore
 from hpc_fl.cli.export import export
-from hpc_fl.resilience import CheckpointStore
+from hpc_fl.engine.assemble.checkpointer import Checkpointer
 
 added = {}
 

@@ -10,7 +10,7 @@ from typing import Any
 from hpc_fl.comm import runtime
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.config import make_config
-from hpc_fl.session import Session
+from hpc_fl.engine.session import Session
 
 CODECS: dict[str, Any] = {
     "identity": "identity",

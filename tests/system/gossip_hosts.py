@@ -18,9 +18,9 @@ from hpc_fl.bench.collectives.wire import wire_bytes
 from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, OneBit, TopK
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.gossip import ChocoMixer, DeepSqueezeMixer, DenseMixer, DirectMixer, Mixer
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import Schedule, Topology, one_peer_exponential, ring
+from hpc_fl.gossip.topology import Schedule, Topology, one_peer_exponential, ring
 
 N = 4_000_000
 CALLS = 4

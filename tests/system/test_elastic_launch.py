@@ -11,13 +11,13 @@ import jobs
 import pytest
 from system.small_run import SMALL
 
-from hpc_fl.comm.membership.protocol import TICKET_VARIABLE
+from hpc_fl.checkpoint.layout import rounds
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.comm.membership_protocol import TICKET_VARIABLE
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import EXIT_RESUME
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.resilience.layout import rounds
-from hpc_fl.rundir import RunDir
-from hpc_fl.telemetry import read_jsonl
 
 CLI = [sys.executable, "-m", "hpc_fl"]
 SETTINGS = [*SMALL, "evaluate.parties=false", "checkpoint.every=100000", "elastic.silence=60"]

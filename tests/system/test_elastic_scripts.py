@@ -15,8 +15,8 @@ import torch
 from laws.elastic_islands import Life, recompute
 from torch import nn
 
-from hpc_fl.comm.membership.coordinator import Coordinator
-from hpc_fl.comm.membership.protocol import Rules
+from hpc_fl.comm.membership_protocol import Rules
+from hpc_fl.elastic.membership.coordinator import Coordinator
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from textwrap import dedent, indent
 import pytest
 from jobs import ROOT, finish, start
 
-from hpc_fl.launch.mpirun import environment, mpirun_command
+from hpc_fl.comm.launch.mpirun import environment, mpirun_command
 
 TIME_LIMIT = 120.0
 AFTER_FAILURE = 45.0
@@ -64,9 +64,7 @@ law_the_others_average_on(transport, lambda: os.kill(os.getpid(), signal.SIGKILL
 print("AVERAGED", flush=True)
 """
 
-LAUNCHER = (
-    "import sys; from hpc_fl.launch.mpirun import launch; sys.exit(launch({ranks}, {program}, ulfm={ulfm}))"
-)
+LAUNCHER = "import sys; from hpc_fl.comm.launch.mpirun import launch; sys.exit(launch({ranks}, {program}, ulfm={ulfm}))"
 
 
 def launch(script: Path, ranks: int, ulfm: bool) -> "subprocess.Popen[str]":

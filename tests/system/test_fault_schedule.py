@@ -8,8 +8,8 @@ from hpc_fl.bench.faults import campaign
 from hpc_fl.bench.faults.schedule import KINDS
 from hpc_fl.bench.faults.workloads import STORE_HOST
 from hpc_fl.bench.processes import run_on_host
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -20,7 +20,7 @@ MISBEHAVE = """
 import os, sys, threading, time
 from pathlib import Path
 from hpc_fl.bench.faults.forks import Forks
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.cluster.netlab.lab import NetLab
 
 def leak():
     os.read(go, 1)

@@ -9,8 +9,8 @@ import pytest
 from jobs import PYTHONPATH, ROOT
 from system.gossip_hosts import CASES
 
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 
 HOSTS = 3
 LIMIT = 300.0

@@ -10,8 +10,8 @@ import pytest
 from jobs import ROOT, assert_tests_pass, mpirun, run
 from system.small_run import SMALL
 
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import EXIT_CONFIG
-from hpc_fl.telemetry import read_jsonl
 
 QUICK = [*SMALL, "rounds=2"]
 
@@ -22,9 +22,7 @@ def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
     """Run `body` on each rank."""
     script = folder / "rank.py"
     script.write_text(dedent(body))
-    launcher = (
-        "import sys; from hpc_fl.launch.mpirun import launch; sys.exit(launch({}, [sys.executable, {!r}]))"
-    )
+    launcher = "import sys; from hpc_fl.comm.launch.mpirun import launch; sys.exit(launch({}, [sys.executable, {!r}]))"
     return run([sys.executable, "-c", launcher.format(ranks, str(script))])
 
 
@@ -72,7 +70,7 @@ def test_dense_updates_use_horovods_allreduce_by_default(tmp_path: Path) -> None
         f"""
         from hpc_fl import load_config
         from hpc_fl.comm.horovod.transport import HorovodTransport
-        from hpc_fl.session import train
+        from hpc_fl.engine.session import train
 
         begun, begin = [], HorovodTransport._submit
         def noted(self, what, *args, **more):

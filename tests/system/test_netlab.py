@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import STATE, NetLab
 from hpc_fl.errors import HpcFlError, TransportTimeout
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import STATE, NetLab
 
 SCRIPT = [sys.executable, str(Path(__file__).parents[2] / "scripts" / "netlab.py")]
 LIMIT = 60.0

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from hpc_fl.cluster.prediction.machine import Machine
 from hpc_fl.errors import EXIT_CONFIG
-from hpc_fl.prediction.machine import Machine
 
 LIMIT = 180.0
 

@@ -3,11 +3,11 @@
 import pytest
 from jobs import mpirun
 
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
 
 PROGRAM = """
 import os, hpc_fl
-from hpc_fl.resilience import checkpoint
+from hpc_fl.checkpoint import checkpoint
 
 rank, write = int(os.environ["OMPI_COMM_WORLD_RANK"]), checkpoint._write_part
 

@@ -15,10 +15,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from safetensors.torch import load_file
 
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.report.sites import lines
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.sites.report.audit_summary import lines
 
 LIMIT = 300.0
 SITES = {"mayo": 60, "charite": 40, "hug": 50}

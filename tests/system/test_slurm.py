@@ -13,8 +13,8 @@ import pytest
 from system.slurm_cluster import SlurmCluster, has_pmix, why_not
 from system.small_run import SMALL
 
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME
-from hpc_fl.telemetry import read_jsonl
 
 ROOT = Path(__file__).parents[2]
 TEMPLATES = sorted((ROOT / "slurm").glob("*.sbatch"))

@@ -10,8 +10,8 @@ from system.slurm_cluster import SlurmCluster, why_not
 from system.small_run import SMALL
 from system.test_slurm import Desk
 
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 
 LIMIT = 300.0
 RANK = """

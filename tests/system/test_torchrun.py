@@ -13,7 +13,7 @@ from system.small_run import SMALL
 from system.torch_runs import FEATURES, REAL_TIME, config
 
 import hpc_fl
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
 
 PROGRAM = ROOT / "tests" / "system" / "torch_runs.py"
 RANKS = 3

@@ -13,8 +13,8 @@ import pytest
 from jobs import finish
 from system.small_run import SMALL
 
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import EXIT_CONFIG, EXIT_RESUME
-from hpc_fl.telemetry import read_jsonl
 
 LIMIT = 180.0
 

@@ -9,8 +9,8 @@ import pytest
 
 from hpc_fl.bench.collectives.ranks import Series, measure_all
 from hpc_fl.bench.processes import run_worker
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 
 HOSTS = 3
 LIMIT = 120.0

@@ -16,10 +16,10 @@ from hpc_fl.bench.collectives.ranks import Series, Timing, timings_of
 from hpc_fl.bench.collectives.records import MEDIUM, SMALL, Place, records_of
 from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError, TransportTimeout
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.track import track
 
 _LAB_N: Final = 25_000_000
 _LOCAL_N: Final = 1 << 24

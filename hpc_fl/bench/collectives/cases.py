@@ -17,7 +17,7 @@ from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd
 from hpc_fl.collectives import AutoDense, Compressed, Ring, reduction
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, QSGD, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, Ternary, TopK
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 HOROVOD: Final = "Horovod"
 GLOO: Final = "gloo"

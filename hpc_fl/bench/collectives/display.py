@@ -8,7 +8,7 @@ from typing import Any, Final
 from hpc_fl.bench.collectives.cases import CASES, FLOOR, PEERS
 from hpc_fl.bench.collectives.records import ANY
 from hpc_fl.bench.record import TITLES, Record, format_value, print_records
-from hpc_fl.telemetry.units import plain_table, terminal
+from hpc_fl.core.telemetry.units import plain_table, terminal
 
 _TITLES: Final = ("scheme", "time", "over floor", "MB sent", "on the wire", "of limit", "break-even")
 _HEADERS: Final = 1000
@@ -57,7 +57,7 @@ def draw(records: Sequence[Record], path: Path) -> None:
 
     Raises :class:`HpcFlError` if matplotlib is missing or the file cannot be written.
     """
-    from hpc_fl.report.canvas import grid, plotting, save_figure
+    from hpc_fl.engine.report.canvas import grid, plotting, save_figure
 
     timed = [record for record in records if record.yardstick in PEERS and record.unit == "s"]
     timed = timed or [record for record in records if record.unit == "s"]
@@ -83,7 +83,7 @@ def _name(record: Record) -> str:
 def _draw_seconds(axis: Any, title: str, records: Sequence[Record]) -> None:
     from matplotlib.ticker import EngFormatter, LogLocator, NullFormatter
 
-    from hpc_fl.report.canvas import BLUE, STACK
+    from hpc_fl.engine.report.canvas import BLUE, STACK
 
     times = {_name(record): record.seconds for record in records}
     axis.barh(list(times), list(times.values()), color=BLUE)
@@ -102,7 +102,7 @@ def _draw_seconds(axis: Any, title: str, records: Sequence[Record]) -> None:
 
 def _draw_bytes(axis: Any, records: Sequence[Record]) -> None:
     """Plot bytes per element, for the size that was measured at the most rank counts."""
-    from hpc_fl.report.canvas import STACK
+    from hpc_fl.engine.report.canvas import STACK
 
     ranks: dict[int, set[int]] = {}
     for record in records:

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import cpu
 from hpc_fl.compression import Codec, Kept, OneBit
+from hpc_fl.compression.backends import cpu
 
 
 def floor_of(codec: Codec, n: int, ranks: int) -> Callable[[Tensor], None]:

@@ -14,10 +14,10 @@ from hpc_fl.bench.collectives.cases import HOROVOD, MPI, OTHERS, Call, Case, flo
 from hpc_fl.bench.collectives.wire import wire_bytes
 from hpc_fl.bench.processes import TIME_LIMIT, run_worker, worker
 from hpc_fl.bench.record import format_value
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 _SEED: Final = 0x636F6C6C
 _CALLS_OF_A_RUN: Final = 3

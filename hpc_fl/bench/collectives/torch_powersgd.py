@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import TCPStore
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from hpc_fl.comm.transport import Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 _RANK: Final = 4
 _DENSE_STEPS: Final = 2

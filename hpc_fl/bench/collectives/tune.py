@@ -7,7 +7,6 @@ from typing import Final
 
 import torch
 
-from hpc_fl import assemble
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.catalog import TUNE_OPTIONS
 from hpc_fl.bench.collectives.cases import transformer_shapes
@@ -16,12 +15,13 @@ from hpc_fl.collectives.cluster_model import ClusterModel
 from hpc_fl.collectives.cost import CodecChoice, Shapes, choose_codec
 from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm import runtime
+from hpc_fl.comm.launch.mpirun import launch
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import load_config
+from hpc_fl.core.telemetry.track import say
+from hpc_fl.core.telemetry.units import plain_table, wide_terminal
+from hpc_fl.engine import assemble
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch.mpirun import launch
-from hpc_fl.telemetry.track import say
-from hpc_fl.telemetry.units import plain_table, wide_terminal
 
 _ADVICE: Final = "All but identity change the optimisation: see docs/algorithms/codecs.md, error-feedback.md"
 

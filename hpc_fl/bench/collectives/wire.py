@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from hpc_fl.netlab.namespaces import INTERFACE
+from hpc_fl.cluster.netlab.namespaces import INTERFACE
 
 _BYTES_RETRANSMITTED: Final = struct.Struct("208xQ")
 """The position of ``tcpi_bytes_retrans`` in Linux's ``struct tcp_info``."""

@@ -18,9 +18,9 @@ from hpc_fl.bench.faults.schedule import KINDS
 from hpc_fl.bench.faults.workloads import HOSTS, STORE_HOST, WORKLOADS
 from hpc_fl.bench.processes import TIME_LIMIT, run_on_host
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.track import say, track
 
 _MOST_PER_FAULT: Final = 30
 """A fault takes at most this many times the silence limit, unless the run hangs."""

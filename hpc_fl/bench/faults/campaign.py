@@ -21,11 +21,11 @@ from hpc_fl.bench.faults.recompute import recompute, segments_of
 from hpc_fl.bench.faults.schedule import ENDS_THE_RUN, Fault, draw_schedule
 from hpc_fl.bench.faults.workloads import CHECKPOINT_EVERY, HOSTS, checked_run, merged
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab.faults import Links, SmallDisk, small_disk
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.config import make_config
-from hpc_fl.netlab.faults import Links, SmallDisk, small_disk
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.rundir import RunDir
-from hpc_fl.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.engine.rundir import RunDir
 
 _DISK_BYTES: Final = 64 << 20
 _LINGER: Final = 30.0

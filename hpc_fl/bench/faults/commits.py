@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.resilience import commit as resilience
+from hpc_fl.elastic import commit as resilience
 
 Models = Mapping[str, NDArray[np.float32]]
 """Flat models (n,) by name: the global one, or under gossip those of the parties."""
@@ -83,7 +83,7 @@ class CommitReporter(logging.Handler):
 
     def install(self) -> None:
         """Report the commits of this process from now on."""
-        logger = logging.getLogger("hpc_fl.resilience")
+        logger = logging.getLogger("hpc_fl.checkpoint")
         logger.setLevel(logging.DEBUG)
         logger.addHandler(self)
 

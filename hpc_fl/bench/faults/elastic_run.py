@@ -16,13 +16,13 @@ from hpc_fl.bench.faults.commits import Commit, CommitReporter
 from hpc_fl.bench.faults.forks import Forks, Process
 from hpc_fl.bench.faults.timeline import LIMIT, Timeline
 from hpc_fl.bench.faults.workloads import HOSTS, STORE_HOST
-from hpc_fl.comm.membership.coordinator import Coordinator
-from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import Config, make_config
+from hpc_fl.elastic.membership.coordinator import Coordinator
+from hpc_fl.engine.session.entry import train
 from hpc_fl.errors import EXIT_RESUME, HpcFlError
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.session.entry import train
 
 _NAP: Final = 0.01
 

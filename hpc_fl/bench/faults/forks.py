@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from hpc_fl.cluster.netlab.enter import enter_host
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.comm.launch.watchdog import is_running
 from hpc_fl.errors import EXIT_FAILURE, HpcFlError
-from hpc_fl.launch.watchdog import is_running
-from hpc_fl.netlab.enter import enter_host
-from hpc_fl.netlab.lab import NetLab
 
 _POLL: Final = 0.02
 _LONGEST_REPORT: Final = 1 << 16

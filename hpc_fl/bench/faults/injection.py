@@ -9,7 +9,7 @@ from hpc_fl.bench.faults.elastic_run import ElasticRun
 from hpc_fl.bench.faults.forks import Process
 from hpc_fl.bench.faults.schedule import Fault
 from hpc_fl.bench.faults.workloads import HOSTS, STORE_HOST
-from hpc_fl.netlab.faults import Links, SmallDisk
+from hpc_fl.cluster.netlab.faults import Links, SmallDisk
 
 _PAUSED: Final = 0.3
 """The seconds without a commit after which a full disk is taken to have stopped the run."""

@@ -21,13 +21,13 @@ from hpc_fl.bench.faults.elastic_run import ElasticRun, exit_code, warm_up
 from hpc_fl.bench.faults.forks import Forks, Process
 from hpc_fl.bench.faults.timeline import LIMIT
 from hpc_fl.bench.faults.workloads import ENDLESS, HOSTS, long_rounds
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.comm.runtime import keep_freed_memory
 from hpc_fl.comm.torch.transport import connect
 from hpc_fl.config import Config, make_config
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.rundir import RunDir
-from hpc_fl.session.entry import train
-from hpc_fl.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session.entry import train
 
 _ROUNDS: Final = 5
 """The timed rounds of each run. Two earlier ones are a warm-up."""

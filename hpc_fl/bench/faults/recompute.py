@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from hpc_fl.assemble import make_context, make_rounds
 from hpc_fl.bench.faults.commits import Commit, Models, models_of
 from hpc_fl.bench.processes import TIME_LIMIT
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
-from hpc_fl.rounds import RoundState
-from hpc_fl.telemetry.spans import Spans
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.rounds import RoundState
 
 Trajectory = dict[int, Models]
 """The models by the number of completed rounds."""

@@ -13,8 +13,8 @@ from hpc_fl.bench.faults.elastic_run import ElasticRun, warm_up
 from hpc_fl.bench.faults.forks import Process
 from hpc_fl.bench.faults.timeline import time_lost
 from hpc_fl.bench.faults.workloads import merged, timed_run
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.config import make_config
-from hpc_fl.netlab.lab import NetLab
 
 _WARM: Final = 1.0
 """The seconds that a spare gets to be admitted."""

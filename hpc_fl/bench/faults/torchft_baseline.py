@@ -26,8 +26,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from hpc_fl.bench.faults.forks import Forks, StalledError
 from hpc_fl.bench.faults.timeline import Timeline, time_lost
 from hpc_fl.bench.faults.workloads import HOSTS, PARTIES, STORE_HOST, TIMED_BATCH, TIMED_SHAPE, TIMED_STEPS
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.models.mlp import mlp
-from hpc_fl.netlab.lab import NetLab
 
 TIMEOUTS: Final = (1.0, 0.5, 0.25, 0.1, 0.05, 0.025)
 """The timeouts that are tried in seconds, until one is unstable."""

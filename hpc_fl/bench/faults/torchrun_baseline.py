@@ -18,8 +18,8 @@ from typing import Final
 from hpc_fl.bench.faults.forks import Forks, Process
 from hpc_fl.bench.faults.timeline import Timeline, time_lost
 from hpc_fl.bench.faults.workloads import HOSTS, merged, timed_run
-from hpc_fl.launch.watchdog import children
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.comm.launch.watchdog import children
 
 _TAIL: Final = 8192
 

@@ -17,11 +17,11 @@ from hpc_fl.bench.collectives.records import SMALL, Place, records_of
 from hpc_fl.bench.gossip import cases, digits
 from hpc_fl.bench.gossip.cases import LAB, SHORT
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.config.load import DIGITS
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.track import track
 
 _BLOCK: Final = 100
 """The number of consecutive small exchanges of one subject."""

@@ -10,9 +10,9 @@ from torch import Tensor
 from hpc_fl.bench.collectives.cases import HOROVOD, LIMIT, SENDRECV, Call, Case
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec, Identity, OneBit, TopK
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.gossip import ChocoMixer, DenseMixer, DirectMixer, Mixer, PairwiseAverager, gossip_bytes
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import Schedule, Topology, exponential, one_peer_exponential, ring
+from hpc_fl.gossip.topology import Schedule, Topology, exponential, one_peer_exponential, ring
 
 Graph = Callable[[int], Topology]
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.record import Record
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 PARTIES: Final = 8
 CORRECTED: Final = ("tracking", "quasi-global")

@@ -17,7 +17,7 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.kernels import cases
 from hpc_fl.bench.kernels.cases import KernelTarget, Operation, Update
 from hpc_fl.bench.record import Record, interleave
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 _CPU_N: Final = 25_000_000
 _GPU_N: Final = (1 << 20, 1 << 24, 1 << 27)

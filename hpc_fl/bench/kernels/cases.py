@@ -12,12 +12,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from hpc_fl.backends import Backend
-from hpc_fl.backends.choice import cuda
-from hpc_fl.backends.chunks import code_bytes, selected_count
-from hpc_fl.backends.library import load
-from hpc_fl.backends.native import Native
 from hpc_fl.bench.record import timed
+from hpc_fl.compression.backends import Backend
+from hpc_fl.compression.backends.choice import cuda
+from hpc_fl.compression.backends.chunks import code_bytes, selected_count
+from hpc_fl.compression.backends.library import load
+from hpc_fl.compression.backends.native import Native
 from hpc_fl.errors import ConfigError
 
 Floats = NDArray[np.float32]

@@ -13,8 +13,8 @@ from hpc_fl.bench.language.link import STEP_SECONDS, computing
 from hpc_fl.bench.language.quality import draw
 from hpc_fl.bench.language.settings import METHODS
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
 
 __all__ = ["METHODS", "STEP_SECONDS", "computing", "draw", "run"]
 

@@ -14,12 +14,12 @@ from hpc_fl.bench.collectives.ranks import SETTINGS
 from hpc_fl.bench.language.settings import PARTIES
 from hpc_fl.bench.processes import run_worker, worker
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.compression import Chunks
-from hpc_fl.flat import FlatModel
-from hpc_fl.netlab.lab import NetLab
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.optimizers import DiLoCo
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.telemetry.track import track
 
 _N: Final = 10_000_000
 _COMPUTE_TARGET: Final = 95.0

@@ -9,7 +9,7 @@ from hpc_fl.bench.accuracy import Runs
 from hpc_fl.bench.language.settings import BASELINE, CONFIG, EVERY_STEP, METHODS, PARTIES, STEPS, decoder
 from hpc_fl.bench.record import Record
 from hpc_fl.collectives import dense_bytes
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 
 def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
@@ -36,7 +36,7 @@ def run(opts: BenchmarkOptions) -> Iterator[list[Record]]:
 
 def draw(reached: Mapping[str, tuple[float, float]], path: Path) -> None:
     """Plot test loss against traffic. ``reached`` maps each method to (bytes per round, bits per byte)."""
-    from hpc_fl.report.canvas import STACK, grid, plotting, save_figure
+    from hpc_fl.engine.report.canvas import STACK, grid, plotting, save_figure
 
     with plotting():
         figure, places = grid(1, 1, height=4.0)

@@ -9,8 +9,8 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.language.settings import CHUNKS, CONFIG, EVERY_STEP, TUNED_INNER, TUNED_OUTER, decoder
 from hpc_fl.bench.language.stored import StoredRuns
 from hpc_fl.bench.record import Record
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.telemetry.track import track
 
 BASELINES: Final[Mapping[str, tuple[str, ...]]] = {
     "step": EVERY_STEP,

@@ -19,16 +19,16 @@ from hpc_fl.bench.parallel import pipelines
 from hpc_fl.bench.parallel.pipelines import loss_of, make_batch, make_layers
 from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record, interleave, timed
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.config.load import DIGITS
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
 from hpc_fl.parallel import split
 from hpc_fl.parallel.balance import balance
 from hpc_fl.parallel.plan import Checkpointing
 from hpc_fl.parallel.schedule import SCHEDULES
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.telemetry.track import track
 
 _TARGETS: Final = dict.fromkeys(("1f1b", "zero_bubble"), 1 / 1.6)
 """Target time ratios. The ideal speed-up of two stages with eight micro-batches is 16 / 9 under 1F1B."""

@@ -110,7 +110,7 @@ def torch_step_seconds(stages: int, microbatches: int, depth: int, batch: int, t
 def exchange(elements: int, times: int) -> list[float]:
     """Time the allreduces of two stages, concurrently and sequentially. All 4 ranks must call this."""
     from hpc_fl.collectives.dense.auto import ALGORITHMS
-    from hpc_fl.telemetry.ledger import Ledger
+    from hpc_fl.core.telemetry.ledger import Ledger
 
     with worker() as (world, _):
         stage = world.rank % 2

@@ -16,9 +16,9 @@ from hpc_fl.bench.processes import available, peak_share, resident, run_worker, 
 from hpc_fl.bench.record import Record, timed
 from hpc_fl.collectives import AutoDense
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.exchange import DenseExchange, Updates
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.telemetry.track import say, track
 
 _FEDERATED: Final = "federated"
 _WHOLE: Final = "onebit"

@@ -8,10 +8,10 @@ from hpc_fl.bench.collectives.cases import CASES as SCHEMES
 from hpc_fl.bench.collectives.ranks import Series, Timing, timings_of
 from hpc_fl.bench.predict import NETWORK
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.track import track
 
 _TARGET_PERCENT: Final = 15.0
 _WARMUP: Final = 2

@@ -14,8 +14,8 @@ from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import peak_share, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
 from hpc_fl.config import make_config
-from hpc_fl.session import Session
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.engine.session import Session
 
 _RANKS: Final = 4
 _SECONDS: Final = 0.1

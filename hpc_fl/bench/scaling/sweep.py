@@ -18,17 +18,17 @@ from typing import Any, Final, TypeAlias
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.processes import resident, run_worker, synthetic_run, worker
 from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.collectives.intranode import host_names
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.spans import PHASES
+from hpc_fl.core.telemetry.track import say, track
+from hpc_fl.core.versions import versions
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.session import Session
-from hpc_fl.telemetry.jsonl import read_jsonl
-from hpc_fl.telemetry.spans import PHASES
-from hpc_fl.telemetry.track import say, track
-from hpc_fl.versions import versions
 
 _NONE: Final = "none"
 _FEATURES, _CLASSES = 64, 10
@@ -239,7 +239,7 @@ def draw(rows: Rows, path: Path) -> None:
 
     Raises :class:`ConfigError` if the file cannot be written.
     """
-    from hpc_fl.report import canvas
+    from hpc_fl.engine.report import canvas
 
     lines: dict[str, list[Point]] = {}
     for point in sorted(rows, key=lambda point: point.ranks):

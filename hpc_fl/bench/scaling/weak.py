@@ -15,8 +15,8 @@ from hpc_fl.bench.record import Record, interleave
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.session import Session
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.engine.session import Session
 
 CODECS: Final[dict[str, dict[str, Any]]] = {
     "identity": {},

@@ -14,10 +14,10 @@ from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.step.ddp_hooks import BUILT_IN, COMPRESSED, DDP, DENSE, POWERSGD
 from hpc_fl.bench.step.ranks import accuracies, measure_all
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry.track import track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.track import track
 
 _ALONE, _AFTERWARDS = "no exchange", "dense afterwards"
 _ENCODED: Final = ("onebit", "topk 1%")

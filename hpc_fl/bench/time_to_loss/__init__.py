@@ -20,10 +20,10 @@ from hpc_fl.bench.time_to_loss.methods import METHODS, NO_TIME_LIMIT
 from hpc_fl.bench.time_to_loss.protocol import CURVES, RANKS, TUNING_SEED, Outcome, Task, crossing
 from hpc_fl.bench.time_to_loss.ranks import measure, train_curve
 from hpc_fl.bench.time_to_loss.results import Link, curve_record, table, trial_lines
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces as netns
-from hpc_fl.netlab.lab import NetLab
-from hpc_fl.telemetry.track import say, track
 
 _STAGES: Final = dict.fromkeys(("curves", "times"))
 _PREDICTION_ERROR: Final = 1.15

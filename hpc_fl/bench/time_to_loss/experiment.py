@@ -7,13 +7,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from hpc_fl.backends.library import find_library
 from hpc_fl.bench.record import header
 from hpc_fl.bench.time_to_loss.glosses import FILES, Splits, read_glosses
 from hpc_fl.bench.time_to_loss.model import MODEL_FILES, model_folder
 from hpc_fl.bench.time_to_loss.protocol import RANKS, Curve, Outcome, Point, Run, Setting, Task, outcome_of
 from hpc_fl.bench.time_to_loss.store import Store, digest_of
-from hpc_fl.versions import version_of
+from hpc_fl.compression.backends.library import find_library
+from hpc_fl.core.versions import version_of
 
 _TRAINING_VERSION: Final = 1
 """Part of every key. Raise it when a change to this benchmark's code alters curves or timings."""

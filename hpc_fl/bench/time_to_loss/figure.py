@@ -9,8 +9,8 @@ from typing import Any, Final
 from hpc_fl.bench.time_to_loss.methods import FREE, METHODS
 from hpc_fl.bench.time_to_loss.protocol import DENSE, RANKS, Curve
 from hpc_fl.bench.time_to_loss.results import Link
-from hpc_fl.netlab.namespaces import bits_per_second
-from hpc_fl.report.canvas import GREY, INK, STACK, Axes, grid, plotting, save_figure
+from hpc_fl.cluster.netlab.namespaces import bits_per_second
+from hpc_fl.engine.report.canvas import GREY, INK, STACK, Axes, grid, plotting, save_figure
 
 _COLOURS: Final = (
     INK,

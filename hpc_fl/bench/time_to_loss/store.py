@@ -7,8 +7,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
+from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.errors import HpcFlError
-from hpc_fl.resilience.files import replace_durably
 
 
 def digest_of(files: Iterable[Path]) -> str:

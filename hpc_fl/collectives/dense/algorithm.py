@@ -23,7 +23,7 @@ from hpc_fl.comm.buffers import (
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.staging import on_host, uses_nccl
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 Floats: TypeAlias = NDArray[np.float32]
 TAG: Final = 0x4446

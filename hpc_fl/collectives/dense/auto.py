@@ -26,8 +26,8 @@ from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import SPEED
 from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
 from hpc_fl.comm.transport import Transport
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.versions import version_of
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.versions import version_of
 
 SIZES: Final = (1 << 10, 1 << 15, 1 << 18, 1 << 20, 1 << 23)
 """The buffer sizes that are measured, in elements: 4 KB, 128 KB, 1 MB, 4 MB and 32 MB."""

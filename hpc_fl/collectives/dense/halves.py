@@ -17,7 +17,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.backends import cpu
 from hpc_fl.collectives.dense.algorithm import (
     STREAMED_FROM,
     Floats,
@@ -30,7 +29,8 @@ from hpc_fl.collectives.dense.chunked import ChunkedStaging
 from hpc_fl.collectives.dense.ring import AHEAD, SEGMENT, Ring, RingPlan
 from hpc_fl.comm.buffers import is_device_buffer
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.compression.backends import cpu
+from hpc_fl.core.telemetry.ledger import Ledger
 
 Bits = NDArray[np.uint16]
 _DTYPES: Final = {"fp16": torch.float16, "bf16": torch.bfloat16}

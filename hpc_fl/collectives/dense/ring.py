@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.collectives.dense.algorithm import Algorithm, Floats, cut, keep_alive_on_error, length, wait_all
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 SEGMENT: Final = 1 << 16
 """Elements per segment (256 KB).

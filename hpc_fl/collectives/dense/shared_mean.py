@@ -6,11 +6,11 @@ buffers, in n floats of shared memory, until the ranks have agreed to use them.
 
 from typing import Final, Self
 
-from hpc_fl.backends import cpu
 from hpc_fl.collectives.dense.algorithm import STREAMED_FROM, Floats, cut
 from hpc_fl.collectives.intranode import SharedNode, open_shared
 from hpc_fl.comm.transport import Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.compression.backends import cpu
+from hpc_fl.core.telemetry.ledger import Ledger
 
 _LONGEST: Final = 1 << 25
 """The most elements (128 MB) for which saving two passes is worth a second buffer."""

@@ -17,8 +17,6 @@ from typing import Any, Final
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import cpu
-from hpc_fl.backends.short_row import short_row
 from hpc_fl.collectives.agreement import CallSignature, name_absent_ranks
 from hpc_fl.collectives.collective import Reduced
 from hpc_fl.collectives.compressed import shares_of
@@ -26,8 +24,10 @@ from hpc_fl.collectives.dense.algorithm import Floats
 from hpc_fl.comm.staging import on_host
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import as_array, as_tensor
+from hpc_fl.compression.backends import cpu
+from hpc_fl.compression.backends.short_row import short_row
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import HpcFlError, TransportTimeout
-from hpc_fl.telemetry.ledger import Ledger
 
 SHORT: Final = 1 << 12
 """The largest number of elements of a short buffer."""

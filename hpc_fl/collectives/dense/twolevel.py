@@ -24,7 +24,7 @@ from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.intranode import Node, SharedNode, host_names, node_of
 from hpc_fl.comm.buffers import is_device_buffer
 from hpc_fl.comm.transport import Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.ledger import Ledger
 
 
 class TwoLevel(Algorithm):

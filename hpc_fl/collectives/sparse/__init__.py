@@ -20,7 +20,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpc_fl.backends import Array
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.compressed import CollectiveCall, Compressed, sum_overflow_error
 from hpc_fl.collectives.messages import Link
@@ -32,6 +31,7 @@ from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.compression.arrays import HOST, as_array
+from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Inputs
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError

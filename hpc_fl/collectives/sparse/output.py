@@ -10,12 +10,12 @@ from collections.abc import Sequence
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.backends import backend_of, upload
-from hpc_fl.backends.tensor_array import spans_of, split_indices
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.vector import SparseVector, concat_vectors, write
 from hpc_fl.compression.arrays import as_array, as_tensor
-from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.compression.backends import backend_of, upload
+from hpc_fl.compression.backends.tensor_array import spans_of, split_indices
+from hpc_fl.core.multidevice import MultiDeviceTensor
 
 
 class HostOutput:

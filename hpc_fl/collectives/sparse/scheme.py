@@ -8,7 +8,6 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from hpc_fl.backends import Array
 from hpc_fl.collectives.allgather import allgather_bytes_sent
 from hpc_fl.collectives.compressed import sum_overflow_error
 from hpc_fl.collectives.dense.algorithm import cut, dense_bytes
@@ -17,7 +16,8 @@ from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.vector import SparseVector, sparse_size
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.telemetry.ledger import Ledger
+from hpc_fl.compression.backends import Array
+from hpc_fl.core.telemetry.ledger import Ledger
 
 TOUCH: Final = 8e-9
 """Seconds to merge or scatter one element on one core. This term dominates on fast networks."""

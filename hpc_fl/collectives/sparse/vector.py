@@ -10,10 +10,10 @@ from typing import Self
 
 import numpy as np
 
-from hpc_fl.backends import Array, backend_of
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.compression import Identity, Payload, TopK
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.indices import max_index_bytes
 from hpc_fl.compression.reading import require_id, require_values, validated_parts
 from hpc_fl.compression.sparse import sparse_parts, sparse_payload

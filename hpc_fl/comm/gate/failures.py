@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from hpc_fl.comm.gate.declaration import gate_of, site_number, worker_of
 from hpc_fl.comm.launchers import launched
-from hpc_fl.telemetry.log import print_and_log
+from hpc_fl.core.telemetry.log import print_and_log
 
 if TYPE_CHECKING:
     from hpc_fl.comm.transport import Transport

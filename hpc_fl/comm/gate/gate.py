@@ -15,8 +15,8 @@ from hpc_fl.comm.gate.kind import MessageKind, Protection
 from hpc_fl.comm.gate.kinds.control import UNDECLARED
 from hpc_fl.comm.gate.traffic import Traffic, form_of_updates
 from hpc_fl.comm.gate.worker import SiteWorker
+from hpc_fl.core.telemetry.audit import Audit
 from hpc_fl.errors import PrivacyError
-from hpc_fl.telemetry.audit import Audit
 
 logger = logging.getLogger(__name__)
 

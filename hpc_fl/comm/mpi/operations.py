@@ -27,6 +27,7 @@ from hpc_fl.comm.buffers import (
     is_tensor,
     unusable_buffer_error,
 )
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.transport import (
     Buffer,
     CallCounters,
@@ -37,7 +38,6 @@ from hpc_fl.comm.transport import (
     wait_until,
 )
 from hpc_fl.errors import DeadRanksError, TransportError
-from hpc_fl.launch.liveness import format_ranks
 
 Message = tuple[Any, ...]
 

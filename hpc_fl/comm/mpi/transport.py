@@ -16,6 +16,7 @@ from hpc_fl.comm.buffers import (
     gather_counts,
     is_device_buffer,
 )
+from hpc_fl.comm.launch.liveness import let_mpirun_read
 from hpc_fl.comm.mpi import operations
 from hpc_fl.comm.mpi.window import MpiWindow
 from hpc_fl.comm.staging import StagedTransport, mpi_takes_device_memory, stages_device_buffers
@@ -33,7 +34,6 @@ from hpc_fl.comm.transport import (
     Transport,
 )
 from hpc_fl.errors import TransportError
-from hpc_fl.launch.liveness import let_mpirun_read
 
 _OPS: Final = Operations(sum=MPI.SUM, min=MPI.MIN, max=MPI.MAX, prod=MPI.PROD)
 _IN_PLACE: Final = MPI.IN_PLACE

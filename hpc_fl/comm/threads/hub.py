@@ -8,9 +8,9 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.window import Floats, Window
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
-from hpc_fl.launch.liveness import format_ranks
 
 Key: TypeAlias = tuple[Hashable, ...]
 """The address of a message in the hub: the group's name, then the fields that identify the operation."""

@@ -20,6 +20,7 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.guard import end_job_on_uncaught_errors
+from hpc_fl.comm.launch.liveness import format_ranks
 from hpc_fl.comm.launchers import (
     TORCH_SCRIPT,
     TORCH_VARIABLES,
@@ -36,7 +37,6 @@ from hpc_fl.comm.torch.process_groups import uses_nccl
 from hpc_fl.comm.torch.rendezvous import START_WITHIN, Answer, Message, launcher_stores, meet, serve_store
 from hpc_fl.comm.torch.transport import TorchTransport, connect
 from hpc_fl.errors import ConfigError, TransportError
-from hpc_fl.launch.liveness import format_ranks
 
 if TYPE_CHECKING:
     from mpi4py import MPI

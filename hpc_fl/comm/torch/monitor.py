@@ -28,8 +28,8 @@ from typing import Any, Final, NoReturn
 
 from hpc_fl.comm import stalls
 from hpc_fl.comm.guard import BEFORE_REPORT, print_failure
+from hpc_fl.comm.launch.liveness import let_mpirun_read
 from hpc_fl.errors import EXIT_FAILURE
-from hpc_fl.launch.liveness import let_mpirun_read
 
 _ANSWER_SECONDS: Final = 10.0
 """How long a failed rank waits for the coordinator before it prints its error regardless."""

@@ -23,8 +23,8 @@ from hpc_fl.comm.torch.mailbox import Channel
 from hpc_fl.comm.torch.mesh import first_line, sever
 from hpc_fl.comm.torch.nccl import CONTROL_BYTES, Nccl, PostedTensor, digest
 from hpc_fl.comm.transport import Buffer, ReduceOp, Request, RequestGroup
+from hpc_fl.core.multidevice import parts_of
 from hpc_fl.errors import DeadRanksError, TransportError
-from hpc_fl.multidevice import parts_of
 
 Array: TypeAlias = NDArray[Any]
 

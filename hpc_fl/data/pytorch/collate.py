@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import default_collate
 
 from hpc_fl.data.batch import Batch, as_batch
-from hpc_fl.data.reading import describe
+from hpc_fl.data.loading.reading import describe
 from hpc_fl.errors import DataError
 
 

@@ -15,15 +15,15 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from hpc_fl.data.loader_options import LoaderOptions
+from hpc_fl.data.loading.loader_options import LoaderOptions
+from hpc_fl.data.loading.reading import describe
+from hpc_fl.data.loading.seeded import has_drawn, seeded
 from hpc_fl.data.local import LocalData, LocalParty, NamedParties
 from hpc_fl.data.provenance import AS_GIVEN, Provenance, of_inferred_classes
 from hpc_fl.data.pytorch import columns
 from hpc_fl.data.pytorch.collate import Collator
 from hpc_fl.data.pytorch.kinds import check_dataset, check_parties, is_factory, is_stream
 from hpc_fl.data.pytorch.sources import IterableSource, MapSource
-from hpc_fl.data.reading import describe
-from hpc_fl.data.seeded import has_drawn, seeded
 from hpc_fl.data.source import Array, ArraySource, BatchSource, Dataset, Int64Array, Source, target_labels
 from hpc_fl.errors import DataError, few
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from hpc_fl.data.loader_options import LoaderOptions
+from hpc_fl.data.loading.loader_options import LoaderOptions
 from hpc_fl.data.local import LocalData
 from hpc_fl.data.source import Dataset
 

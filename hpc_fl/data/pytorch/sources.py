@@ -12,12 +12,12 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.data.batch import Batch
+from hpc_fl.data.loading.reading import describe
+from hpc_fl.data.loading.seeded import seeded
 from hpc_fl.data.pytorch.collate import Collator
 from hpc_fl.data.pytorch.columns import class_names, numbered, transforms_targets
-from hpc_fl.data.reading import describe
-from hpc_fl.data.seeded import seeded
 from hpc_fl.data.source import Array, BatchSource, Int64Array, check_indices
-from hpc_fl.data.streams import StreamSource
+from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.errors import DataError, few
 
 _PROBED: Final = 2

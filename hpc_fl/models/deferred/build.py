@@ -15,6 +15,8 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hpc_fl.core.slots import named_tensors, named_weights
+from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.errors import HpcFlError
 from hpc_fl.models.compiled import disable_compilation
 from hpc_fl.models.deferred.dispatch import MIN_ELEMENTS, Cache, dispatch, is_dense
@@ -22,8 +24,6 @@ from hpc_fl.models.deferred.graph import Geometry, HostData, steps_for
 from hpc_fl.models.deferred.operators import Operator, tensors_in
 from hpc_fl.models.deferred.storage import DeferredStorage, value_of
 from hpc_fl.models.deferred.tensor import DATA, DeferredTensor, assign_data, materialize
-from hpc_fl.slots import named_tensors, named_weights
-from hpc_fl.telemetry.units import format_bytes
 
 _SYNCHRONOUS_LOADING: Final = "HF_DEACTIVATE_ASYNC_LOAD"
 _RAW_ACCESS: Final = (Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage, Tensor.apply_)

@@ -140,7 +140,7 @@ import sys, time
 from hpc_fl import bench
 from hpc_fl.bench import startup
 from hpc_fl.bench.record import Record
-from hpc_fl.telemetry.track import track
+from hpc_fl.core.telemetry.track import track
 
 def run(options):
     for seconds in track({"first case": 0, "second case": 60}):

@@ -20,7 +20,7 @@ from hpc_fl.bench.record import Record
 from hpc_fl.compression import TopK
 from hpc_fl.config.load import DIGITS, load_config
 from hpc_fl.errors import ConfigError
-from hpc_fl.topology import ring
+from hpc_fl.gossip.topology import ring
 
 N = 25_000_000
 RUNS = Runs(Path(DIGITS), 100, 1, (0, 1, 2))

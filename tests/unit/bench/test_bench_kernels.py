@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from hpc_fl.backends.library import load
 from hpc_fl.bench import kernels
 from hpc_fl.bench.kernels.cases import machine_of
+from hpc_fl.compression.backends.library import load
 from hpc_fl.errors import ConfigError
 
 TIME_LIMIT = 120.0

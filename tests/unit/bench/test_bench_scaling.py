@@ -11,9 +11,9 @@ from hpc_fl.bench.collectives.ranks import Series, Timing
 from hpc_fl.bench.processes import peak_share, resident
 from hpc_fl.bench.scaling import CASES, growth, parties, run, sweep, weak
 from hpc_fl.bench.scaling.sweep import Point, SweepResults
+from hpc_fl.cluster.netlab import namespaces
 from hpc_fl.config import make_config
 from hpc_fl.errors import ConfigError
-from hpc_fl.netlab import namespaces
 
 FOUND = {
     "hosts": 1,

@@ -10,7 +10,7 @@ from hpc_fl.bench.collectives.cases import gloo_group, transformer_shapes
 from hpc_fl.bench.collectives.torch_powersgd import open_torch_powersgd, torch_powersgd
 from hpc_fl.bench.processes import worker
 from hpc_fl.compression import LowRank
-from hpc_fl.telemetry import Ledger
+from hpc_fl.core.telemetry import Ledger
 
 SHAPES = ((40, 30), (7,), (40, 30), (8, 8), (9, 8), (20, 3, 4))
 """The factors of (8, 8) are as large as the matrix, and those of (9, 8) are slightly smaller."""

@@ -11,9 +11,9 @@ from hpc_fl.bench.convergence import CASES
 from hpc_fl.bench.convergence import run as run_convergence
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 ROUNDS = 60
 SMALL = {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hpc_fl.launch.mpirun import find_mpirun, open_mpi_major, ulfm_obstacle
+from hpc_fl.comm.launch.mpirun import find_mpirun, open_mpi_major, ulfm_obstacle
 
 ROOT = Path(__file__).parents[3]
 
@@ -42,7 +42,7 @@ def test_version_flag_prints_the_version(tmp_path: Path) -> None:
 
 def test_starting_needs_no_torch() -> None:
     """The launcher, --help and the check of a configuration must not wait for torch."""
-    modules = "hpc_fl.cli, hpc_fl.config, hpc_fl.launch.mpirun"
+    modules = "hpc_fl.cli, hpc_fl.config, hpc_fl.comm.launch.mpirun"
     program = f"import sys, {modules}; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, timeout=60, check=False)
     assert done.returncode == 0

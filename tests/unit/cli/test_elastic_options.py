@@ -11,19 +11,19 @@ from typer.testing import CliRunner
 from hpc_fl.cli import app
 from hpc_fl.cli.app import load
 from hpc_fl.cli.coordinate import coordinator_address
-from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.comm.launch import mpirun
+from hpc_fl.comm.launch.hosts import parse_hosts, place_workers
+from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.config import load_config
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError
-from hpc_fl.launch import mpirun
-from hpc_fl.launch.hosts import parse_hosts, place_workers
-from hpc_fl.rundir import RunDir
 
 
 @pytest.fixture(autouse=True)
 def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setattr("hpc_fl.batch.slurm.installed", lambda: False)
+    monkeypatch.setattr("hpc_fl.cluster.slurm.commands.installed", lambda: False)
     for name in list(os.environ):
         if name.startswith(("SLURM_", "GLOO_", "HPC_FL_SSH")):
             monkeypatch.delenv(name)

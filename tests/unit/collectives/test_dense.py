@@ -21,8 +21,8 @@ from hpc_fl.collectives.dense.twolevel import TwoLevel
 from hpc_fl.collectives.intranode import Node, SharedNode, make_shared_buffers, node_of
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError, TransportTimeout
-from hpc_fl.telemetry.ledger import Ledger
 
 SIZES_OF_WORLDS = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 

@@ -11,8 +11,8 @@ from hpc_fl.collectives.sign_coder import SignCoder
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import BF16, FP16, OneBit, Payload, TopK
 from hpc_fl.compression.payload import Frame
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportError, WireError
-from hpc_fl.telemetry import Ledger
 
 CALLS = 7
 

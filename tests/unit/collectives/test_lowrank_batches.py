@@ -13,7 +13,7 @@ from hpc_fl.collectives import LowRankMean, lowrank_factors
 from hpc_fl.collectives.lowrank_batches import batches_by_shape
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import LowRank
-from hpc_fl.telemetry import Ledger
+from hpc_fl.core.telemetry import Ledger
 
 LAYER = ((12, 9), (5,), (12, 9), (12, 9), (7,), (9, 4, 5), (5,))
 CODEC = LowRank(2, ((61, 11), *LAYER * 5, (12, 9), (3,)))

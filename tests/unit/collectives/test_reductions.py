@@ -17,8 +17,8 @@ from hpc_fl.collectives.sharded import ShardOwnership
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Chunks, Codec, Identity, LowRank, OneBit, RandomK, SignSGD, TopK
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportTimeout, WireError
-from hpc_fl.telemetry import Ledger
 
 Law = Callable[[Transport, Case], None]
 

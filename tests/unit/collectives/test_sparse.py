@@ -30,8 +30,8 @@ from hpc_fl.collectives.sparse.vector import (
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import OneBit, Payload, TopK
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, WireError
-from hpc_fl.telemetry import Ledger
 
 SIZES = [1, 2, 5]  # 3 and 4: under mpirun, tests/system/test_mpirun.py
 

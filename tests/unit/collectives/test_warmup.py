@@ -13,8 +13,8 @@ from hpc_fl.collectives.sharded import sharded_bytes
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import OneBit
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError
-from hpc_fl.telemetry.ledger import Ledger
 
 N, ROUNDS = 200, 3
 CODEC = OneBit(block=64)

@@ -24,11 +24,11 @@ from hpc_fl.comm import guard
 from hpc_fl.comm.gate.gate import STRICT_VARIABLE
 from hpc_fl.comm.threads.hub import Hub, InProcessWindow
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.comm.tls.connection import Connection
-from hpc_fl.comm.tls.keys import make_keys
-from hpc_fl.comm.tls.lead import LeadHub
-from hpc_fl.comm.tls.site import SiteHub
-from hpc_fl.comm.tls.transport import transport_of
+from hpc_fl.sites.tls.connection import Connection
+from hpc_fl.sites.tls.keys import make_keys
+from hpc_fl.sites.tls.lead import LeadHub
+from hpc_fl.sites.tls.site import SiteHub
+from hpc_fl.sites.tls.transport import transport_of
 
 SITE = 1
 """The rank that has the canaries."""

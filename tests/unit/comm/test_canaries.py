@@ -10,18 +10,18 @@ import torch
 from typer.testing import CliRunner
 from unit.comm.canaries import NUMBERS, SITE, TEXTS, Consortium, found_in, rows_of
 
+from hpc_fl.checkpoint import store as checkpoint
 from hpc_fl.cli import app
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import MessageKind, declare
 from hpc_fl.comm.gate.catalogue import kinds_by_module
 from hpc_fl.config.modes import Mode
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.core.telemetry.audit import outside_rounds
+from hpc_fl.engine.federation import Federation
+from hpc_fl.engine.rundir import OWN_FOLDERS
+from hpc_fl.engine.session import request as session_request
 from hpc_fl.errors import ConfigError
-from hpc_fl.federation import Federation
-from hpc_fl.resilience import checkpoint
-from hpc_fl.rundir import OWN_FOLDERS
-from hpc_fl.session import request as session_request
-from hpc_fl.telemetry import read_jsonl
-from hpc_fl.telemetry.audit import outside_rounds
 
 pytestmark = pytest.mark.slow
 

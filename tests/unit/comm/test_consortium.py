@@ -13,10 +13,10 @@ from hpc_fl.cli import app
 from hpc_fl.comm.consortium import VARIABLE, verify_shared_key
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import ConfigError
-from hpc_fl.robust import Mean, Median
-from hpc_fl.robust.attack import Attacked
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.exchange.robust import Mean, Median
+from hpc_fl.exchange.robust.attack import Attacked
 from hpc_fl.training.context import Round, with_round
 
 

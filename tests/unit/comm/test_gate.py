@@ -11,6 +11,7 @@ import torch
 from laws.transport_laws import LAWS, split_in_two
 from laws.window_laws import law_accumulated_values_add_up
 
+from hpc_fl.checkpoint.agreement import on_every, on_root
 from hpc_fl.comm import guard as guarding
 from hpc_fl.comm import stalls
 from hpc_fl.comm.gate import MessageKind, declare, failures, gate_of, protected, with_gate
@@ -21,9 +22,8 @@ from hpc_fl.comm.launchers import launched
 from hpc_fl.comm.threads.hub import Hub
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.audit import Audit, outside_rounds
 from hpc_fl.errors import CheckpointError, DataError, PrivacyError
-from hpc_fl.resilience.agreement import on_every, on_root
-from hpc_fl.telemetry.audit import Audit, outside_rounds
 
 PLAIN = MessageKind("plain", "numbers", "the numbers")
 SECRET = MessageKind("secret", "numbers", "their sum", confidential=True, update=True)

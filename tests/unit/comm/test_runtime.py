@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 import torch
 
+from hpc_fl.comm.launch import mpirun
 from hpc_fl.comm.runtime import Launch, StopSignals, available_cores, guard, launched, set_threads, start
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.errors import ConfigError, DataError, TransportError
-from hpc_fl.launch import mpirun
 
 MARKS = ("OMPI_COMM_WORLD", "PMI_", "MV2_COMM", "SLURM_", "OMP_NUM")
 

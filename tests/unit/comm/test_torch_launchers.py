@@ -14,15 +14,15 @@ import pytest
 import torch.distributed as dist
 
 from hpc_fl.cli.app import load
+from hpc_fl.cluster.doctor import _torch_distributed
 from hpc_fl.comm import launchers
 from hpc_fl.comm.launchers import TORCH_VARIABLES, Launch, launched
 from hpc_fl.comm.runtime import choose_transport, start
 from hpc_fl.comm.torch import addresses, rendezvous
 from hpc_fl.comm.torch.monitor import Channel, Coordinator
 from hpc_fl.config import make_config
-from hpc_fl.doctor import _torch_distributed
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, TransportError
-from hpc_fl.rundir import RunDir
 
 BY_HAND = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
 TORCHRUN = BY_HAND | {"TORCHELASTIC_RUN_ID": "none", "LOCAL_RANK": "1"}

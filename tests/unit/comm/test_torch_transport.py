@@ -26,10 +26,10 @@ from hpc_fl.comm.torch.link import FRAME_BYTES
 from hpc_fl.comm.torch.mesh import sever
 from hpc_fl.comm.torch.transport import connect
 from hpc_fl.compression import TopK
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.rounds.deadline import RoundDeadline
 from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 from hpc_fl.gossip import NeighborWindow, PushSumWindow, mixing
-from hpc_fl.rounds.deadline import RoundDeadline
-from hpc_fl.telemetry.ledger import Ledger
 
 LONG = 100_003
 """Elements of a float32 buffer that takes several frames, and gloo's own allreduce."""

@@ -11,7 +11,7 @@ from laws.codec_laws import CASES, buffers
 
 from hpc_fl.compression import QSGD, Chain, LowRank, Payload, RandomK, Ternary, TopK, WarmUp, decode
 from hpc_fl.compression.randomk import random_indices
-from hpc_fl.rng import key
+from hpc_fl.core.rng import key
 
 
 @given(st.integers(0, 5000), st.floats(0, 1), st.integers(0, 2**64 - 1))

@@ -7,10 +7,10 @@ import torch
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.compression import BF16, FP16, QSGD, Codec, Identity, OneBit, SignSGD, TopK
 from hpc_fl.compression.limits import WarmUp
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import NotFiniteError
 from hpc_fl.gossip import ChocoMixer
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import MixingMatrix
+from hpc_fl.gossip.topology import MixingMatrix
 
 N = 1003
 SEGMENTS = (100, 0, 1, 700, 202)

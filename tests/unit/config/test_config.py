@@ -251,9 +251,10 @@ def named(field: str, section: type[BaseModel] = Config) -> dict[str, type[Named
 
 
 def test_every_named_component_has_an_implementation() -> None:
-    from hpc_fl import assemble, data, models, topology
+    from hpc_fl import data, models
     from hpc_fl.compression.registry import CODECS
-    from hpc_fl.gossip import MIXERS
+    from hpc_fl.engine import assemble
+    from hpc_fl.gossip import MIXERS, topology
 
     homes: dict[str, Any] = {"data": data, "partition": data.partition, "model": models, "strategy": None}
     sections = [(one, name, home) for field, home in homes.items() for name, one in named(field).items()]
@@ -310,8 +311,8 @@ def test_error_feedback_and_collective_default_to_what_the_codec_needs(
 def test_codec_specification_matches_the_built_codec(codec: str) -> None:
     import torch
 
-    from hpc_fl import assemble
-    from hpc_fl.flat import FlatModel
+    from hpc_fl.core.flat import FlatModel
+    from hpc_fl.engine import assemble
 
     exchange = load_config(None, [f"exchange.codec={codec}"]).exchange
     if codec in ("mine:codec", "auto"):

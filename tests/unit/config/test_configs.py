@@ -37,8 +37,8 @@ def test_digits_is_what_runs_without_a_configuration() -> None:
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_the_model_fits_and_every_party_has_samples(path: Path) -> None:
-    from hpc_fl import assemble
     from hpc_fl.comm.threads.transport import solo
+    from hpc_fl.engine import assemble
 
     config = load_config(path)
     if needs_files(config):
@@ -54,7 +54,7 @@ def test_the_model_fits_and_every_party_has_samples(path: Path) -> None:
 
 
 def test_breast_cancer_reaches_95_percent(tmp_path: Path) -> None:
-    from hpc_fl.session import train
+    from hpc_fl.engine.session import train
 
     result = train(load_config(FOLDER / "breast_cancer.yaml", QUIET), run_dir=tmp_path / "run")
     assert result.accuracy is not None

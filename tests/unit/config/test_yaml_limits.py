@@ -8,7 +8,7 @@ import yaml
 from memory_cap import outcomes_under_memory_cap
 
 import hpc_fl
-from hpc_fl.batch.sweep import read_sweep
+from hpc_fl.cluster.slurm.sweep import read_sweep
 from hpc_fl.config.load import load_config, make_config, parse_yaml, read_yaml
 from hpc_fl.config.yaml_limits import MAX_DEPTH, MAX_SIZE, MAX_VALUES
 from hpc_fl.errors import ConfigError

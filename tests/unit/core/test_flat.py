@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError
-from hpc_fl.flat import FlatModel
 
 
 class Tied(nn.Module):

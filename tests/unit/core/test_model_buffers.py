@@ -11,13 +11,13 @@ from laws.training_laws import QUIET
 from torch import Tensor, nn
 
 from hpc_fl import from_arrays, make_config, train
-from hpc_fl.assemble import make_model
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.assemble import make_model
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import HpcFlError, ModelError
-from hpc_fl.flat import FlatModel
 from hpc_fl.models.checks import trial_forward
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 FEATURES, CLASSES = 6, 3
 

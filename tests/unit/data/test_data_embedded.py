@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpc_fl.data import Dataset, breast_cancer, digits, embedded
+from hpc_fl.data import Dataset, breast_cancer, digits
+from hpc_fl.data.builtin import embedded
 from hpc_fl.data.partition import stratified_split
 from hpc_fl.errors import DataError
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpc_fl.data import mnist
-from hpc_fl.data.images import check_md5
+from hpc_fl.data.builtin.images import check_md5
 from hpc_fl.errors import DataError
 
 IMAGES = np.random.default_rng(0).integers(0, 256, (12, 28, 28), np.uint8)

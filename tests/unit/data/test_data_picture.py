@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from hpc_fl.data import ArraySource, partition
-from hpc_fl.data.label_distribution import draw, label_matrix, table
+from hpc_fl.data.splits.label_distribution import draw, label_matrix, table
 from hpc_fl.errors import DataError
 
 SOURCE = ArraySource(np.zeros((200, 1)), np.arange(200) % 20)

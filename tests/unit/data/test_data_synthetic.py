@@ -5,10 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpc_fl import rng
+from hpc_fl.core import rng
 from hpc_fl.data import synthetic
+from hpc_fl.data.builtin.synthetic import TaskName
 from hpc_fl.data.source import Dataset
-from hpc_fl.data.synthetic import TaskName
 from hpc_fl.errors import DataError
 
 N = 3000

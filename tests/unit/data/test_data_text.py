@@ -12,17 +12,17 @@ from laws import batch_runs
 from laws.training_laws import config, params_of, run
 from rich.console import Console
 
-from hpc_fl.assemble import stores
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import text
+from hpc_fl.data.builtin.text import TextSource
 from hpc_fl.data.source import Source, repeatable
-from hpc_fl.data.text import TextSource
+from hpc_fl.engine.assemble.data import stores
+from hpc_fl.engine.report.comparison import table
+from hpc_fl.engine.report.folder import read_run
+from hpc_fl.engine.report.groups import read_groups
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, DataError
-from hpc_fl.report.comparison import table
-from hpc_fl.report.folder import read_run
-from hpc_fl.report.groups import read_groups
-from hpc_fl.session import Session
 from hpc_fl.training import executor
 
 MODEL = {"name": "transformer", "width": 8, "depth": 1, "heads": 1}

@@ -12,8 +12,8 @@ from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import Dataset, from_arrays
 from hpc_fl.data.source import Array
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
-from hpc_fl.session import Session
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(60, 4)).astype(np.float32)

@@ -9,10 +9,10 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, d
 
 import hpc_fl
 from hpc_fl import from_torch
-from hpc_fl.assemble import MemoryPlan
 from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.engine.assemble import MemoryPlan
 from hpc_fl.errors import ConfigError, DataError
-from hpc_fl.training.batches import LocalSteps, plan_batches
+from hpc_fl.training.batching.batches import LocalSteps, plan_batches
 
 
 def arrays(train, test, **more):

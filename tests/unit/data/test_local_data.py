@@ -13,13 +13,13 @@ from torch import nn
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data import ArraySource, LocalData, LocalParty
 from hpc_fl.data.source import Array
+from hpc_fl.engine.report.folder import read_run
+from hpc_fl.engine.report.html import render
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import CheckpointError, ConfigError, DataError
-from hpc_fl.report.folder import read_run
-from hpc_fl.report.html import render
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 Arrays = tuple[Array, Array, Array, Array]
 SIZES = {"mayo": 40, "charite": 25, "hug": 31}

@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from laws.training_laws import params_of, run
 
-from hpc_fl.assemble import stores as assembled
+from hpc_fl.checkpoint import CheckpointStore, Snapshot
+from hpc_fl.checkpoint.layout import progressions
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import PartyStore, partition, synthetic
+from hpc_fl.engine.assemble.data import stores as assembled
 from hpc_fl.errors import CheckpointError
-from hpc_fl.resilience import CheckpointStore, Snapshot
-from hpc_fl.resilience.layout import progressions
 
 SOME: dict[str, Any] = {
     "parties": 60,

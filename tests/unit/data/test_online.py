@@ -12,8 +12,8 @@ from laws.training_laws import config, params_of, run
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data import files
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import DataError
-from hpc_fl.session import Session
 
 SEEN: list[int] = []
 

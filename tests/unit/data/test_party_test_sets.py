@@ -8,7 +8,7 @@ import pytest
 import hpc_fl
 from hpc_fl import data
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.data.party_test import follow_groups, hold_out
+from hpc_fl.data.splits.party_test import follow_groups, hold_out
 from hpc_fl.errors import ConfigError
 
 ROWS = 240

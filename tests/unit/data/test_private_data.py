@@ -10,13 +10,13 @@ import torch
 
 import hpc_fl
 from hpc_fl import data
-from hpc_fl.assemble.data_privacy import split_rule
-from hpc_fl.assemble.parts import read_data
-from hpc_fl.assemble.party_data import make_parties
-from hpc_fl.assemble.resume import NEW_RUN, ResumeInfo, read_resume_info
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.assemble.data.data_privacy import split_rule
+from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo, read_resume_info
+from hpc_fl.engine.assemble.parts import read_data
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, DataError
-from hpc_fl.rundir import RunDir
 
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 DP_SGD = {"training": {"dp": {"multiplier": 2.0}}}
@@ -258,7 +258,7 @@ def test_sites_must_share_one_declaration_and_a_lead_without_data_gets_it(tmp_pa
 
 
 def test_sites_send_nothing_that_depends_on_their_training_rows(tmp_path, monkeypatch):
-    from hpc_fl.assemble import local_parties
+    from hpc_fl.engine.assemble.data import local_parties
 
     gather, sent = local_parties.allgather_json, []
     monkeypatch.setattr(
@@ -272,7 +272,7 @@ def test_sites_send_nothing_that_depends_on_their_training_rows(tmp_path, monkey
 
 @pytest.mark.slow
 def test_a_declared_run_has_an_epsilon_and_exports_nothing_of_its_rows(tmp_path, capsys):
-    from hpc_fl.assemble.apply import score
+    from hpc_fl.sites.export.apply import score
 
     stored, shown = [], QUIET | {"progress": True}
     for seed in (0, 1):

@@ -11,11 +11,11 @@ from hpc_fl.collectives import Allgather, Gathering, allgather
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Identity, OneBit
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import WireError
 from hpc_fl.exchange import PayloadExchange, Plain
 from hpc_fl.exchange.message import Contribution, Incoming, Outgoing
 from hpc_fl.exchange.outbox import finite_rows
-from hpc_fl.telemetry import Ledger
 
 
 @pytest.mark.sampled

@@ -10,14 +10,14 @@ import torch
 from laws.training_laws import config, params_of, run
 from sklearn.datasets import load_digits
 
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_party
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.resilience.model_file import find_checkpoint, read_party
-from hpc_fl.robust import SendersMean
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.exchange.robust import SendersMean
 
 PERSONAL: dict[str, Any] = {"codec": {"name": "topk", "ratio": 0.2, "personal": True}}
 

@@ -10,8 +10,8 @@ from laws.training_laws import params_of, run
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import ConfigError
-from hpc_fl.telemetry import read_jsonl
 
 
 def on(ranks: int, folder: Path, *, rounds: int = 5, resume: bool = False, **changes: Any) -> torch.Tensor:

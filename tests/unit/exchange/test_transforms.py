@@ -14,11 +14,11 @@ from torch import Tensor
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
+from hpc_fl.core.flat import STATISTICS
+from hpc_fl.core.telemetry import Ledger, read_jsonl
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import Transforms
-from hpc_fl.flat import STATISTICS
 from hpc_fl.privacy import Clip
-from hpc_fl.telemetry import Ledger, read_jsonl
 
 
 @given(st.floats(1e-3, 1e3), st.floats(1e-30, 1e30), st.booleans())

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, FP16, Codec, LowRank, SignSGD, Threshold, TopK
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportError
 from hpc_fl.gossip import (
     ChocoMixer,
@@ -33,9 +34,8 @@ from hpc_fl.gossip import (
     Placement,
     mixing,
 )
-from hpc_fl.telemetry import Ledger
-from hpc_fl.topology import Groups, MixingMatrix
-from hpc_fl.topology.hierarchy import expand_to_nodes
+from hpc_fl.gossip.topology import Groups, MixingMatrix
+from hpc_fl.gossip.topology.hierarchy import expand_to_nodes
 
 Law = Callable[[Transport, Case, Placement], None]
 

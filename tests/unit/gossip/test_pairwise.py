@@ -10,10 +10,10 @@ from laws import pairwise_laws
 
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TransportError
 from hpc_fl.gossip import PairwiseAverager
 from hpc_fl.gossip.pairwise_service import DONE, HEADER, VALUES, AveragingService
-from hpc_fl.telemetry.ledger import Ledger
 
 SIZES_OF_WORLDS = [1, 2, 3]  # 2 to 8: under mpirun, tests/system/test_mpirun.py
 

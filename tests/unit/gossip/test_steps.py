@@ -25,12 +25,12 @@ from hpc_fl.compression import (
     Ternary,
     TopK,
 )
+from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import TopologyError
 from hpc_fl.gossip import ChocoMixer, DeepSqueezeMixer, steps
 from hpc_fl.gossip.mixer import Mixer
 from hpc_fl.gossip.steps import default_choco_step, default_squeeze_step, gaussian_energy_share
-from hpc_fl.telemetry.ledger import Ledger
-from hpc_fl.topology import Schedule, ring
+from hpc_fl.gossip.topology import Schedule, ring
 
 TOPOLOGIES = {**ANY_SIZE, **RECTANGLES, **POWERS, **DEGREE_FOUR}
 STATIC = {name: make for name, make in TOPOLOGIES.items() if make(8).period == 1}

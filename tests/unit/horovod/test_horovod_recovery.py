@@ -14,10 +14,10 @@ from torch import nn
 
 from hpc_fl import horovod as hvd
 from hpc_fl.comm import runtime
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.errors import ConfigError, WireError
 from hpc_fl.horovod import world
 from hpc_fl.horovod.encoding import Decoder, Encoder
-from hpc_fl.slots import as_bytes
 
 
 def round_trip(value, own=None):

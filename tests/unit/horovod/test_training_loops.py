@@ -16,8 +16,8 @@ import hpc_fl
 from hpc_fl import horovod as hvd
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.compression import TopK
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ConfigError
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import SynchronousOptimizer
 
 pytestmark = pytest.mark.filterwarnings("ignore:ddp.compress. this module's gradients were exchanged")

@@ -12,10 +12,10 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from hpc_fl import models
+from hpc_fl.core.slots import as_bytes
 from hpc_fl.errors import ModelError
 from hpc_fl.models.checks import trial_forward
 from hpc_fl.models.deferred import DeferredTensor, build_deferred, materialize
-from hpc_fl.slots import as_bytes
 
 CPU = torch.device("cpu")
 

@@ -11,8 +11,8 @@ from laws.batch_runs import VOCABULARY, pad, sentences, train, weights
 from torch.nn import functional as F  # noqa: N812
 
 import hpc_fl
-from hpc_fl.resilience.model_file import export_model
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.checkpoint.model_file import export_model
+from hpc_fl.core.telemetry import read_jsonl
 
 pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "text_classifier.py"
@@ -181,7 +181,9 @@ def test_the_text_classifier_tutorial_runs_and_reports_its_metric(tmp_path, monk
     bert("MaskedLM").save_pretrained(tmp_path / "model")
     arguments = ["--model", tmp_path / "model", "--samples", 60, "--rounds", 2, "--run-dir", tmp_path / "run"]
     monkeypatch.setattr(sys, "argv", [str(EXAMPLE), *map(str, arguments), *flags])
-    monkeypatch.setattr("hpc_fl.session.session.is_enabled", lambda *_: False)  # The report takes seconds.
+    monkeypatch.setattr(
+        "hpc_fl.engine.session.session.is_enabled", lambda *_: False
+    )  # The report takes seconds.
     script = runpy.run_path(str(EXAMPLE))
     result, batch = script["result"], script["tokenizer"].pad(script["split"]["test"][:], return_tensors="pt")
     labels = batch.pop("label")

@@ -10,8 +10,8 @@ from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import Chunks, LowRank, OneBit, TopK
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import DiLoCo, ElasticDiLoCo
 
 SHAPES = ((5, 3), (7,), (4, 3), (2,))

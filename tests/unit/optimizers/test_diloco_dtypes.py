@@ -10,8 +10,8 @@ from torch import nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.compression import OneBit, TopK
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import CheckpointError, ConfigError, ModelError
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import DiLoCo
 
 BF16, FP16, FP32 = torch.bfloat16, torch.float16, torch.float32

@@ -17,8 +17,8 @@ from hpc_fl.collectives.reduction import reduction
 from hpc_fl.collectives.sharded import sharded_bytes
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks, solo
 from hpc_fl.compression import QSGD, Codec, Identity, OneBit, TopK
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import Moments, OneBitAdam, OneBitLamb, ZeroOneAdam
 from hpc_fl.optimizers.onebit_lamb import norm
 

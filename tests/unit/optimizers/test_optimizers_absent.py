@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from hpc_fl.collectives.reduction import reduction
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import BF16, Codec, LowRank, OneBit, TopK
-from hpc_fl.flat import FlatModel
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.gossip.topology import complete, ring
 from hpc_fl.optimizers import (
     AsynchronousOptimizer,
     DecentralisedOptimizer,
@@ -21,7 +22,6 @@ from hpc_fl.optimizers import (
     SynchronousOptimizer,
     ZeroOneAdam,
 )
-from hpc_fl.topology import complete, ring
 
 RANKS = 3
 STEPS = 10

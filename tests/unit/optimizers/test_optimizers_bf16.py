@@ -11,8 +11,8 @@ from torch import nn
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.compression import OneBit
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ConfigError
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import DiLoCo
 from hpc_fl.optimizers.local import LocalOptimizer
 

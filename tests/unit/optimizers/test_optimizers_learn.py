@@ -15,8 +15,8 @@ from torch.nn.functional import cross_entropy
 from hpc_fl.collectives.reduction import reduction
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import Codec, Identity, OneBit
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import digits
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import Moments, OneBitAdam, OneBitLamb, ZeroOneAdam
 
 # Pixels that are always empty at first.

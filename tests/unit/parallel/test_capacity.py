@@ -5,9 +5,9 @@ import torch
 from laws.training_laws import config
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ModelError
 from hpc_fl.parallel import capacity
-from hpc_fl.session import Session
 
 CPU = torch.device("cpu")
 

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 
+from hpc_fl.core.forward import Keywords
 from hpc_fl.errors import ModelError
-from hpc_fl.forward import Keywords
 from hpc_fl.parallel import capture, split
 
 

@@ -14,13 +14,13 @@ from site_runs import SECURE, write_tables
 
 import hpc_fl
 from hpc_fl.comm.gate import Gate
-from hpc_fl.comm.membership.base import Generation, Membership
-from hpc_fl.comm.membership.protocol import Rules, Ticket
+from hpc_fl.comm.membership_protocol import Rules, Ticket
 from hpc_fl.comm.threads.hub import Hub
 from hpc_fl.comm.threads.transport import InProcessTransport
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.elastic.loop import Attempt
+from hpc_fl.elastic.membership.base import Generation, Membership
 from hpc_fl.errors import DeadRanksError
-from hpc_fl.resilience.elastic import Attempt
-from hpc_fl.telemetry import read_jsonl
 
 LIMIT = 120
 PLAIN = SECURE | {
@@ -261,7 +261,7 @@ class Sites:
             mock.patch.object(Hub, "put", posting),
             mock.patch.object(Attempt, "commit", committing),
             mock.patch.object(Ticket, "from_environment", ticket),
-            mock.patch("hpc_fl.session.elastic.StoreMembership", membership),
+            mock.patch("hpc_fl.engine.session.elastic.StoreMembership", membership),
             mock.patch("hpc_fl.privacy.opened_log.cache_path", lambda name: self.home / local.site / name),
         ):
             stack.enter_context(patch)

@@ -8,16 +8,16 @@ import pytest
 import torch
 from torch import nn
 
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
-from hpc_fl.flat import FlatModel
 from hpc_fl.privacy.batches import PoissonSampler
 from hpc_fl.privacy.dp_sgd import DpSgd, PrivateBackward, PrivateExecutor
 from hpc_fl.privacy.record import Event, PrivacyRecord
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalBuffers, LocalWork
-from hpc_fl.training.losses import IGNORED, LOSSES, CustomLoss
+from hpc_fl.training.executors.whole_gradient import WholeGradients, frozen_epoch
+from hpc_fl.training.objectives.losses import IGNORED, LOSSES, CustomLoss
 from hpc_fl.training.optim import OptimizerSpec
-from hpc_fl.training.whole_gradient import WholeGradients, frozen_epoch
 
 SAMPLES = 20
 POISSON, SHUFFLE = DpSgd(1.0, 2.0, "poisson"), DpSgd(1.0, 2.0)

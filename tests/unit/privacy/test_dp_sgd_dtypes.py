@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch import nn
 
-from hpc_fl.flat import FlatModel
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.privacy.dp_sgd import PrivateBackward
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.objectives.losses import LOSSES
 
 
 class Scaled(nn.Linear):

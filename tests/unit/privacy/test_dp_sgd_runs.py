@@ -9,11 +9,11 @@ from typer.testing import CliRunner
 import hpc_fl
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.privacy.accounting import Release, epsilon_of
 from hpc_fl.privacy.record import Event
-from hpc_fl.rundir import RunDir
-from hpc_fl.telemetry import read_jsonl
 
 DELTA, IDLE = 1e-5, 6000
 POISSON = {"multiplier": 2.0, "sampling": "poisson"}

@@ -13,20 +13,20 @@ from elastic_sites import MASKED, Fault, Sites
 from site_runs import SECURE, flat
 
 import hpc_fl
+from hpc_fl.checkpoint.agreement import on_every
 from hpc_fl.comm.gate import declare, with_gate
 from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.engine.callbacks import privacy_store
+from hpc_fl.engine.callbacks.privacy_store import AccountStore
+from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import CheckpointError
-from hpc_fl.policy import Policy
 from hpc_fl.privacy.account import Account, decode_calls
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.opened import OpenedSums, RepeatedSumError
 from hpc_fl.privacy.record import Event, PrivacyRecord
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.resilience.agreement import on_every
-from hpc_fl.rounds.callbacks import privacy_store
-from hpc_fl.rounds.callbacks.privacy_store import AccountStore
-from hpc_fl.rundir import RunDir
+from hpc_fl.sites.policy import Policy
 
 slow = pytest.mark.slow
 EVENT = Event("sample", 1.0)
@@ -110,7 +110,7 @@ def test_a_full_disk_renews_no_budget(tmp_path, made, monkeypatch):
         write(path, data)
 
     monkeypatch.setattr(privacy_store, "replace_durably", filling)
-    monkeypatch.setattr("hpc_fl.resilience.failures._RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("hpc_fl.elastic.failures._RETRY_SECONDS", 0.0)
     sites = Sites(tmp_path, with_noise("central") | {"rounds": 3}).run("ab")
     assert sites.generations == 3
     assert charged(sites, "b")[None] == made[None] == sites.records("b")[-1]["releases"] == 4

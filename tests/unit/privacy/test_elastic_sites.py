@@ -9,18 +9,18 @@ from elastic_sites import MASKED, Fault, Sites
 from site_runs import SECURE, flat
 
 from hpc_fl import load_config, train
+from hpc_fl.checkpoint.store import read_manifest
 from hpc_fl.comm.gate import with_gate
 from hpc_fl.comm.gate.failures import prints_at_site
 from hpc_fl.comm.gate.worker import SiteWorker
-from hpc_fl.comm.membership.protocol import Ticket
+from hpc_fl.comm.membership_protocol import Ticket
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config.compatibility.elastic import require_recoverable
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.elastic.commit import Commit, Part, choose
 from hpc_fl.errors import ConfigError
-from hpc_fl.policy import Policy
-from hpc_fl.report.sites import lines
-from hpc_fl.resilience.checkpoint import read_manifest
-from hpc_fl.resilience.commit import Commit, Part, choose
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.sites.policy import Policy
+from hpc_fl.sites.report.audit_summary import lines
 
 pytestmark = pytest.mark.slow
 

@@ -10,12 +10,12 @@ from laws.training_laws import config, params_of, run
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.privacy.encrypted_model import EncryptedModel
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.fixed_point import FixedPoint, exponents_of
 from hpc_fl.privacy.homomorphic import SCHEMES, Paillier
-from hpc_fl.telemetry import Ledger
 
 
 @pytest.fixture

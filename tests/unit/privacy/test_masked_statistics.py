@@ -9,12 +9,12 @@ from site_runs import watched
 
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.privacy import masked_allreduce
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
 from hpc_fl.privacy.masked_allreduce import MaskedAllreduce
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.privacy.statistics import statistics_sum
-from hpc_fl.telemetry import Ledger
 
 
 @pytest.mark.parametrize(("ranks", "n"), [(1, 7), (2, 0), (3, 1), (3, 41), (4, 25_000)])

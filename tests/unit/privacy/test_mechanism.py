@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.multidevice import MultiDeviceTensor
+from hpc_fl.core.multidevice import MultiDeviceTensor
+from hpc_fl.core.telemetry import Ledger
 from hpc_fl.privacy.account import Guarantee, worst_epsilon
 from hpc_fl.privacy.accounting import Release, calibrate, epsilon_of
 from hpc_fl.privacy.encrypted_sum import EncryptedSum
@@ -18,7 +19,6 @@ from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.record import Event, PrivacyRecord, SampleUses
 from hpc_fl.privacy.sampling import SecretCohort
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.telemetry import Ledger
 
 
 def mechanism(norm=1.0, multiplier=1.0, **options):

@@ -11,9 +11,9 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import ConfigError, ModelError
 from hpc_fl.privacy.mechanism import GaussianMechanism
-from hpc_fl.telemetry import read_jsonl
 
 OUTLIER = 1000.0
 TRAINING = {"steps": 2, "batch_size": 4, "executor": "loop", "optimizer": {"name": "SGD", "lr": 0.01}}

@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import Ledger, read_jsonl
 from hpc_fl.errors import ConfigError
 from hpc_fl.privacy import AdaptiveClip
 from hpc_fl.privacy.accounting import Release, noise_for
 from hpc_fl.privacy.gaussian import discrete_gaussian, gaussian
-from hpc_fl.telemetry import Ledger, read_jsonl
 from hpc_fl.training.cohort import Poisson
 
 

@@ -10,14 +10,15 @@ from laws.training_laws import config
 from torch import nn
 
 import hpc_fl
-from hpc_fl import migrations
+from hpc_fl.checkpoint import migrations
 from hpc_fl.cli.app import load
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.report import write_report
 from hpc_fl.privacy.accounting import Release
 from hpc_fl.privacy.homomorphic import Paillier
-from hpc_fl.report import sites, write_report
-from hpc_fl.telemetry import read_jsonl
-from hpc_fl.training.loop import LoopExecutor
+from hpc_fl.sites.report import audit_summary as sites
+from hpc_fl.training.executors.loop import LoopExecutor
 
 FEDBUFF = {"strategy": {"name": "fedbuff", "buffer": 2}}
 REAL_TIME = {
@@ -125,7 +126,7 @@ def test_a_stored_run_without_noise_resumes_warns_and_never_reports_an_epsilon(t
     folder = tmp_path / "run"
     shutil.copytree(Path(__file__).parents[2] / "released/f7b0551/without_noise/overlap", folder)
     assert "; epsilon" not in sites.lines([folder])[0][0]
-    monkeypatch.setattr("hpc_fl.report.html._PLOTS", {})
+    monkeypatch.setattr("hpc_fl.engine.report.html._PLOTS", {})
     page = write_report(folder).read_text()
     assert "No privacy guarantee" in page
     assert "epsilon 2.48" not in page

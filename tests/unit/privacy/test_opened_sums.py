@@ -10,11 +10,11 @@ import torch
 from safetensors.torch import load_file
 from site_runs import flat, train_sites, watched, write_tables
 
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import PrivacyError
 from hpc_fl.privacy.opened import RepeatedSumError
 from hpc_fl.privacy.opened_log import OpenedLog
 from hpc_fl.privacy.secure_sum import SecureSum
-from hpc_fl.telemetry import read_jsonl
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,11 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.session import Session
 from hpc_fl.privacy.accounting import Release
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.sampling import SecretCohort
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 IDLE, NORM, MULTIPLIER, PARTIES = 20_000, 0.25, 2.0, 6
 SPREAD = {"central": 1.0, "local": sqrt(6), "distributed": sqrt(6 / 4)}

@@ -7,10 +7,10 @@ from torch import nn
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.rounds.registry import StateRegistry
+from hpc_fl.engine.session import Session
 from hpc_fl.privacy.accounting import Release
-from hpc_fl.rounds.registry import StateRegistry
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 MULTIPLIER = 2.0
 NOISE = [{"name": "clip", "norm": 1}, {"name": "noise", "multiplier": MULTIPLIER, "where": "central"}]

@@ -8,11 +8,11 @@ from torch import nn
 from torch.nn import functional as F  # noqa: N812
 
 from hpc_fl import models
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.errors import ModelError
-from hpc_fl.flat import FlatModel
 from hpc_fl.privacy import per_sample
 from hpc_fl.privacy.dp_sgd import PrivateBackward
-from hpc_fl.training.losses import LOSSES, CustomLoss
+from hpc_fl.training.objectives.losses import LOSSES, CustomLoss
 
 pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")
 

@@ -9,16 +9,16 @@ from laws.training_laws import config, run
 
 import hpc_fl
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.callbacks.balancing import LoadBalancing
+from hpc_fl.engine.callbacks.privacy_store import AccountStore
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import CheckpointError, ConfigError, PrivacyError
 from hpc_fl.privacy.account import Account
 from hpc_fl.privacy.accounting import Release
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.record import Event, PrivacyRecord
-from hpc_fl.rounds.callbacks.balancing import LoadBalancing
-from hpc_fl.rounds.callbacks.privacy_store import AccountStore
-from hpc_fl.rundir import RunDir
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 CLIP, NOISE = {"name": "clip", "norm": 1.0}, {"name": "noise", "multiplier": 5.0, "where": "central"}
 CENTRAL = {

@@ -24,8 +24,8 @@ def restarts(monkeypatch: pytest.MonkeyPatch, sites: int, missing: list[str]) ->
     def execv(*_: Any) -> None:
         raise RestartError
 
-    monkeypatch.setattr("hpc_fl.session.train", refuse)
-    monkeypatch.setattr("hpc_fl.comm.tls.transport.transport_of", lambda _: None)
+    monkeypatch.setattr("hpc_fl.engine.session.train", refuse)
+    monkeypatch.setattr("hpc_fl.sites.tls.transport.transport_of", lambda _: None)
     monkeypatch.setattr("hpc_fl.cli.reconnect.lasting_imports", nullcontext)
     monkeypatch.setattr(os, "execv", execv)
     hub = SimpleNamespace(size=sites + 1, lost=False)

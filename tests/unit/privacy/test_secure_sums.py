@@ -19,6 +19,7 @@ from laws.training_laws import config, params_of, run
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry import Ledger, read_jsonl
 from hpc_fl.errors import ConfigError, PrivacyError
 from hpc_fl.privacy import secure_sum
 from hpc_fl.privacy.fixed_point import BLOCK, FixedPoint, exponents_of
@@ -26,7 +27,6 @@ from hpc_fl.privacy.masks import KeyStream, Masks
 from hpc_fl.privacy.member import Member, unmasking_streams
 from hpc_fl.privacy.secure_sum import SecureSum
 from hpc_fl.privacy.shamir import join, lagrange_coefficients, split
-from hpc_fl.telemetry import Ledger, read_jsonl
 
 LENGTH = 11
 

@@ -11,9 +11,9 @@ from site_runs import SECURE, flat, train_sites, watched, write_tables
 from hpc_fl import make_config
 from hpc_fl.comm.gate import MessageKind
 from hpc_fl.comm.gate.kinds import updates
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.rounds.student import widened_to_sites
 from hpc_fl.errors import ConfigError
-from hpc_fl.rounds.student import widened_to_sites
-from hpc_fl.telemetry import read_jsonl
 
 CONFIDENTIAL = {
     kind.name for kind in vars(updates).values() if isinstance(kind, MessageKind) and kind.confidential

@@ -17,7 +17,7 @@ from jobs import torchrun
 
 from hpc_fl.cli import app
 from hpc_fl.config import load_config, make_config
-from hpc_fl.rundir import _CHANGEABLE_ON_RESUME
+from hpc_fl.engine.rundir import _CHANGEABLE_ON_RESUME
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 PAGES: Final = sorted([*ROOT.glob("*.md"), *ROOT.joinpath("docs").rglob("*.md")])
@@ -176,7 +176,7 @@ def test_the_guide_lists_the_keys_that_a_resumed_run_may_change() -> None:
 def test_own_code_runs_by_name_and_from_a_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    from hpc_fl.session import train
+    from hpc_fl.engine.session import train
 
     page = ROOT / "docs" / "federated" / "own-code.md"
     module, script, _metrics = blocks(page, "python")

@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from hpc_fl.flat import FlatModel
+from hpc_fl.topology import ring
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
@@ -16,11 +18,9 @@ import hpc_fl
 from hpc_fl.comm.staging import StagedTransport, on_device
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.compression import ErrorFeedback, Payload, RandomK
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import DecentralisedOptimizer
 from hpc_fl.strategies import DPSGD, MODEL, SGP, Decentralised, FedAvg, FedProx, Own, QuasiGlobal, legacy
 from hpc_fl.strategies.strategy import Averaging
-from hpc_fl.topology import ring
 
 QUIET = {"progress": False, "tensorboard": False, "report": False}
 

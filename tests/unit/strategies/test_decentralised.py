@@ -7,7 +7,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from hpc_fl.flat import FlatModel
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.gossip.topology import Graph, Schedule, complete, exponential, fixed, push_sum, ring
 from hpc_fl.strategies import (
     D2,
     DPSGD,
@@ -24,7 +25,6 @@ from hpc_fl.strategies import (
     schedule_of,
 )
 from hpc_fl.strategies.decentralised import MASS
-from hpc_fl.topology import Graph, Schedule, complete, exponential, fixed, push_sum, ring
 
 N, PARTIES = 9, 6
 METHODS: dict[str, Callable[[], Decentralised]] = {

@@ -16,18 +16,18 @@ from hpc_fl.collectives import DenseAllreduce
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Chunks, OneBit
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry import Ledger
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.rounds import StreamingRounds
 from hpc_fl.errors import ConfigError
 from hpc_fl.exchange import DenseExchange
-from hpc_fl.flat import FlatModel
 from hpc_fl.optimizers import DiLoCo
-from hpc_fl.rounds import StreamingRounds
 from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
-from hpc_fl.telemetry import Ledger
-from hpc_fl.telemetry.spans import Spans
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.cohort import FixedCohort
 from hpc_fl.training.executor import LocalBuffers, LocalWork, Trained
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.optim import OptimizerSpec
 
 SIZES = (5, 7, 3, 9)

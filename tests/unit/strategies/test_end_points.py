@@ -11,13 +11,13 @@ import torch
 from laws.training_laws import QUIET
 from torch import Tensor, nn
 
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_party
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
 from hpc_fl.data import Dataset, from_arrays
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.resilience.model_file import find_checkpoint, read_party
-from hpc_fl.session import Session
 
 A, B, STEPS = np.array([1.0, 3.0, 0.5, 2.0]), np.array([-2.0, 1.0, 4.0, 0.5]), np.array([1, 4, 2, 7])
 RATE = 0.1

@@ -5,7 +5,7 @@ import torch
 from laws.training_laws import params_of, run
 
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.telemetry import read_jsonl
+from hpc_fl.core.telemetry import read_jsonl
 
 TRAINING = {"steps": 2, "batch_size": 8, "executor": "loop"}
 DECAY_TO_ZERO = {"name": "LinearLR", "start_factor": 1.0, "end_factor": 0.0, "total_iters": 2}

@@ -8,8 +8,8 @@ from laws.training_laws import QUIET
 from hpc_fl.comm.threads.transport import run_ranks
 from hpc_fl.config import make_config
 from hpc_fl.data import from_arrays
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.session import Session
 
 SIZES = np.array([12, 30, 20, 18])
 SHARES = SIZES / SIZES.sum()

@@ -13,17 +13,18 @@ from torch import nn
 from torch.nn import functional as F  # noqa: N812
 from typer.testing import CliRunner
 
+from hpc_fl.checkpoint.model_file import export_model
 from hpc_fl.cli import app
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
-from hpc_fl.data import Dataset, embedded, from_arrays
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.data import Dataset, from_arrays
+from hpc_fl.data.builtin import embedded
+from hpc_fl.engine.callbacks.distillation import Distillation
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError
 from hpc_fl.models import EnsembleModule, mlp
-from hpc_fl.resilience.model_file import export_model
-from hpc_fl.rounds.callbacks.distillation import Distillation
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 LONG = {"epochs": 20, "batch_size": 16, "optimizer": {"lr": 0.1, "momentum": 0.9}}
 

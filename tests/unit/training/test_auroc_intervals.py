@@ -7,10 +7,10 @@ import pytest
 import torch
 from sklearn.metrics import average_precision_score, roc_auc_score
 
-from hpc_fl.training.auroc_interval import Census, person_interval, row_interval
-from hpc_fl.training.binary_metrics import BINS, BinaryRows, scores
-from hpc_fl.training.coarse_scores import coarse_scores
-from hpc_fl.training.targets import Target, exact_scores
+from hpc_fl.sites.scores.coarse_scores import coarse_scores
+from hpc_fl.training.evaluation.auroc_interval import Census, person_interval, row_interval
+from hpc_fl.training.evaluation.binary_metrics import BINS, BinaryRows, scores
+from hpc_fl.training.evaluation.targets import Target, exact_scores
 
 TARGET, SHIFT, LEAST = Target("y", "yes"), 1.2, 5
 TRUE_AUROC = (1 + erf(SHIFT / 2)) / 2

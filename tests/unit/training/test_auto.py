@@ -13,12 +13,12 @@ from torch import nn
 from hpc_fl.comm.measurement_cache import cache_path
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
-from hpc_fl.flat import FlatModel
-from hpc_fl.training import auto
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalWork
-from hpc_fl.training.losses import CrossEntropy
+from hpc_fl.training.executors import auto
+from hpc_fl.training.objectives.losses import CrossEntropy
 from hpc_fl.training.optim import OptimizerSpec
 
 WORK = LocalWork(LocalSteps(4, 2), OptimizerSpec(), CrossEntropy(), seed=0)

@@ -12,8 +12,8 @@ from torch.nn import functional as F  # noqa: N812
 from torch.utils.data import TensorDataset
 
 import hpc_fl
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.errors import ConfigError, DataError, ModelError
-from hpc_fl.telemetry import read_jsonl
 
 RATE, TRAINED, ROWS = 0.3, 17, 24
 GENERATOR = torch.Generator().manual_seed(0)

@@ -9,17 +9,17 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.flat import FlatModel
 from hpc_fl.strategies import FedProx
-from hpc_fl.training import batched
-from hpc_fl.training.batched import VmapExecutor
-from hpc_fl.training.batches import LocalSteps, plan_batches
+from hpc_fl.training.batching.batches import LocalSteps, plan_batches
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, StepHook
-from hpc_fl.training.group import padded_width
-from hpc_fl.training.loop import LoopExecutor, clip_rows_
-from hpc_fl.training.losses import IGNORED, CrossEntropy, CustomLoss
+from hpc_fl.training.executors import batched
+from hpc_fl.training.executors.batched import VmapExecutor
+from hpc_fl.training.executors.group import padded_width
+from hpc_fl.training.executors.loop import LoopExecutor, clip_rows_
+from hpc_fl.training.objectives.losses import IGNORED, CrossEntropy, CustomLoss
 from hpc_fl.training.optim import OptimizerSpec
 
 COUNTS = [7, 1, 12, 0, 5, 7]
@@ -178,7 +178,7 @@ def test_parameters_change_together(make: Callable[[], nn.Module]) -> None:
 
 
 def test_groups_are_cut_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpc_fl.training.batched.MAX_PARTIES", 2)
+    monkeypatch.setattr("hpc_fl.training.executors.batched.MAX_PARTIES", 2)
     store, flat, job = store_of(), FlatModel(mlp()), work()
     received = flat.values.clone()
     small = updates(VmapExecutor(flat, store, job), received, store.party_ids)

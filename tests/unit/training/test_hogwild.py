@@ -12,13 +12,13 @@ from torch import nn
 
 from hpc_fl.comm.threads.transport import solo
 from hpc_fl.config import make_config
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
 from hpc_fl.errors import ConfigError
-from hpc_fl.flat import FlatModel
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalBuffers, LocalWork
-from hpc_fl.training.hogwild import HogwildExecutor
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.executors.hogwild import HogwildExecutor
+from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.optim import OptimizerSpec
 
 

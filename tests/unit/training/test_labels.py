@@ -11,14 +11,14 @@ from sklearn.metrics import f1_score
 from torch import Tensor, nn
 
 import hpc_fl
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import ArraySource, Dataset, PartyStore, from_arrays
 from hpc_fl.errors import ConfigError, DataError
-from hpc_fl.flat import FlatModel
-from hpc_fl.training.batched import VmapExecutor
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
-from hpc_fl.training.loop import LoopExecutor
-from hpc_fl.training.losses import LOSSES, Loss
+from hpc_fl.training.executors.batched import VmapExecutor
+from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.objectives.losses import LOSSES, Loss
 from hpc_fl.training.optim import OptimizerSpec
 
 VOCABULARY, LENGTH = 7, 5
@@ -118,7 +118,7 @@ def test_accuracy_ignores_padding_with_a_custom_loss(tmp_path: Path, monkeypatch
         )
         return losses.mean(1)
 
-    monkeypatch.setattr("hpc_fl.assemble.loss.import_function", lambda *_: smoothed)
+    monkeypatch.setattr("hpc_fl.engine.assemble.training.loss.import_function", lambda *_: smoothed)
     (x, y), (x_test, y_test) = tokens(), tokens(13, 1)
     training = {"loss": "mine:smoothed", "executor": "loop"}
     result = run(from_arrays("padded", x, y, x_test, y_test), decoder, tmp_path, training=training)

@@ -13,10 +13,10 @@ from torch import nn
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import make_config
+from hpc_fl.core.telemetry import read_jsonl
 from hpc_fl.data import Dataset, from_arrays
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.session import Session
-from hpc_fl.telemetry import read_jsonl
 
 LBFGS = {"name": "LBFGS", "lr": 1.0, "max_iter": 30}
 

@@ -5,7 +5,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.errors import ModelError
-from hpc_fl.training.losses import CrossEntropy, CustomLoss, Loss, MeanSquaredError
+from hpc_fl.training.objectives.losses import CrossEntropy, CustomLoss, Loss, MeanSquaredError
 
 CASES = [
     (CrossEntropy(), (3, 4, 5), lambda: torch.randint(0, 5, (3, 4))),

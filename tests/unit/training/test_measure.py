@@ -5,10 +5,10 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.comm.threads.transport import solo
-from hpc_fl.flat import FlatModel
-from hpc_fl.telemetry import Ledger
-from hpc_fl.training.losses import LOSSES
-from hpc_fl.training.measure import Measure, scores_of
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry import Ledger
+from hpc_fl.training.evaluation.measure import Measure, scores_of
+from hpc_fl.training.objectives.losses import LOSSES
 
 VOCABULARY = 40_000
 

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.config import torch_names
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.engine.session import Session
 from hpc_fl.errors import ConfigError, ModelError
-from hpc_fl.flat import FlatModel
 from hpc_fl.models import hidden_matrices, mlp, transformer
 from hpc_fl.optimizers import Combined, SynchronousOptimizer
-from hpc_fl.session import Session
-from hpc_fl.telemetry.units import format_bytes
-from hpc_fl.training.batches import plan_batches
-from hpc_fl.training.loop import clip_rows_
+from hpc_fl.training.batching.batches import plan_batches
+from hpc_fl.training.executors.loop import clip_rows_
 
 MUON = {"name": "Muon", "lr": 0.05}
 REST = {"name": "RMSprop", "lr": 0.01, "momentum": 0.5}

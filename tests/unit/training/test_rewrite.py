@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.fx.experimental.proxy_tensor import make_fx
 
-from hpc_fl.training.rewrite import Descent, replayable, simplify
+from hpc_fl.training.executors.rewrite import Descent, replayable, simplify
 
 Gradients = Callable[[Tensor, Tensor, Tensor], tuple[Tensor, Tensor, Tensor]]
 

@@ -4,14 +4,14 @@ import pytest
 import torch
 from torch import nn
 
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
-from hpc_fl.flat import FlatModel
-from hpc_fl.training.batched import VmapExecutor
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import LocalBuffers, LocalWork, StepHook
-from hpc_fl.training.hogwild import HogwildExecutor
-from hpc_fl.training.loop import LoopExecutor
-from hpc_fl.training.losses import LOSSES
+from hpc_fl.training.executors.batched import VmapExecutor
+from hpc_fl.training.executors.hogwild import HogwildExecutor
+from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.objectives.losses import LOSSES
 from hpc_fl.training.optim import OptimizerSpec
 
 

@@ -6,13 +6,13 @@ from laws.batch_runs import Tagger, mlp, pad, points, tagged, train
 from sklearn.metrics import f1_score, roc_auc_score
 
 import hpc_fl
+from hpc_fl.checkpoint.model_file import find_checkpoint
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.core.telemetry.tensorboard import scalars
+from hpc_fl.engine.report.figures import user_metrics
+from hpc_fl.engine.report.folder import read_run
 from hpc_fl.errors import ConfigError, HpcFlError
-from hpc_fl.report.figures import user_metrics
-from hpc_fl.report.folder import read_run
-from hpc_fl.resilience.model_file import find_checkpoint
-from hpc_fl.telemetry import read_jsonl
-from hpc_fl.telemetry.tensorboard import scalars
-from hpc_fl.training import user_metrics as implementation
+from hpc_fl.training.evaluation import user_metrics as implementation
 
 TRAIN, TEST = points(41, 0), points(23, 1)
 

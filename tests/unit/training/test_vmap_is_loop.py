@@ -10,14 +10,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812 - torch's own idiom
 
+from hpc_fl.core.flat import FlatModel
 from hpc_fl.data import PartyStore
 from hpc_fl.errors import ModelError
-from hpc_fl.flat import FlatModel
-from hpc_fl.training.batched import VmapExecutor
-from hpc_fl.training.batches import LocalSteps
+from hpc_fl.training.batching.batches import LocalSteps
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
-from hpc_fl.training.loop import LoopExecutor
-from hpc_fl.training.losses import CrossEntropy, CustomLoss, Loss
+from hpc_fl.training.executors.batched import VmapExecutor
+from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.objectives.losses import CrossEntropy, CustomLoss, Loss
 from hpc_fl.training.optim import OptimizerSpec
 
 COUNTS = [7, 2, 12, 0, 5, 6, 0]

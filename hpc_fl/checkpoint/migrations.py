@@ -1,0 +1,277 @@
+"""Migrations that upgrade the configuration and checkpoints of older run folders to the current format.
+
+config.yaml records its ``format``, and a checkpoint's manifest.json records the same number as
+``run_format``. Add a :class:`Migration` to the end of :data:`STEPS` when
+
+- the configuration gains a key, or a key changes its meaning: older runs need the value that keeps their
+  behaviour, which may differ from the new default;
+- checkpoints hold different tensors.
+
+Then add a run folder of the previous release to tests/released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from hpc_fl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from hpc_fl.core.flat import FlatModel
+
+Tree = dict[str, Any]
+"""A configuration as nested mappings."""
+
+
+class MigratableSnapshot(Protocol):
+    """The fields of a :class:`hpc_fl.checkpoint.Snapshot` that a migration may modify."""
+
+    format: int
+    tensors: dict[str, Tensor]
+    parties: dict[int, dict[str, Tensor]]
+    meta: dict[str, Any]
+
+
+class Migration:
+    """An upgrade from one format to the next. ``config`` and ``checkpoint`` work in place."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        """Add the keys that this format lacks. Missing or damaged sections are left as they are."""
+
+    @staticmethod
+    def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
+        """Convert the snapshot's tensors to the next format, given the run's ``model``."""
+
+    @staticmethod
+    def missing_noise(config: Any) -> str | None:  # noqa: ARG004
+        """Describe the privacy noise that runs of this format omitted under ``config``, if any."""
+        return None
+
+
+class From1(Migration):
+    """Upgrade from format 1, which had no deadlines, update transforms or model parallelism.
+
+    Its flat vector held the averaged and the constant buffers after the parameters.
+    """
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        parallel: Tree = {
+            "stages": None, "party_ranks": 1, "devices": None, "shards": 1, "microbatches": 4,
+            "schedule": "1f1b", "checkpointing": "never", "balance": "time", "cuts": [],
+            "deferred_batchnorm": True,
+        }  # fmt: skip
+        _add_missing(tree, max_failed_rounds=None, parallel=parallel)
+        _add_missing(tree.get("data"), local=False)
+        _add_missing(tree.get("training"), drop_last=False)
+        _add_missing(tree.get("cohort"), first=None, within=None)
+        exchange = tree.get("exchange")
+        _add_missing(exchange, transforms=[], aggregator={"name": "mean"})
+        if isinstance(exchange, dict) and exchange.get("topology") is not None:
+            gossip = exchange.get("gossip")
+            if isinstance(gossip, dict) and gossip.get("step", 0) is None:
+                gossip["step"] = "codec"
+
+    @staticmethod
+    def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
+        import torch  # slow to import, and not needed to read a configuration
+
+        n_parameters = sum(
+            parameter.numel() for parameter in model.module.parameters() if parameter.requires_grad
+        )
+        old_shape = snapshot.tensors["params"].shape
+        if old_shape.numel() == n_parameters:
+            return
+        local, constant = model.local_state(), model.frozen()
+        averaged = {segment.name for segment in model.buffer_segments}
+        buffer_sizes = {
+            name: buffer.numel()
+            for name, buffer in model.module.named_buffers()
+            if name in averaged or (buffer.is_floating_point() and name not in local)
+        }
+
+        def statistics(row: Tensor) -> Tensor:
+            parts = zip(
+                buffer_sizes, torch.split(row[n_parameters:], list(buffer_sizes.values())), strict=True
+            )
+            return torch.cat([row[:0], *(part for name, part in parts if name not in constant)])
+
+        shared = snapshot.tensors["params"]
+        snapshot.tensors["params"] = torch.cat([shared[:n_parameters], statistics(shared)])
+        for state in snapshot.parties.values():
+            if "own.model" in state and len(kept := statistics(state["own.model"])):
+                state["own.statistics"] = kept
+            for name, tensor in state.items():
+                if tensor.shape == old_shape:
+                    state[name] = tensor[:n_parameters]
+                elif name.endswith(".server"):  # of a reduction in shards
+                    start = int(state[name.replace(".server", ".place")][0])
+                    state[name] = tensor[: max(0, n_parameters - start)]
+
+
+_SPARSE_CODECS: Final = ("topk", "threshold", "ternary", "chain")
+
+
+class From2(Migration):
+    """Upgrade from format 2, whose folders did not record their format.
+
+    Its tables always had a decimal point and used every column as a feature, and its runs had no early
+    stopping.
+    """
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        budget = {"epsilon": None, "delta": 1e-5}
+        _add_missing(tree, stop=None, student=None, pace=None, simulate=None, privacy=budget)
+        _add_missing(
+            tree.get("training"),
+            optimizer_rest=None,
+            keep_optimizer=False,
+            personal=[],
+            steps_by=None,
+            speeds=None,
+            stragglers=0.0,
+            prune=None,
+            solver=None,
+            accumulate=1,
+            autocast=None,
+            dp=None,
+            balance_classes=False,
+        )
+        training = tree.get("training")
+        _add_missing(training.get("schedule") if isinstance(training, dict) else None, per="round")
+        _add_missing(tree.get("telemetry"), mlflow=False, wandb=False, audit=None)
+        exchange = tree.get("exchange")
+        _add_missing(exchange, overlap=False, secure=None)
+        if isinstance(exchange, dict):
+            _add_missing(exchange.get("error_feedback"), decay=1.0, local=False)
+            _add_missing(exchange.get("gossip"), radius=None)
+            rule = exchange.get("aggregator")
+            if isinstance(rule, dict) and rule.get("name") in ("median", "trimmed_mean"):
+                _add_missing(rule, bucket=1)
+        _add_missing(tree.get("comm"), servers=0, balance=False, key=None)
+        codec = exchange.get("codec") if isinstance(exchange, dict) else None
+        for section in (codec, codec.get("sparsifier") if isinstance(codec, dict) else None):
+            if isinstance(section, dict) and section.get("name") in _SPARSE_CODECS:
+                _add_missing(section, personal=False)
+        _add_missing(tree.get("cohort"), late="drop")
+        data = tree.get("data")
+        _add_missing(data, online=None, augment=None)
+        if isinstance(data, dict) and data.get("name") == "files":
+            _add_missing(data, decimal=".", prepare="none", least=5, id=None)
+            data["features"] = data.get("features") or ["*"]
+
+    @staticmethod
+    def checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:  # noqa: ARG004
+        """Move the shared bias of a vertical run into the first party's state, and rename the weights."""
+        if (bias := snapshot.tensors.pop("bias", None)) is None:
+            return
+        for party, kept in snapshot.parties.items():
+            top = {} if party else {"top.bias": bias}
+            snapshot.parties[party] = {"tower.weight": kept["weight"]} | top
+
+
+class From3(Migration):
+    """Some runs of format 3 lacked their privacy noise.
+
+    Its checkpoints do not record how a model was split over ranks; ``resilience.split_state`` reads them.
+    """
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        if isinstance(data := tree.get("data"), dict) and data.get("name") == "files":
+            _add_missing(data, classes=None, ranges={}, categories={})
+            _add_missing(data, subject=None, exclude=[], missing=[], categorical=[], positive=[], columns=[])
+        _add_missing(tree.get("evaluate"), holdout=None, metrics={}, monitor=None, mode=None)
+        _add_missing(tree.get("stop"), score=None)
+        _add_missing(tree.get("comm"), interface=None)
+        limits = {"silence": 10.0, "wait": 300.0, "round_timeout": 1800.0, "min_ranks": 1}
+        _add_missing(tree, elastic={"enabled": False, **limits, "replicas": 1, "residuals": "drop"})
+        if isinstance(training := tree.get("training"), dict):
+            _add_missing(training.get("dp"), sampling="shuffle")
+
+    @staticmethod
+    def missing_noise(config: Any) -> str | None:
+        exchange = config.exchange
+        if exchange.noise is not None and config.partition.name == "vertical":
+            return "vertical training undercounted what one person affects, and added no noise on one rank"
+        if config.training.dp is not None and config.in_real_time:
+            return "training.dp neither clipped gradients nor added noise in this synchronisation mode"
+        if exchange.noise is None or exchange.secure is None or exchange.secure.by == "masks":
+            return None
+        if exchange.noise.where == "distributed":
+            return f"distributed noise was not added under {exchange.secure.by}"
+        if any(transform.name == "adaptive_clip" for transform in exchange.transforms):
+            return f"adaptive_clip's count got no noise under {exchange.secure.by}"
+        return None
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3)
+FORMAT: Final = len(STEPS) + 1
+"""The format of the run folders that this release writes."""
+
+LEGACY_NULL_VALUES: Final[Mapping[tuple[str, ...], Any]] = {
+    ("training", "dtype"): "float32", ("exchange", "gossip", "step"): "codec", ("data", "decimal"): ".",
+    ("data", "features"): ["*"], ("data", "prepare"): "none",
+}  # fmt: skip
+"""The values that null or an empty list meant in older formats, by key path.
+
+The YAML files with which those runs were started keep that meaning on resume.
+"""
+
+
+def migrate_config(tree: Mapping[str, Any], source: object = "format", since: int = FORMAT) -> Tree:
+    """Return a copy of a stored configuration, upgraded to the current format and without its ``format`` key.
+
+    Args:
+        tree: The stored configuration.
+        source: Its file, for error messages.
+        since: The format to assume if ``tree`` does not record one.
+
+    Raises:
+        ConfigError: If the format is invalid or newer than this release.
+    """
+    found = deepcopy(dict(tree))
+    number = found.pop("format", since)
+    require_known_format(source, number)
+    for step in STEPS[number - 1 :]:
+        step.config(found)
+    return found
+
+
+def migrate_checkpoint(snapshot: MigratableSnapshot, model: FlatModel) -> None:
+    """Upgrade a checkpoint snapshot to the current format in place, given the run's ``model``."""
+    for step in STEPS[snapshot.format - 1 :]:
+        step.checkpoint(snapshot, model)
+    snapshot.format = FORMAT
+
+
+def missing_noise(config: Any, first_format: int) -> str | None:
+    """Describe the privacy noise that a run begun in ``first_format`` omitted, or return None."""
+    return next(filter(None, (step.missing_noise(config) for step in STEPS[first_format - 1 :])), None)
+
+
+def infer_format(versions: Mapping[str, Any]) -> int:
+    """Infer the format from versions.json, for a run whose config.yaml does not record it."""
+    return 2 if "data" in versions else 1
+
+
+def require_known_format(source: object, number: Any) -> None:
+    """Raise :class:`ConfigError`, naming ``source``, unless this release can read the format ``number``."""
+    if not isinstance(number, int) or number < 1:
+        raise ConfigError(f"{source}: it says format {number!r}, expected a number from 1 to {FORMAT}")
+    if number > FORMAT:
+        raise ConfigError(
+            f"{source}: written by a newer hpc_fl (format {number}; this one reads 1 to {FORMAT}): update it"
+        )
+
+
+def _add_missing(section: Any, **keys: Any) -> None:
+    """Add the ``keys`` that ``section`` lacks. Do nothing if it is not a dictionary."""
+    if isinstance(section, dict):
+        section.update({key: value for key, value in keys.items() if key not in section})

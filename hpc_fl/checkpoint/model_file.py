@@ -1,0 +1,197 @@
+"""Exporting the global model, or one party's model, from a checkpoint."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from torch import Tensor
+
+from hpc_fl.checkpoint import layout
+from hpc_fl.checkpoint.files import DamagedError, write_tensors
+from hpc_fl.checkpoint.lazy import Range, concatenated, materialize_all
+from hpc_fl.checkpoint.store import MODEL, read_folder, read_manifest
+from hpc_fl.checkpoint.tensor_file import open_tensors
+from hpc_fl.checkpoint.torch_file import write_torch_file
+from hpc_fl.core.state import substate
+from hpc_fl.errors import CheckpointError, ConfigError
+
+FORMATS: Final[Mapping[str, Callable[[Path, Mapping[str, Tensor]], object]]] = {
+    "safetensors": write_tensors,
+    "pt": write_torch_file,
+}
+"""The writer of each export format."""
+
+
+def write_model(state: Mapping[str, Tensor], output: Path, kind: str = "safetensors") -> Path:
+    """Write a `state_dict` atomically, so that a kill leaves the old file or the new one.
+
+    Args:
+        state: The tensors, which may be lazy or on any device.
+        output: The file to write, which is also returned.
+        kind: A key of FORMATS.
+
+    Raises:
+        CheckpointError: If the file cannot be written, or a lazy tensor cannot be read.
+        ConfigError: If `kind` is unknown.
+    """
+    if kind not in FORMATS:
+        raise ConfigError(f"--format: got {kind!r}, expected {' or '.join(FORMATS)}")
+    temporary = output.with_name(f"{output.name}.tmp")
+    try:
+        FORMATS[kind](temporary, state)
+        temporary.replace(output)
+    except (OSError, RuntimeError) as error:
+        cause = error if isinstance(error, OSError) else error.__context__  # torch wraps it
+        raise CheckpointError(
+            f"{output} cannot be written ({getattr(cause, 'strerror', None) or error}); checkpoints have the "
+            "model, too: hpc-fl export RUN_DIR -o FILE writes it elsewhere"
+        ) from error
+    finally:
+        with suppress(OSError):
+            temporary.unlink()
+    return output
+
+
+def export_model(
+    run_dir: Path, round: int | str | None = None, *, kind: str = "safetensors", output: Path | None = None
+) -> Path:
+    """Export the global model from one of a run's checkpoints to a file.
+
+    Args:
+        run_dir: The run folder.
+        round: The checkpoint's round, "best", or None for the newest.
+        kind: The file format: "safetensors" or "pt".
+        output: The file to write. The default is a file in ``run_dir`` named after the round.
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        CheckpointError: If the checkpoint is missing or altered, or the file cannot be written.
+        ConfigError: If ``kind`` is unknown.
+    """
+    folder = find_checkpoint(run_dir, round)
+    if (state := read_model(folder, lazy=True)) is None:
+        raise CheckpointError(
+            f"{folder} has the parties' state only: hpc-fl export {run_dir} makes the model"
+        )
+    return write_model(state, output or run_dir / f"{folder.name}.{kind}", kind)
+
+
+def read_model(folder: Path, *, lazy: bool = False) -> dict[str, Tensor] | None:
+    """Read the global model's `state_dict` from a checkpoint, leaving large tensors on disk if `lazy`.
+
+    Returns:
+        The tensors. The result is empty if each party has its own layers, and None for format 1.
+
+    Raises:
+        CheckpointError: If the checkpoint was altered.
+        ConfigError: If a later release wrote it.
+    """
+    with _reading(folder):
+        if (record := read_manifest(folder).files.get(MODEL)) is None:
+            return None
+        state = open_tensors(folder / MODEL, record)
+        return state if lazy else materialize_all(state)
+
+
+@contextmanager
+def _reading(folder: Path) -> Iterator[None]:
+    """Turn a failure to read a checkpoint into one error that names it."""
+    try:
+        yield
+    except (DamagedError, OSError) as error:
+        raise CheckpointError(f"{folder.name}: {error}; choose another --round") from error
+
+
+def find_checkpoint(run_dir: Path, round: int | str | None = None) -> Path:
+    """Return the folder of a run's checkpoint: that of `round`, the "best" one, or the newest for None.
+
+    Raises CheckpointError if there is no such checkpoint.
+    """
+    root = run_dir / "checkpoints"
+    present = layout.rounds(root)
+    named = {"best": layout.best(root), "None": max(present, default=None)}
+    named |= {str(one): one for one in present}
+    chosen = named.get(str(round))
+    if chosen not in present or chosen is None:
+        which = "" if round is None else f" of round {round}"
+        raise CheckpointError(f"no checkpoint{which} in {root}; it has {present or 'none'}")
+    return root / layout.folder_name(chosen)
+
+
+_WHOLE: Final = (("strategy.model",), ("own.model", "own.statistics"))
+"""The tensor names under which a party stores a whole model of its own, as one or two flat vectors."""
+
+
+def read_party(folder: Path, party: str, *, lazy: bool = False) -> dict[str, Tensor]:
+    """Read the `state_dict` of one party's model.
+
+    Args:
+        folder: The checkpoint.
+        party: The party's name or number.
+        lazy: Whether to leave large tensors on disk.
+
+    Returns:
+        The global model overlaid with the party's own tensors; in a vertical run, the party's layers.
+
+    Raises:
+        CheckpointError: If a file is damaged, there is no such party, or it has no tensors of its own.
+    """
+    with _reading(folder):
+        state = _open_party(folder, party)
+        return state if lazy else materialize_all(state)
+
+
+def _open_party(folder: Path, party: str) -> dict[str, Tensor]:
+    names: list[str] = read_manifest(folder).meta.get("names") or []
+    known = {name: place for place, name in enumerate(names)}
+    if party.isdigit():
+        known.setdefault(party, int(party))
+    if party not in known:
+        raise CheckpointError(f"--party: got {party!r}, expected {', '.join(names) or 'a number from 0'}")
+    snapshot = read_folder(folder, [known[party]], lazy=True)
+    if not snapshot.hosted:
+        raise CheckpointError(f"--party: what {party} keeps is not in {folder}; is it at its own site?")
+    state = read_model(folder, lazy=True)
+    if state is not None and (member := substate(state, f"members.{known[party]}")):
+        return member  # of an ensemble
+    kept = snapshot.parties.get(known[party], {})
+    if state == {}:  # nobody has a whole model
+        return kept
+    found = substate(kept, "buffer")
+    for parts in _WHOLE:
+        if parts[0] in kept and state is not None:
+            if not snapshot.meta.get("layout"):
+                raise CheckpointError(
+                    f"--party: {folder.name} does not record the layout of the parties' models. Resume the "
+                    "run for one more round, and export that checkpoint."
+                )
+            vectors = [kept[part] for part in parts if part in kept]
+            found = _unflatten(vectors, snapshot.meta["layout"], state) | found
+    if state is None or not found:
+        raise CheckpointError(
+            f"party {party} has no model of its own in {folder.name}: omit --party to export the global model"
+        )
+    aliases = snapshot.meta.get("aliases", {})
+    return {name: found.get(aliases.get(name, name), tensor) for name, tensor in state.items()}
+
+
+def _unflatten(
+    vectors: list[Tensor], layout: list[tuple[str, int]], like: dict[str, Tensor]
+) -> dict[str, Tensor]:
+    """Lazily cut a flat model into the tensors of ``like``; ``layout`` has each name and its end.
+
+    The first vector is the start of the flat model and a second one its end. The personal parameters in
+    between are omitted.
+    """
+    found: dict[str, Tensor] = {}
+    for vector, offset in zip(vectors, (0, layout[-1][1] - len(vectors[-1])), strict=False):
+        start = 0
+        for name, stop in layout:
+            if name in like and offset <= start and stop <= offset + len(vector):
+                part = Range(vector, start - offset, stop - offset)
+                found[name] = concatenated([part], like[name].shape, like[name].dtype)
+            start = stop
+    return found

@@ -1,0 +1,48 @@
+"""Check before a run starts that the disk has room for its checkpoints."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from socket import gethostname
+
+from hpc_fl.checkpoint.agreement import all_problems, on_every
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.errors import CheckpointError
+
+
+def require_space(
+    folder: Path, nbytes: int, keep: int, transport: Transport, note: Callable[[str], None]
+) -> None:
+    """Check the free disk space in each rank's ``folder``. Every rank must call this.
+
+    Args:
+        folder: This rank's run folder.
+        nbytes: The size of one checkpoint.
+        keep: The number of checkpoints that are kept.
+        transport: All ranks of the run.
+        note: Called with a warning if there is no room for ``keep`` checkpoints and the one being written.
+
+    Raises:
+        CheckpointError: On every rank, if any folder has no room for one checkpoint.
+    """
+    free: list[int] = []  # Neither the path nor the free space is sent from behind a gate.
+    on_every(transport, lambda: free.append(shutil.disk_usage(folder).free))
+    room = f"{gethostname()}: {folder} has {format_bytes(free[0])} free, and"
+    full = (
+        f"{room} a checkpoint takes at least {format_bytes(nbytes)}: make room, or choose another folder "
+        "with --run-dir"
+    )
+    summary = f"rank {transport.rank} has no room for a checkpoint"
+    if found := all_problems(transport, full if free[0] < nbytes else "", summary):
+        raise CheckpointError(found)
+    needed = (keep + 1) * nbytes
+    short = (
+        f"{room} {keep + 1} checkpoints take at least {format_bytes(needed)}: make room, or set "
+        "checkpoint.keep=1"
+    )
+    summary = f"rank {transport.rank} has no room for {keep + 1} checkpoints"
+    if found := all_problems(transport, short if free[0] < needed else "", summary):
+        note(f"warning: {found}")

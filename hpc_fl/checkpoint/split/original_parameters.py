@@ -1,0 +1,116 @@
+"""Keeping a script's references to parameters valid across a run that splits its module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from weakref import ReferenceType, WeakKeyDictionary, ref
+
+from torch import Tensor, nn
+
+from hpc_fl.core.slots import replace_tensors
+
+Factory = Callable[[], nn.Module]
+
+
+class OriginalParameters:
+    """The parameter objects that a script's modules had before they were split.
+
+    Splitting replaces a module's parameters. An optimiser that the script made earlier would then update
+    tensors that the module no longer uses. The references kept here are weak, so they hold no memory.
+    """
+
+    def __init__(self) -> None:
+        self._by_module = WeakKeyDictionary[nn.Module, dict[str, ReferenceType[nn.Parameter]]]()
+
+    def watch(self, factory: Factory | None) -> Factory | None:
+        """Wrap a model function so that the parameters of its result are remembered, unless deferred."""
+        return factory if factory is None or isinstance(factory, nn.Module) else partial(self._call, factory)
+
+    def _call(self, factory: Factory) -> nn.Module:
+        module = factory()
+        if isinstance(module, nn.Module):
+            self._by_module[module] = {name: ref(one) for name, one in _in_memory(module).items()}
+        return module
+
+    def restore(self, module: nn.Module) -> None:
+        """Put the original parameters that are still referenced back into ``module``, with its values."""
+        current, restored = dict(module.named_parameters()), {}
+        for name, reference in self._by_module.pop(module, {}).items():
+            original = reference()
+            if original is not None and not original.is_meta and current.get(name, original) is not original:
+                original.data = current[name].data
+                restored[name] = original
+        replace_tensors(module, restored)
+
+
+def repeatable(factory: Factory | None) -> Factory | None:
+    """Wrap a model function so that a module that it returns again has all its parameters again.
+
+    A rank drops the layers of its party's other ranks. After a rank has died, ``lambda: module`` would
+    therefore return a module with gaps. The wrapper keeps all parameters that are not deferred in memory.
+    """
+    if factory is None or isinstance(factory, nn.Module):
+        return factory
+    kept = WeakKeyDictionary[nn.Module, dict[str, nn.Parameter]]()
+
+    def make() -> nn.Module:
+        module = factory()
+        if isinstance(module, nn.Module):
+            replace_tensors(module, kept.setdefault(module, _in_memory(module)))
+        return module
+
+    return make
+
+
+class InitialValues:
+    """Host copies of the tensors of a module that training can change.
+
+    A recovery restores the global model, but takes the rest from the module as it was built: the buffers of
+    parties that have not trained yet, for example.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._by_layer = WeakKeyDictionary[nn.Module, dict[str, Tensor]]()
+        for layer in module.modules():
+            self._by_layer[layer] = {name: one.to("cpu", copy=True) for name, one in _own(layer).items()}
+
+    def restore(self, module: nn.Module) -> None:
+        """Copy the values into the layers that ``module`` shares with the first one; forget the rest."""
+        for layer in set(self._by_layer).difference(module.modules()):
+            del self._by_layer[layer]
+        for layer, values in self._by_layer.items():
+            for name, tensor in _own(layer).items():
+                if name in values and values[name].shape == tensor.shape:
+                    tensor.copy_(values[name])
+
+
+def with_initial_values(factory: Factory | None) -> Factory | None:
+    """Wrap a model function so that layers that it returns again have their first values again."""
+    if factory is None or isinstance(factory, nn.Module):
+        return factory
+    first: list[InitialValues] = []
+
+    def make() -> nn.Module:
+        module = factory()
+        if isinstance(module, nn.Module) and first:
+            first[0].restore(module)
+        elif isinstance(module, nn.Module):
+            first.append(InitialValues(module))
+        return module
+
+    return make
+
+
+def _own(layer: nn.Module) -> dict[str, Tensor]:
+    """Return a layer's own tensors that can change in training, without deferred or uninitialised ones."""
+    trained = [(name, one) for name, one in layer.named_parameters(recurse=False) if one.requires_grad]
+    tensors = [*trained, *layer.named_buffers(recurse=False)]
+    return {
+        name: one.data for name, one in tensors if type(one) in (nn.Parameter, Tensor) and not one.is_meta
+    }
+
+
+def _in_memory(module: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the ordinary parameters by name; deferred and uninitialised ones are subclasses."""
+    return {name: one for name, one in module.named_parameters() if type(one) is nn.Parameter}

@@ -1,0 +1,119 @@
+"""Moving exchange state that follows the ranks' own vectors to another split of the model.
+
+A sharded reduction keeps a second residual for one shard of a rank's vector, and Streaming DiLoCo cuts each
+rank's vector into fragments. Both depend on the split, so their state is reassigned parameter by parameter.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.checkpoint.lazy import LazyTensor, Range, concatenated, materialize, read_range
+from hpc_fl.checkpoint.split.rank_layout import RankLayout
+from hpc_fl.core.flat import Segment
+
+Fragmenter = Callable[[Sequence[Segment]], Sequence[Sequence[Segment]]]
+"""Groups a rank's parameters into the fragments that are exchanged separately."""
+ByRank = dict[str, dict[int, Tensor]]
+
+EARLY: Final = "early"
+"""The name of the (start, stop) rows of ``streams.update`` that a resumed run must apply at once."""
+RECOMPUTED: Final = re.compile(r"exchange\..*\.(hint|scales|agreed|energy|place)|server\.dual_residual")
+"""State that the next round computes again. 1-bit scales are already folded into a stored residual."""
+_DUE: Final = "streams.due"
+_EXCHANGE: Final = re.compile(r"exchange\.(?:(\d+)\.)?(.+)")
+
+
+@dataclass(frozen=True)
+class Resharding:
+    """Converts state from the split ``before`` to ``rank`` of the split ``after``."""
+
+    before: RankLayout
+    after: RankLayout
+    rank: int
+    fragmenter: Fragmenter | None
+
+    def __call__(self, whole: dict[str, Tensor], by_rank: ByRank) -> dict[str, Tensor]:
+        """Return this rank's converted state, and remove its sources from the arguments.
+
+        Args:
+            whole: The stored tensors that cover the whole model or are equal on all ranks.
+            by_rank: The other stored tensors, by name and former rank.
+        """
+        for name in [name for name in whole if _EXCHANGE.fullmatch(name)]:
+            if whole[name].shape == (self.before.n,):
+                vector = whole.pop(name)
+                by_rank[name] = {rank: self.before.select(vector, rank) for rank in self.before.local}
+        _fold_server_residuals(by_rank)
+        return self._vectors(by_rank) | self._updates_in_flight(whole, by_rank)
+
+    def _fragments(self, layout: RankLayout, rank: int) -> Sequence[Sequence[Segment]]:
+        return [layout.local[rank]] if self.fragmenter is None else self.fragmenter(layout.local[rank])
+
+    def _vectors(self, by_rank: ByRank) -> dict[str, Tensor]:
+        """Rebuild the exchange's vectors for this rank's fragments. A parameter without state gets zeros."""
+        former = {rank: self._fragments(self.before, rank) for rank in self.before.local}
+        sources: dict[str, dict[str, Range]] = {}
+        for match in filter(None, map(_EXCHANGE.fullmatch, list(by_rank))):
+            parts = [(part, former[rank][int(match[1] or 0)]) for rank, part in by_rank[match[0]].items()]
+            if not RECOMPUTED.fullmatch(match[0]) and all(
+                part.shape == (fragment[-1].stop - fragment[0].start,) for part, fragment in parts
+            ):
+                del by_rank[match[0]]
+                ranges = sources.setdefault(match[2], {})
+                for part, fragment in parts:
+                    first = fragment[0].start
+                    ranges |= {one.name: Range(part, one.start - first, one.stop - first) for one in fragment}
+        vectors: dict[str, Tensor] = {}
+        for number, fragment in enumerate(self._fragments(self.after, self.rank)):
+            prefix = "exchange" if self.fragmenter is None else f"exchange.{number}"
+            for name, ranges in sources.items():
+                found = [ranges.get(one.name) or _zeros(one.stop - one.start) for one in fragment]
+                vectors[f"{prefix}.{name}"] = concatenated(found)
+        return vectors
+
+    def _updates_in_flight(self, whole: dict[str, Tensor], by_rank: ByRank) -> dict[str, Tensor]:
+        """List the delayed updates under :data:`EARLY`, as the fragments they were due for are gone."""
+        schedules = dict.fromkeys(self.before.local, whole[_DUE]) if _DUE in whole else by_rank.pop(_DUE, {})
+        if not schedules:
+            return {}
+        if len(schedules[0]) == 1:  # a single fragment is the whole model under any split
+            return {_DUE: schedules[0]}
+        pending = set[str]()
+        for rank, schedule in schedules.items():
+            rows = materialize(schedule).tolist()
+            for fragment, (due, weight) in zip(self._fragments(self.before, rank), rows, strict=True):
+                if due and weight > 0:
+                    pending.update(segment.name for segment in fragment)
+        early = [(one.start, one.stop) for one in self.after.local[self.rank] if one.name in pending]
+        return {_DUE: torch.zeros(schedules[0].shape), EARLY: torch.tensor(early, dtype=torch.int64)}
+
+
+def _fold_server_residuals(by_rank: ByRank) -> None:
+    """Add what each shard's owner has yet to send to its own residual, which preserves their sum."""
+    for prefix in [name.removesuffix(".server") for name in by_rank if name.endswith(".server")]:
+        residuals, places = by_rank.get(f"{prefix}.residual"), by_rank.get(f"{prefix}.place")
+        if residuals is not None and places is not None:
+            for rank, shard in by_rank.pop(f"{prefix}.server").items():
+                residuals[rank] = _added_at(residuals[rank], shard, int(materialize(places[rank])[0]))
+
+
+def _added_at(vector: Tensor, shard: Tensor, first: int) -> Tensor:
+    """Lazily add ``shard`` to the elements of ``vector`` from ``first`` on."""
+    rest = vector.numel() - first - shard.numel()
+    padded = concatenated([_zeros(first), Range(shard, 0, shard.numel()), _zeros(rest)])
+
+    def read(start: int, stop: int) -> Tensor:
+        return read_range(vector, start, stop) + read_range(padded, start, stop)
+
+    return LazyTensor(vector.shape, vector.dtype, read)
+
+
+def _zeros(count: int) -> Range:
+    return Range(torch.zeros(1).expand(count), 0, count)

@@ -1,0 +1,140 @@
+"""Reading safetensors files without loading them whole.
+
+The safetensors library maps a file, and every page that is touched then counts as the process's memory.
+:func:`open_tensors` uses ordinary reads instead.
+"""
+
+import hashlib
+import json
+import mmap
+import os
+import platform
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from math import prod
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.checkpoint.files import DTYPES, RESERVED_NAME, DamagedError, FileRecord
+from hpc_fl.checkpoint.lazy import LazyTensor
+from hpc_fl.core.slots import as_bytes
+
+_SMALL: Final = 1 << 13
+"""Tensors of up to this many elements are read at once: a lazy tensor would save next to no memory."""
+_DTYPES_BY_NAME: Final = {name: dtype for dtype, name in DTYPES.items()}
+# Without this flag, Linux refuses a private map that is larger than memory. Python names it since 3.13.
+_LINUX_NORESERVE: Final = 0x40 if platform.machine().startswith("ppc") else 0x4000
+_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", _LINUX_NORESERVE if platform.system() == "Linux" else 0)
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """A tensor whose bytes begin at ``offset`` in the file."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    offset: int
+
+
+class _OpenFile:
+    """A file that stays open while its tensors are referenced, so a run may prune it in the meantime."""
+
+    def __init__(self, path: Path) -> None:
+        try:
+            self.file = path.open("rb")
+        except FileNotFoundError as error:
+            raise DamagedError(f"{path.name} is missing") from error
+        weakref.finalize(self, self.file.close)
+        self._path, self._opened = path, os.fstat(self.file.fileno())
+
+    def verify(self, record: FileRecord) -> None:
+        """Raise DamagedError unless the file has the size and the SHA-256 of ``record``."""
+        name, size = self._path.name, self._opened.st_size
+        if size != record.size:
+            raise DamagedError(f"{name} has {size} bytes instead of {record.size}")
+        self.file.seek(0)
+        if hashlib.file_digest(self.file, "sha256").hexdigest() != record.sha256:
+            raise DamagedError(f"{name} was altered: its SHA-256 is not the one in the manifest")
+
+    def entries(self) -> dict[str, _Entry]:
+        """Parse the header, and return the tensors' descriptions by name."""
+        self.file.seek(0)
+        length = int.from_bytes(self.file.read(8), "little")
+        try:
+            if length > self._opened.st_size:
+                raise ValueError("its header is longer than the file")
+            return {
+                name: _Entry(
+                    _DTYPES_BY_NAME[one["dtype"]], tuple(one["shape"]), 8 + length + one["data_offsets"][0]
+                )
+                for name, one in sorted(json.loads(self.file.read(length)).items())
+                if name != RESERVED_NAME
+            }
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise DamagedError(f"{self._path.name} is not a safetensors file: {error}") from error
+
+    def read(self, entry: _Entry, start: int, stop: int) -> Tensor:
+        """Return the elements ``start:stop`` of a tensor, provided that the file is as it was when opened."""
+        values = torch.empty(stop - start, dtype=entry.dtype, device="cpu")
+        rest, position = as_bytes(values).numpy().data, entry.offset + start * entry.dtype.itemsize
+        try:
+            while rest and (count := os.preadv(self.file.fileno(), [rest], position)):
+                rest, position = rest[count:], position + count
+            now = os.fstat(self.file.fileno())
+        except OSError as error:
+            raise DamagedError(f"{self._path} can no longer be read ({error.strerror})") from error
+        if (now.st_size, now.st_mtime_ns) != (self._opened.st_size, self._opened.st_mtime_ns):
+            raise DamagedError(f"{self._path} was modified while it was being read")
+        if rest:
+            raise DamagedError(f"{self._path.name} ends in the middle of a tensor")
+        return values
+
+
+def open_tensors(
+    path: Path, record: FileRecord | None = None, wanted: Callable[[str], bool] = lambda _: True
+) -> dict[str, Tensor]:
+    """Return the tensors of a file. Large ones are lazy, and can still be read after the file is deleted.
+
+    Args:
+        path: A safetensors file.
+        record: The size and SHA-256 that the file must have, if they are known.
+        wanted: Selects tensors by name.
+
+    Raises:
+        DamagedError: If the file is missing, differs from ``record`` or is not in the safetensors format.
+        OSError: If the file cannot be read.
+    """
+    file = _OpenFile(path)
+    if record is not None:
+        file.verify(record)
+    return {
+        name: file.read(entry, 0, prod(entry.shape)).view(entry.shape)
+        if prod(entry.shape) <= _SMALL
+        else LazyTensor(entry.shape, entry.dtype, partial(file.read, entry))
+        for name, entry in file.entries().items()
+        if wanted(name)
+    }
+
+
+def map_tensors(path: Path) -> dict[str, Tensor]:
+    """Return a file's tensors as ordinary CPU tensors that take memory only once they are used.
+
+    Each has its own storage in a private memory map. Writing to a tensor does not change the file, and the
+    tensors outlive the file's deletion. Raises the errors of :func:`open_tensors`.
+    """
+    opened = _OpenFile(path)
+    entries = opened.entries()
+    memory = mmap.mmap(opened.file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NORESERVE)
+    tensors = {}
+    for name, entry in entries.items():
+        if count := prod(entry.shape):
+            flat = torch.frombuffer(memory, dtype=entry.dtype, count=count, offset=entry.offset)
+            tensors[name] = flat.view(entry.shape)
+        else:
+            tensors[name] = torch.empty(entry.shape, dtype=entry.dtype, device="cpu")
+    return tensors

@@ -1,0 +1,120 @@
+"""The output of ``hpc-fl predict``: tables, advice and a plot for a configuration and a machine file."""
+
+import math
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from rich.table import Table
+from yaml import YAMLError
+
+from hpc_fl.cluster.prediction.display import draw, forecast_table, growth_table, machine_table
+from hpc_fl.cluster.prediction.forecast import FLOPS, RoundForecast, nodes_for, rounds
+from hpc_fl.cluster.prediction.job import Workload, workload_of
+from hpc_fl.cluster.prediction.machine import Machine
+from hpc_fl.cluster.prediction.simulate import Scenario, simulate
+from hpc_fl.collectives.cost import choose_codec
+from hpc_fl.collectives.formulas import WORK
+from hpc_fl.config import Config
+from hpc_fl.config.load import make_section
+from hpc_fl.config.numbers import read_value
+from hpc_fl.core.telemetry.units import format_seconds
+from hpc_fl.errors import ConfigError
+
+
+def answer(
+    config: Config,
+    machine: Machine,
+    ranks: int,
+    nodes: int | None = None,
+    *,
+    parameters: int | None = None,
+    simulated: str | None = None,
+    plot: Path | None = None,
+) -> Iterator[Table | str]:
+    """Yield the lines and tables that ``hpc-fl predict`` prints, and write the plot.
+
+    Args:
+        config: The run to predict.
+        machine: The speeds of the links and kernels.
+        ranks: The number of ranks.
+        nodes: The number of nodes. By default, enough to give every rank a core.
+        parameters: A model size that replaces the configured model.
+        simulated: A scenario to simulate, as ``key=value,...``.
+        plot: The file for the plot, if any.
+
+    Raises:
+        ConfigError: If an argument is invalid, or the cost model does not cover the configuration.
+    """
+    nodes = nodes_for(machine, ranks, nodes)
+    scenario = None if simulated is None else scenario_of(simulated)
+    job = workload_of(config, parameters)
+    per_node = -(-ranks // nodes)
+    doubled = [*(1 << power for power in range(ranks.bit_length()) if 1 << power < ranks), ranks]
+    growth = {count: list(rounds(machine, job, count, -(-count // per_node))) for count in doubled}
+    forecasts = growth[ranks]
+    yield (
+        f"{job.n:,} parameters; {ranks} ranks on {nodes} nodes; {job.cohort} parties a round, "
+        f"{job.steps:g} local steps each"
+    )
+    yield forecast_table(forecasts)
+    yield from _advice(machine, job, ranks, nodes, forecasts)
+    yield f"\n{forecasts[0].codec}, {forecasts[0].how}, by number of ranks:"
+    yield growth_table({count: some[0] for count, some in growth.items()})
+    yield "\nInputs of the prediction:"
+    yield machine_table(_without_unused_kernels(machine, forecasts))
+    if machine.step is None and job.steps:
+        yield f"local step: assumed, as 6 FLOP per parameter and sample at {FLOPS * 1e-9:g} GFLOP/s"
+    if scenario is not None:
+        yield from _simulated(scenario, forecasts[0], ranks, job.steps)
+    if plot is not None:
+        draw(growth, plot)
+        yield str(plot)
+
+
+def _advice(
+    machine: Machine, job: Workload, ranks: int, nodes: int, forecasts: Sequence[RoundForecast]
+) -> Iterator[str]:
+    """Yield the recommended codec, and how the fastest gossip topology compares with its allreduce."""
+    choice = choose_codec(machine.world(ranks, nodes), job.n, job.shapes)
+    yield f"use {choice.why}"
+    allreduce = next(
+        one for one in forecasts if (one.codec.split()[0], one.how) == (choice.codec, choice.collective)
+    )
+    mixing = [one for one in forecasts if one.agreed_after is not None and one.how not in WORK]
+    if mixing and allreduce.seconds:
+        best = min(mixing, key=lambda one: one.seconds)
+        yield (
+            f"gossip over {best.how} with {best.codec}: a round takes {best.seconds / allreduce.seconds:.2f} "
+            f"times as long, and consensus takes {best.agreed_after} rounds"
+        )
+
+
+def _without_unused_kernels(machine: Machine, forecasts: list[RoundForecast]) -> Machine:
+    """Return ``machine`` with only the kernels of the codecs in ``forecasts``."""
+    names = {one.codec.split()[0] for one in forecasts}
+    return machine.model_copy(
+        update={"kernels": {name: speed for name, speed in machine.kernels.items() if name in names}}
+    )
+
+
+def scenario_of(text: str) -> Scenario:
+    """Parse ``key=value,...`` or "none" into a :class:`Scenario`, or raise :class:`ConfigError`."""
+    words = [] if text.strip() in ("", "none") else [word.strip().partition("=") for word in text.split(",")]
+    try:
+        return make_section(Scenario, {key: read_value(value or "''") for key, _, value in words})
+    except (ConfigError, YAMLError) as error:
+        raise ConfigError(f"--simulate: {str(error).splitlines()[0]}") from error
+
+
+def _simulated(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float) -> Iterator[str]:
+    outcome = simulate(scenario, round_, ranks, steps)
+    done = len(outcome.ends)
+    if not done:
+        yield "\nsimulated: all ranks are dead before the first round ends"
+        return
+    mean = outcome.ends[-1] / done
+    slower = mean / round_.seconds if round_.seconds else math.nan
+    yield (
+        f"\nsimulated: {done} rounds, {format_seconds(mean)} each, {slower:.2f} times the formula's; ranks "
+        f"wait {outcome.waited:.0%} of the time; {outcome.dead} of {ranks} died"
+    )

@@ -1,0 +1,102 @@
+"""Predicts a round's time by phase, for the configured codec and for the alternatives."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from hpc_fl.cluster.prediction.gossip import Gossip
+from hpc_fl.cluster.prediction.job import Workload
+from hpc_fl.cluster.prediction.machine import Machine
+from hpc_fl.collectives.cluster_model import Work
+from hpc_fl.collectives.cost import CANDIDATES, choose_codec, handshake_seconds
+from hpc_fl.collectives.formulas import work_of
+from hpc_fl.compression import Codec, Identity
+from hpc_fl.errors import ConfigError
+
+MOST_RANKS: Final = 100_000
+FLOPS: Final = 50e9
+"""The FLOP/s of a core, assumed when the local step is neither measured nor given."""
+
+
+@dataclass(frozen=True)
+class RoundForecast:
+    """The predicted cost of one round on the slowest rank.
+
+    Attributes:
+        codec: The codec's name and options.
+        how: The name of the collective or the gossip topology.
+        compute: The seconds of local training.
+        encode: The seconds of encoding and decoding.
+        exchange: The seconds of communication.
+        nbytes: The bytes that the rank sends.
+        agreed_after: The rounds until the parties' disagreement has shrunk 1,000-fold, or None if unknown.
+    """
+
+    codec: str
+    how: str
+    compute: float
+    encode: float
+    exchange: float
+    nbytes: float
+    agreed_after: int | None = 1
+
+    @property
+    def seconds(self) -> float:
+        return self.compute + self.encode + self.exchange
+
+
+def rounds(machine: Machine, job: Workload, ranks: int, nodes: int) -> Iterator[RoundForecast]:
+    """Yield the forecast of the configured round, then those of other codecs and of sparse gossip topologies.
+
+    With ``codec: auto``, the first forecast uses the codec that a run would choose.
+    """
+    world = machine.world(ranks, nodes)
+    step, n = job.flop / FLOPS if machine.step is None else machine.step.value, job.n
+    compute = world.crowding * -(-job.cohort // ranks) * job.steps * step  # of all parties on a rank
+
+    def forecast(codec: Codec, how: str, work: Work, after: int | None = 1) -> RoundForecast:
+        # With allgather, each party on a rank sends its own payload.
+        payloads = -(-job.cohort // ranks) if how == "allgather" else 1
+        encode, exchange = world.crowding * work.computing, handshake_seconds(world) + world.network(work)
+        return RoundForecast(
+            _named(codec), how, compute, payloads * encode, payloads * exchange, payloads * work.nbytes, after
+        )
+
+    def gossip_forecast(codec: Codec, gossip: Gossip) -> RoundForecast:
+        return forecast(codec, gossip.schedule.name, gossip.work(world, codec, n), gossip.agreed_after)
+
+    first = job.codec
+    if first is None:
+        chosen = choose_codec(world, n, job.shapes)
+        first = next(one.made(n, job.shapes) for one in CANDIDATES if one.codec == chosen.codec)
+    assert first is not None
+    how = job.gossip.schedule.name if job.gossip else job.collective or first.carried_by[0]
+    yield (
+        gossip_forecast(first, job.gossip)
+        if job.gossip
+        else forecast(first, how, work_of(world, first, n, how))
+    )
+    for candidate in CANDIDATES:
+        codec = candidate.made(n, job.shapes)
+        if codec is not None and (codec, candidate.collective) != (first, how):
+            yield forecast(codec, candidate.collective, work_of(world, codec, n))
+    for gossip in job.compared if ranks > 2 else ():
+        if (gossip.schedule.name, Identity()) != (how, first):
+            yield gossip_forecast(Identity(), gossip)
+
+
+def _named(codec: Codec) -> str:
+    """Return the codec's name with the options that determine its payload size."""
+    options = {key: getattr(codec, key, None) for key in ("ratio", "k", "width", "rank")}
+    return " ".join(
+        [codec.name, *(f"{key}={value:g}" for key, value in options.items() if value is not None)]
+    )
+
+
+def nodes_for(machine: Machine, ranks: int, nodes: int | None) -> int:
+    """Validate ``ranks`` and ``nodes``, and return ``nodes`` or else enough to give every rank a core."""
+    if not 1 <= ranks <= MOST_RANKS:
+        raise ConfigError(f"--ranks: got {ranks}, expected 1 to {MOST_RANKS}")
+    if nodes is not None and not 1 <= nodes <= ranks:
+        raise ConfigError(f"--nodes: got {nodes}, expected 1 to {ranks}, the number of ranks")
+    return nodes or -(-ranks // (machine.places or 1))

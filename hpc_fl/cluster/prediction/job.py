@@ -1,0 +1,142 @@
+"""The description of a run that the cost model needs: model size, codec and local work."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+import torch
+
+from hpc_fl.cluster.prediction.gossip import Gossip, compared
+from hpc_fl.collectives.cost import Shapes
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.compression import Codec
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.config import Config
+from hpc_fl.config.codecs import CustomCodec
+from hpc_fl.config.modes import Mode
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble import make_dataset, make_model, make_partition
+from hpc_fl.engine.assemble.parts import make_cohort, make_decentralised, make_schedule
+from hpc_fl.errors import CodecError, ConfigError
+from hpc_fl.training.batching.batches import LocalSteps
+
+_FLOP: Final = 6
+"""FLOP per parameter and sample: 2 forward and 4 backward. Too low for reused weights, as in convolutions.
+
+Kaplan et al.: Scaling Laws for Neural Language Models, 2020.
+"""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """The work of one round.
+
+    Attributes:
+        n: The number of parameters.
+        cohort: The number of parties in a round.
+        steps: The local steps of each party.
+        flop: The floating-point operations of one step.
+        shapes: The shapes of the model's tensors, or empty if unknown.
+        codec: The configured codec, or None for ``auto``.
+        collective: The configured collective, or empty for ``codec: auto``.
+        gossip: The configured gossip, which replaces the collective.
+        compared: Other gossip topologies to compare with.
+    """
+
+    n: int
+    cohort: int = 1
+    steps: float = 0.0
+    flop: float = 0.0
+    shapes: Shapes = field(default=(), repr=False)
+    codec: Codec | None = None
+    collective: str = ""
+    gossip: Gossip | None = None
+    compared: Sequence[Gossip] = ()
+
+
+def workload_of(config: Config, parameters: int | None = None) -> Workload:
+    """Derive the :class:`Workload` of a configuration. Parties count as equal in size, except for placement.
+
+    Args:
+        config: The run's configuration.
+        parameters: A model size to use instead of building the configured model.
+
+    Raises:
+        ConfigError: If training would reject the configuration, or the cost model does not cover it.
+    """
+    if (several := config.parallel.party_ranks) > 1:
+        raise ConfigError(
+            f"parallel.party_ranks: got {several}, but predict supports only single-rank parties; "
+            f"leave it out, and divide --ranks and --parameters by {several}"
+        )
+    if config.keeps_pace != "synchronous" or config.timing is not None:
+        raise ConfigError("pace, simulate: predict supports only synchronous rounds; remove these keys")
+    if config.mode is Mode.VERTICAL:
+        raise ConfigError(
+            "partition: vertical: predict models only the exchange of updates, not of activations"
+        )
+    if config.training.personal or config.strategy.spec.whole_models:
+        raise ConfigError(
+            "training.personal, strategy: predict has no cost model for personal parameters, or for "
+            "strategies that use the parties' whole models (ensemble, distil, ditto); remove these keys"
+        )
+    training, samples, sizes = config.training, 0, np.ones(config.parties, np.int64)
+    shapes: tuple[tuple[int, ...], ...] = ()
+    if parameters is None or training.steps is None:
+        dataset = make_dataset(config)
+        samples, sizes = max(1, len(dataset.train) // config.parties), make_partition(config, dataset).sizes
+    if parameters is None:
+        model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
+        parameters, shapes = model.trainable, tuple(segment.shape for segment in model.segments)
+    local = LocalSteps(training.step_size, training.epochs, training.steps, training.drop_last)
+    cohort = _cohort(config)
+    return Workload(
+        parameters,
+        cohort,
+        steps=float(local.total(np.array([samples or 1]), [0])[0]),
+        flop=_FLOP * parameters * (training.step_size or samples or 1),
+        shapes=shapes,
+        codec=_codec(config, parameters, shapes),
+        collective="" if config.exchange.codec.name == "auto" else config.exchange.carrier,
+        gossip=_gossip(config, sizes),
+        compared=tuple(compared(sizes)) if cohort == config.parties else (),
+    )
+
+
+def _cohort(config: Config) -> int:
+    """Return the largest number of parties in a round."""
+    rounds = getattr(config.cohort, "rounds", ())
+    return max(map(len, rounds)) if rounds else getattr(config.cohort, "size", config.parties)
+
+
+def _codec(config: Config, n: int, shapes: Shapes) -> Codec | None:
+    section = config.exchange.codec
+    if isinstance(section, CustomCodec):
+        raise ConfigError(
+            f"exchange.codec: got {section.name!r}, of which no cost is known; expected a built-in codec"
+        )
+    if section.name == "auto":
+        return None
+    try:
+        codec: Codec = section.make(CODECS, (n,), seed=0, shapes=tuple(shapes))
+        codec.nbytes(n)
+    except CodecError as error:
+        raise ConfigError(f"exchange.codec: {error}") from error
+    return codec
+
+
+def _gossip(config: Config, sizes: Int64Array) -> Gossip | None:
+    """Return the cost model of the configured topology, or None without one."""
+    topology, strategy = config.exchange.topology, make_decentralised(config)
+    if topology is None:
+        return None
+    if topology.name == "hierarchical" or strategy.pairwise:
+        raise ConfigError(
+            f"exchange.topology: got {topology.name!r} with strategy: {config.strategy.name}, of which no "
+            "cost is known; expected exponential, ring or another without groups, and strategy: dpsgd"
+        )
+    schedule = make_schedule(config, solo(), (range(config.parties),))
+    assert schedule is not None
+    buffers = 1 + sum(length > 1 for length in strategy.travels(2).values())
+    return Gossip(schedule, sizes, make_cohort(config, sizes), buffers)

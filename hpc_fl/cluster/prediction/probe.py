@@ -1,0 +1,192 @@
+"""Measures a :class:`Machine` on the running ranks, in under two minutes."""
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+import torch
+
+from hpc_fl.cluster.prediction.machine import ASSUMED, Estimate, KernelSpeed, LinkSpeed, Machine
+from hpc_fl.collectives.cluster_model import ClusterModel
+from hpc_fl.collectives.formulas import work_of
+from hpc_fl.collectives.intranode import host_names
+from hpc_fl.collectives.probe import bandwidths, kernels, latencies
+from hpc_fl.collectives.reduction import reduction
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.measurement_cache import max_over_ranks
+from hpc_fl.comm.runtime import available_cores
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression import BF16, FP16, QSGD, Chunks, Codec, OneBit, RandomK, Ternary, TopK
+from hpc_fl.compression.chain import Chain
+from hpc_fl.config import Config
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.core.versions import versions
+from hpc_fl.engine.assemble import make_context
+
+_REPEATS: Final = 7
+_TIMES: Final = 4
+_RATIO: Final = 0.01
+_EXTRA_CODECS: Final = (
+    FP16(),
+    QSGD(),
+    RandomK(_RATIO),
+    Ternary(_RATIO),
+    Chain(TopK(_RATIO), QSGD()),
+    Chunks(),
+)
+"""The codecs to measure in addition to the candidates of ``codec: auto``."""
+_REDUCED_CODECS: Final = (BF16(), OneBit(), TopK(_RATIO), *_EXTRA_CODECS)
+_ELEMENTS: Final = 1 << 21
+"""The size of a timed reduction: 8 MB, which exceeds a core's private cache."""
+_MIN_COMPUTE_SHARE: Final = 0.1
+"""A reduction that computes for less than this share of its time says nothing about the kernels."""
+_MAX_NETWORK_SECONDS: Final = 1.0
+"""Reductions predicted to take longer are skipped, because kernels hardly matter on such slow links."""
+_PARTIES: Final = 3
+_STEPS: Final = 10
+"""The number of parties (``_PARTIES``), and of steps of each, that are trained to time a local step."""
+_DRAWS: Final = 200
+
+
+def estimate(samples: Sequence[float], *, best: Callable[[Sequence[float]], float] = min) -> Estimate:
+    """Return the ``best`` of repeated measurements, with a 90% bootstrap interval (Efron, 1979).
+
+    Taking the best sample filters out other load on the machine.
+    """
+    draws = np.random.default_rng(0).choice(np.asarray(samples), (_DRAWS, len(samples)))
+    low, high = np.quantile([best(draw.tolist()) for draw in draws], (0.05, 0.95))
+    return Estimate(value=best(samples), low=float(low), high=float(high))
+
+
+def measure_machine(
+    transport: Transport, config: Config | None = None, *, crowding: float | None = None
+) -> Machine:
+    """Measure the links and kernels of the ranks' nodes. Every rank must call this, and gets the same result.
+
+    A link that the job lacks, within or between nodes, gets assumed values.
+
+    Args:
+        transport: The ranks to measure with.
+        config: A configuration whose local step is measured too.
+        crowding: The oversubscription of the cores, for virtual hosts that share them. Detected by default.
+    """
+    hosts = host_names(transport)
+    per_node, places = max(map(hosts.count, hosts)), _places(transport, hosts)
+    crowding = max(1.0, per_node / places) if crowding is None else crowding
+    node = hosts.index(hosts[transport.rank])
+    with closing(transport.split(node)) as near:
+        within = _link(transport, near, ASSUMED.within)
+        with closing(transport.split(near.rank)) as far:
+            between = _link(transport, far if near.rank == 0 else None, ASSUMED.between)
+    world = ClusterModel(
+        transport.size,
+        between.link if len(set(hosts)) > 1 else within.link,
+        {},
+        per_node=per_node,
+        near=within.link,
+        crowding=crowding,
+    )
+    about = {
+        "measured": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
+        "ranks": f"{transport.size} on {len(set(hosts))} nodes, {transport.name}",
+        "commit": str(versions()["commit"] or "unknown"),
+    }
+    speeds = _speeds(transport, world)
+    step = None if config is None else _step(transport, config, crowding)
+    return Machine(about=about, places=places, between=between, within=within, kernels=speeds, step=step)
+
+
+def _places(transport: Transport, hosts: Sequence[str]) -> int:
+    """Return how many ranks with this rank's thread count fit on the cores of the smallest node."""
+    bound = list(map(set, allgather_json(transport, sorted(os.sched_getaffinity(0)))))
+    if all(one == bound[0] for one in bound):
+        cores = available_cores()
+    else:  # ranks have cores of their own
+        cores = min(
+            len(set().union(*(one for one, host in zip(bound, hosts, strict=True) if host == node)))
+            for node in set(hosts)
+        )
+    return max(1, cores // torch.get_num_threads())
+
+
+def _link(transport: Transport, group: Transport | None, default: LinkSpeed) -> LinkSpeed:
+    """Measure the slowest link within any ``group``, or return ``default``. Every rank must call this."""
+    found = np.zeros((2, _REPEATS))
+    if group is not None and group.size > 1:
+        found[0] = latencies(group, _REPEATS)
+        found[1] = 1 / np.array(bandwidths(group, _REPEATS))
+    transport.allreduce(found, "max")
+    if not found.any():
+        return default
+    speeds = (1 / found[1]).tolist()
+    return LinkSpeed(latency=estimate(found[0].tolist()), bandwidth=estimate(speeds, best=max))
+
+
+def _speeds(transport: Transport, world: ClusterModel) -> dict[str, KernelSpeed]:
+    """Measure each codec's kernel speed on one core, scaled to its speed inside a whole reduction."""
+    repeated = [kernels(transport, _EXTRA_CODECS) for _ in range(_TIMES)]
+    speeds = {
+        name: KernelSpeed(
+            encode=estimate([one[name].encode / world.crowding for one in repeated]),
+            decode=estimate([one[name].decode / world.crowding for one in repeated]),
+        )
+        for name in repeated[0]
+    }
+    here = replace(world, kernels={name: speed.kernel for name, speed in speeds.items()})
+    for codec in _REDUCED_CODECS:
+        if slower := _slowdown_in_reduction(transport, here, codec):
+            alone = speeds[codec.name]
+            encode, decode = _product(alone.encode, slower), _product(alone.decode, slower)
+            speeds[codec.name] = KernelSpeed(encode=encode, decode=decode)
+    return speeds
+
+
+def _slowdown_in_reduction(transport: Transport, world: ClusterModel, codec: Codec) -> Estimate | None:
+    """Return how much slower the kernels run in a reduction than alone, or None if that is not measurable.
+
+    A reduction also checks for NaN, updates residuals and touches uncached memory.
+    """
+    work = work_of(world, codec, _ELEMENTS)
+    if transport.size == 1 or world.network(work) > _MAX_NETWORK_SECONDS:
+        return None
+    source = torch.randn(_ELEMENTS, generator=torch.Generator().manual_seed(transport.rank))
+    reducer, taken = reduction(transport, codec), list[float]()
+    for _ in range(1 + _TIMES):  # the first call does not count
+        buffer = source.clone()
+        transport.barrier()
+        start = time.perf_counter()
+        reducer.allreduce(buffer)
+        taken.append(max_over_ranks(transport, time.perf_counter() - start))
+    reducer.close()
+    computing = [seconds - world.network(work) for seconds in taken[1:]]
+    if min(computing) < _MIN_COMPUTE_SHARE * min(taken[1:]):
+        return None
+    return estimate([max(1.0, seconds / (world.crowding * work.computing)) for seconds in computing])
+
+
+def _product(alone: Estimate, slower: Estimate) -> Estimate:
+    return Estimate(
+        value=alone.value * slower.value, low=alone.low * slower.low, high=alone.high * slower.high
+    )
+
+
+def _step(transport: Transport, config: Config, crowding: float) -> Estimate:
+    """Measure the seconds of a party's local step under ``config``, corrected for oversubscribed cores."""
+    training = config.training.model_copy(update={"steps": min(_STEPS, config.training.steps or _STEPS)})
+    site = make_context(config.model_copy(update={"training": training}), transport, Spans())
+    parties, received = site.parties.store.party_ids[:_PARTIES], site.model.values.clone()
+    gpus = [device for device in site.model.devices if device.type == "cuda"]
+    taken: list[float] = []
+    for _ in range(1 + _TIMES):
+        start = time.perf_counter()
+        steps = sum(int(one.steps.sum()) for one in site.executor.train(parties, received, 0))
+        for gpu in gpus:  # local steps only queue their work
+            torch.cuda.synchronize(gpu)
+        taken.append(
+            max_over_ranks(transport, (time.perf_counter() - start) / max(1, steps) if parties else 0.0)
+        )
+    return estimate([one / crowding for one in taken[1:]])

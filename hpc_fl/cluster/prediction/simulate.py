@@ -1,0 +1,111 @@
+"""A round-by-round simulation of what the formula omits: stragglers, slow links, failures and gossip.
+
+Without these, the result equals the formula's. All random numbers are drawn up front for each rank and round,
+so raising the share of stragglers only adds stragglers, and never makes a run faster.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Annotated
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import Field
+
+from hpc_fl.cluster.prediction.forecast import RoundForecast
+from hpc_fl.config.section import Section
+from hpc_fl.core.limits import Count, NotNegative, Positive
+
+_MEAN, _STD = math.sqrt(2 / math.pi), math.sqrt(1 - 2 / math.pi)
+"""The mean and the standard deviation of a half-normal variable."""
+_Floats = NDArray[np.float64]
+_Share = Annotated[float, Field(ge=0, le=1)]
+_Factor = Annotated[float, Field(ge=1)]
+
+
+class Scenario(Section):
+    """The disturbances to simulate.
+
+    Attributes:
+        rounds: The number of rounds.
+        stragglers: The share of ranks that compute slowly in every round.
+        slowdown: The factor by which stragglers compute longer.
+        jitter: The relative random delay of each local step. It averages out over the steps of a round.
+        slow_links: The share of ranks with a slow link.
+        slower: The factor by which those links are slower.
+        lifetime: The mean seconds until a rank fails, or None for no failures.
+        notice: The seconds until the other ranks detect a failure.
+        gossip: Whether a rank waits only for the neighbour that sends to it, instead of for all ranks.
+        seed: The random seed.
+    """
+
+    rounds: Count = 10
+    stragglers: _Share = 0.0
+    slowdown: _Factor = 2.0
+    jitter: NotNegative = 0.0
+    slow_links: _Share = 0.0
+    slower: _Factor = 4.0
+    lifetime: Positive | None = None
+    notice: NotNegative = 0.03
+    gossip: bool = False
+    seed: Annotated[int, Field(ge=0)] = 0
+
+
+@dataclass(frozen=True)
+class SimulationResult:
+    """The outcome of a simulation.
+
+    Attributes:
+        ends: The time in seconds at which the last rank finishes each round.
+        waited: The mean share of time that a surviving rank waits for others.
+        dead: The number of ranks that failed.
+    """
+
+    ends: tuple[float, ...]
+    waited: float
+    dead: int
+
+
+def simulate(scenario: Scenario, round_: RoundForecast, ranks: int, steps: float = 1.0) -> SimulationResult:
+    """Simulate a run under ``scenario``, from the forecast of a round that has ``steps`` local steps."""
+    rng = np.random.default_rng(scenario.seed)
+    slow = np.where(rng.random(ranks) < scenario.stragglers, scenario.slowdown, 1.0)
+    links = np.where(rng.random(ranks) < scenario.slow_links, scenario.slower, 1.0)
+    deaths = rng.exponential(size=ranks) * (scenario.lifetime or math.inf)
+    # The mean of the steps' delays, by the central limit theorem.
+    spread = rng.standard_normal((scenario.rounds, ranks)) * _STD / math.sqrt(max(1.0, steps))
+    late = 1 + scenario.jitter * np.maximum(0.0, _MEAN + spread)
+    busy = slow * (round_.compute * late + round_.encode)
+
+    everybody, doublings = np.arange(ranks), max(1, (ranks - 1).bit_length())
+    begin, ends = np.zeros(ranks), list[float]()
+    for number, seconds in enumerate(busy):
+        # Nobody waits for a dead rank once its death is known.
+        ready = np.where(begin + seconds < deaths, begin + seconds, deaths + scenario.notice)
+        members = everybody[None]  # One global exchange, or with gossip one per rank and its sender.
+        if scenario.gossip:
+            members = np.stack([everybody, everybody - (1 << number % doublings)], axis=1) % ranks
+        seconds_of = round_.exchange * links[members]
+        begin = _exchange_end_times(ready[members].max(1), deaths[members], seconds_of, scenario.notice)
+        ends.append(float(begin[np.isfinite(begin)].max(initial=0.0)))
+    ends = [end for end in ends if end]
+    total = ends[-1] if ends else 0.0
+    living = deaths > total
+    working = float(busy[:, living].sum()) / max(1, int(living.sum()))
+    waited = 1 - (working + round_.exchange * len(ends)) / total if total else 0.0
+    return SimulationResult(tuple(ends), max(0.0, waited), ranks - int(living.sum()))
+
+
+def _exchange_end_times(start: _Floats, deaths: _Floats, seconds: _Floats, notice: float) -> _Floats:
+    """Return when the exchanges that begin at ``start`` (E,) end, or infinity if all their members are dead.
+
+    ``deaths`` and ``seconds`` (E, members) are each member's failure time and link time. If a member fails
+    during an exchange, the exchange restarts ``notice`` seconds later.
+    """
+    while True:
+        alive = start[:, None] < deaths
+        end: _Floats = start + np.where(alive, seconds, 0.0).max(1)
+        died = np.where(alive & (deaths <= end[:, None]), deaths, -math.inf).max(1)
+        if not np.isfinite(died).any():
+            return np.where(alive.any(1), end, math.inf)
+        start = np.where(np.isfinite(died), died + notice, start)

@@ -1,0 +1,95 @@
+"""The resources that a job requests, and their validation against the cluster's partitions."""
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, fields
+from typing import Any
+
+from hpc_fl.cluster.slurm.commands import NodeGroup, parse_time_limit
+from hpc_fl.cluster.slurm.defaults import ClusterDefaults
+from hpc_fl.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class AllocationRequest:
+    """The resources to request from sbatch. A `time` or `partition` of None uses Slurm's default."""
+
+    nodes: int = 1
+    ntasks_per_node: int = 1
+    cpus_per_task: int = 1
+    gpus_per_node: int = 0
+    time: str | None = None
+    partition: str | None = None
+
+    @property
+    def ranks(self) -> int:
+        """The total number of ranks on all nodes."""
+        return self.nodes * self.ntasks_per_node
+
+    def __str__(self) -> str:
+        return f"{self.ranks} rank{'s' * (self.ranks > 1)} on {self.nodes} node{'s' * (self.nodes > 1)}"
+
+    def check(self, cluster: Sequence[NodeGroup]) -> None:
+        """Raise ConfigError if no requested partition has enough suitable nodes or allows the time."""
+        known = {nodes.partition for nodes in cluster}
+        asked = (
+            self.partition.split(",") if self.partition else [n.partition for n in cluster if n.is_default]
+        )
+        if unknown := [name for name in asked if name not in known]:
+            raise ConfigError(f"--partition: got {unknown[0]!r}, expected one of {', '.join(sorted(known))}")
+        candidates = [nodes for nodes in cluster if nodes.partition in asked]
+        cpus, suitable = self.ntasks_per_node * self.cpus_per_task, Counter[str]()
+        for nodes in candidates:
+            if nodes.cpus >= cpus and nodes.gpus >= self.gpus_per_node:
+                suitable[nodes.partition] += nodes.count
+        if candidates and max(suitable.values(), default=0) < self.nodes:
+            raise ConfigError(
+                f"asked for {self.nodes} nodes with {cpus} CPUs and {self.gpus_per_node} GPUs each, but "
+                f"there are {'; '.join(map(str, candidates))}: change --nodes, --ntasks-per-node, "
+                "--cpus-per-task, --gpus-per-node or --partition"
+            )
+        self._check_time(candidates)
+
+    def _check_time(self, candidates: Sequence[NodeGroup]) -> None:
+        if self.time is None:
+            return
+        if (asked := parse_time_limit(self.time)) is None:
+            raise ConfigError(f"--time: got {self.time!r}, expected e.g. 30 (minutes), 8:00:00 or 2-12:00:00")
+        if candidates and all(asked > (parse_time_limit(nodes.limit) or math.inf) for nodes in candidates):
+            # Slurm would accept such a job and leave it pending for ever.
+            raise ConfigError(
+                f"--time: got {self.time}, but partition {candidates[0].partition} allows "
+                f"{candidates[0].limit}; a run that needs more is requeued and resumes automatically"
+            )
+
+
+def resolve_request(
+    site: ClusterDefaults, given: Iterable[tuple[str, bool | int | str | None]]
+) -> tuple[AllocationRequest, ClusterDefaults]:
+    """Merge command-line sbatch options into the cluster's defaults, and extract the resource request.
+
+    Args:
+        site: The cluster's defaults.
+        given: (long option, value) pairs, which override the defaults. The last of a name wins, and a value
+            of None is ignored.
+
+    Returns:
+        The request, and a copy of `site` whose `sbatch` holds the remaining options.
+
+    Raises:
+        ConfigError: If ``ntasks`` is given, or a count is not a whole number.
+    """
+    options = {"partition": site.partition or False, **site.sbatch}
+    options |= {key: value for key, value in given if value is not None}
+    if "ntasks" in options:
+        raise ConfigError("ntasks: ranks are requested per node; give nodes and ntasks-per-node instead")
+    asked: dict[str, Any] = {}
+    for field in fields(AllocationRequest):
+        key = field.name.replace("_", "-")
+        if (value := options.pop(key, False)) is False:
+            continue
+        if isinstance(field.default, int) and not str(value).isdecimal():
+            raise ConfigError(f"{key}: got {value!r}, expected a whole number")
+        asked[field.name] = int(value) if isinstance(field.default, int) else str(value)
+    return AllocationRequest(**asked), site.model_copy(update={"sbatch": options})

@@ -1,0 +1,120 @@
+# shellcheck shell=bash
+# The body of every batch job. It starts the ranks, stops them gracefully when Slurm reclaims the nodes, requeues
+# itself, and resumes from the newest checkpoint when it runs again.
+#
+# Sourced as the last line of slurm/*.sbatch and of the scripts that `hpc-fl submit` writes, with the arguments of
+# `hpc-fl train`. The caller may set these variables first (defaults on the right):
+#   run_dir    the run's folder; the same at each start of the job       runs/job-JOBID, or what --run-dir says
+#   python     array: the command of a Python that has hpc_fl            .venv/bin/python
+#   launcher   array: the command that starts a process for each task    mpirun of that Python's environment
+# With --elastic among the arguments, the default is no launcher: hpc-fl starts a job step for each task itself.
+set -euo pipefail
+
+# Exit codes of hpc-fl train: invalid configuration, and stopped by a signal after writing a checkpoint.
+readonly EXIT_CONFIG=2 EXIT_RESUME=75
+
+say() { echo "hpc-fl job $job_id: $*"; }
+
+# In an array, one task's plain job id is also the id of the whole array, so use ARRAY_TASK.
+job_id="$SLURM_JOB_ID"
+[[ -z "${SLURM_ARRAY_JOB_ID:-}" ]] || job_id="${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
+
+[[ -v python ]] || python=("$PWD/.venv/bin/python")
+for argument in "$@"; do
+    if [[ "$argument" == --elastic && ! -v launcher ]]; then
+        launcher=(env)
+        set -- --elastic-backend store "$@"
+    fi
+done
+if [[ ! -v launcher ]]; then
+    # mpirun must belong to mpi4py's MPI library. Prefer the one that scripts/setup.sh installs next to Python.
+    mpirun="$(dirname -- "${python[0]}")/mpirun"
+    [[ -x "$mpirun" ]] || mpirun=mpirun
+    # Slurm has confined the job to its cores, and hpc_fl divides a node's cores among the ranks there: mpirun
+    # would pin each rank to a single one.
+    launcher=("$mpirun" -n "$SLURM_NTASKS" --bind-to none)
+    # A step that has lost a node still holds the job's cores, so the next step needs --overlap.
+    # Keep the arguments that Slurm sets for mpirun (--external-launcher since 23.11).
+    on_others=("$mpirun" --prtemca plm_slurm_args "${PRTE_MCA_plm_slurm_args:-} --overlap" --bind-to none)
+fi
+for program in "${python[0]}" "${launcher[0]}"; do
+    command -v -- "$program" >/dev/null || {
+        say "no $program on $(hostname): submit from the checkout, after bash scripts/setup.sh there" >&2
+        exit "$EXIT_CONFIG"
+    }
+done
+if ((EUID == 0)); then # in containers
+    export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
+fi
+# A rank aborts when it loses its connection to a dead rank. Delay the abort, or mpirun may blame the wrong rank.
+export OMPI_MCA_mpi_abort_delay="${OMPI_MCA_mpi_abort_delay:-1}"
+
+previous=''
+for argument in "$@"; do
+    [[ "$argument" != --run-dir=* ]] || run_dir="${argument#*=}"
+    [[ "$previous" != --run-dir ]] || run_dir="$argument"
+    previous="$argument"
+done
+: "${run_dir:=runs/job-$SLURM_JOB_ID}"
+# A config.yaml in the folder is from an earlier start.
+[[ ! -e "$run_dir/config.yaml" ]] || set -- "$@" --resume
+
+# mpirun and srun forward SIGUSR1 to the ranks on all nodes, which finish the round and write a checkpoint.
+ranks='' early='' again=yes
+ask_to_stop() {
+    say "SIG$1: asking the ranks to stop"
+    if [[ -n "$ranks" ]]; then kill -USR1 "$ranks" || true; else early=yes; fi
+}
+trap 'ask_to_stop USR1' USR1
+trap 'again=no; ask_to_stop TERM' TERM
+
+# Run the ranks and set $code to their exit code. Start nothing if a stop was already requested.
+run() {
+    code=$EXIT_RESUME
+    [[ -z "$early" ]] || return 0
+    "${launcher[@]}" "${python[@]}" -m hpc_fl train "$@" --run-dir "$run_dir" &
+    ranks=$!
+    # Forward a signal that arrived before $ranks was set.
+    [[ -z "$early" ]] || kill -USR1 "$ranks" || true
+
+    # A signal interrupts wait. Bash remembers the launcher's exit code for the final wait.
+    while kill -0 "$ranks" 2>/dev/null; do wait "$ranks" || true; done
+    code=0
+    wait "$ranks" || code=$?
+    ranks=''
+
+    # mpirun can exit with 0 after Slurm has killed its ranks.
+    if ((code == 0)) && [[ "$(tail -n 1 "$run_dir/events.jsonl" 2>/dev/null)" != *RunFinished* ]]; then
+        say "the ranks are gone, but the run is not finished"
+        code=1
+    fi
+}
+
+# Many clusters kill the ranks as soon as the job is preempted, and Slurm would count that exit as a failure.
+preempted() { [[ "$(scontrol show job "$job_id")" == *PreemptTime=[0-9]* ]]; }
+
+# Succeed if some of the job's nodes no longer start a task, and point the launcher at the remaining nodes.
+nodes="${SLURM_NNODES:-1}"
+lost_nodes() {
+    [[ -v on_others ]] && ((nodes > 1)) || return 1
+    local alive per_node=$((SLURM_NTASKS / SLURM_NNODES))
+    mapfile -t alive < <(scontrol show hostnames "$SLURM_JOB_NODELIST" | xargs -P 32 -I NODE bash -c \
+        'timeout 60 srun --overlap --nodes=1 --ntasks=1 --nodelist=NODE true 2>/dev/null && echo NODE' | sort -V)
+    ((0 < ${#alive[@]} && ${#alive[@]} < nodes)) || return 1
+    say "${#alive[@]} of $nodes nodes are left; the run resumes there, from the newest checkpoint"
+    nodes=${#alive[@]}
+    launcher=("${on_others[@]}" -n $((nodes * per_node)) --host "$(IFS=, && echo "${alive[*]/%/:$per_node}")")
+}
+
+run "$@"
+# Without --no-kill Slurm ends the job a little later, and requeues it.
+while ((code != 0 && code != EXIT_CONFIG && code != EXIT_RESUME)) && [[ "$again" == yes ]] &&
+    ! preempted && lost_nodes; do
+    run "$@" --resume
+done
+
+if ((code == EXIT_RESUME)) && [[ "$again" == yes ]] || { ((code != 0 && code != EXIT_CONFIG)) && preempted; }; then
+    say "requeueing (exit code $code is not a failure); it resumes from the newest checkpoint in $run_dir"
+    exec scontrol requeue "$job_id"
+fi
+exit "$code"

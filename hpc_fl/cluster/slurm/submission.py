@@ -1,0 +1,133 @@
+"""A submission on disk: a folder with the job script, the Slurm job ids and the folders of its runs.
+
+::
+
+    runs/digits-20261120-093000/        runs/digits-20261120-094500/                       a sweep
+        job.sbatch  job.id                  job.sbatch  job.id  slurm-13_0.out  slurm-13_1.out
+        submitted.yaml  slurm-12.out        0-seed-0/submitted.yaml ...   1-seed-1/submitted.yaml ...
+        config.yaml  metrics.jsonl ...
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from hpc_fl.cluster.slurm import commands as slurm
+from hpc_fl.cluster.slurm.script import JOB_ID_FILE, OUTPUT, SETTINGS
+from hpc_fl.errors import ConfigError
+
+_ELSEWHERE: Final = "elsewhere.txt"
+"""A file in the runs folder that lists submission folders outside it, one per line."""
+_NUMBER: Final = re.compile(r"(\d+)(?:_(\d+))?")
+
+
+@dataclass(frozen=True)
+class Submission:
+    """A submission's folder, with one of its jobs selected.
+
+    Attributes:
+        folder: The folder with the job script.
+        job: The selected Slurm job id. Empty before the first job is submitted.
+        task: The selected array task of a sweep, or None for all tasks.
+    """
+
+    folder: Path
+    job: str = ""
+    task: str | None = None
+
+    @property
+    def script(self) -> Path:
+        """The path of the sbatch script."""
+        return self.folder / "job.sbatch"
+
+    @property
+    def id_file(self) -> Path:
+        """The path of the file that lists the submission's job ids."""
+        return self.folder / JOB_ID_FILE
+
+    @property
+    def number(self) -> str:
+        """The selected job's id: "12", or "12_3" for one task of a sweep."""
+        return self.job if self.task is None else f"{self.job}_{self.task}"
+
+    def numbers(self, jobs: Mapping[str, slurm.SlurmJob]) -> list[str]:
+        """Return the ids of all the submission's jobs, with the most recently active one last."""
+        script = self.script.resolve()
+        by_hand = [job.submitted_as for job in jobs.values() if job.script == script]  # not yet in the file
+        return [*by_hand, *self.id_file.read_text().split()]
+
+    def writers(self, jobs: Mapping[str, slurm.SlurmJob]) -> list[slurm.SlurmJob]:
+        """Return the active jobs, running ones first. The first holds the folder's lock, or will take it."""
+        script = self.script.resolve()
+        ours = [job for job in jobs.values() if job.script == script and self.task in (None, job.task)]
+        living = [job for job in ours if job.waits_or_runs]
+        return sorted(living, key=lambda job: (job.state == "PENDING", int(job.submitted_as)))
+
+    def current(self, jobs: Mapping[str, slurm.SlurmJob]) -> Submission:
+        """Return a copy that selects the job that now writes the folder, or else the newest job."""
+        living = [job.submitted_as for job in self.writers(jobs)]
+        return replace(self, job=living[0] if living else self.numbers(jobs)[-1])
+
+    def runs(self) -> dict[str, Path]:
+        """Return the selected runs' folders by job or task id."""
+        if (self.folder / SETTINGS).exists():
+            return {self.number: self.folder}
+        tasks = {
+            path.parent.name.partition("-")[0]: path.parent for path in self.folder.glob(f"*/{SETTINGS}")
+        }
+        return {
+            f"{self.job}_{task}": tasks[task] for task in sorted(tasks, key=int) if self.task in (None, task)
+        }
+
+    def outputs(self) -> list[Path]:
+        """Return the selected job's Slurm output files, one for each task that has started."""
+        return sorted(self.folder.glob(f"{OUTPUT}{self.number}[._]*"))
+
+
+def remember(submission: Submission, runs: Path) -> None:
+    """Register a submission whose folder is outside ``runs``, so that :func:`submissions` finds it."""
+    if submission.folder.parent != runs.absolute():
+        runs.mkdir(parents=True, exist_ok=True)
+        with (runs / _ELSEWHERE).open("a") as file:
+            file.write(f"{submission.folder}\n")
+
+
+def submissions(runs: Path) -> Sequence[Submission]:
+    """Return the submissions in ``runs`` or registered there, ordered by their highest job id."""
+    noted = runs / _ELSEWHERE
+    elsewhere = noted.read_text().splitlines() if noted.exists() else []
+    registered = [Submission(Path(line)) for line in dict.fromkeys(elsewhere)]
+    found = [Submission(file.parent) for file in runs.glob(f"*/{JOB_ID_FILE}")]
+    found += [one for one in registered if one.id_file.exists()]
+    return sorted(found, key=lambda one: max(map(int, one.numbers({}))))
+
+
+def find(target: str | None, runs: Path) -> Submission:
+    """Return the submission for a job id or folder, or the newest one if ``target`` is None.
+
+    For a folder, the job that writes it is selected, or else its newest. Raises ConfigError if none matches.
+    """
+    known_submissions, jobs = submissions(runs), slurm.jobs() if slurm.installed() else {}
+    if target is None:
+        if not known_submissions:
+            raise ConfigError(
+                f"nothing was submitted from here: no {JOB_ID_FILE} under {runs}; give the run's folder"
+            )
+        return known_submissions[-1].current(jobs)
+    folder = Path(target)
+    task = folder.name.partition("-")[0]
+    for candidate in (Submission(folder), Submission(folder.parent, task=task)):
+        if candidate.id_file.exists():
+            return candidate.current(jobs)
+    if found := _NUMBER.fullmatch(target):
+        for one in known_submissions:
+            if found[1] in one.numbers(jobs):
+                return Submission(one.folder, found[1], found[2])
+    known = ", ".join(one.numbers({})[-1] for one in known_submissions[-5:]) or "none"
+    raise ConfigError(
+        f"{target}: neither a job submitted from here ({runs} has: {known}) nor a folder with {JOB_ID_FILE}"
+    )

@@ -1,0 +1,193 @@
+"""Job submission: validate everything, write the job's files, then call sbatch."""
+
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hpc_fl.cluster.slurm import commands as slurm
+from hpc_fl.cluster.slurm.allocation import AllocationRequest
+from hpc_fl.cluster.slurm.defaults import ClusterDefaults
+from hpc_fl.cluster.slurm.script import SETTINGS, render
+from hpc_fl.cluster.slurm.submission import Submission
+from hpc_fl.config import Config, dump_config
+from hpc_fl.config.compatibility.elastic import require_no_elastic_settings, require_recoverable
+from hpc_fl.engine.rundir import RunDir, config_for_resume, new_folder
+from hpc_fl.errors import ConfigError, HpcFlError
+
+
+def prepare(
+    runs: Mapping[str, Config],
+    request: AllocationRequest,
+    site: ClusterDefaults,
+    *,
+    run_dir: Path | None = None,
+    resume: bool = False,
+    at_once: int | None = None,
+    dry_run: bool = False,
+    spares: int = 0,
+) -> tuple[Submission, str]:
+    """Validate a submission and render its script, without writing any file.
+
+    Args:
+        runs: Each run's configuration by folder name. A single run has the name "" and no subfolder.
+        request: The resources to request.
+        site: The cluster's defaults.
+        run_dir: The submission's folder. By default a new one is created.
+        resume: Whether the folder may already hold a run.
+        at_once: The maximum number of a sweep's runs that execute at the same time.
+        dry_run: Whether to remove the new folder again, and to tolerate a machine without Slurm.
+        spares: The number of tasks that wait as spares, if the runs are elastic.
+
+    Returns:
+        The submission and the text of its script.
+
+    Raises:
+        ConfigError: If the request does not fit the cluster or the configuration, or the folder is in use.
+    """
+    _check_elastic(list(runs.values()), request, site, spares)
+    if slurm.installed() or not dry_run:
+        request.check(slurm.cluster())
+    first = next(iter(runs.values()))
+    array = None if "" in runs else f"0-{len(runs) - 1}" + (f"%{at_once}" if at_once else "")
+    folder = run_dir or new_folder(first).path
+    submission = Submission(folder.absolute())
+    try:
+        _check_free(submission)
+        for name, config in runs.items():
+            _check_parties(request, config, spares)
+            _check_run(RunDir(folder / name), config, resume)
+        script = render(
+            request, site, first.name, submission.folder, array, elastic=first.elastic.enabled, spares=spares
+        )
+        _check_script(script)
+    except HpcFlError:
+        _remove_empty(folder)
+        raise
+    if dry_run:
+        _remove_empty(folder)
+    return submission, script
+
+
+def _remove_empty(folder: Path) -> None:
+    with suppress(OSError):  # not empty
+        folder.rmdir()
+        folder.parent.rmdir()
+
+
+def submit_job(submission: Submission, script: str, runs: Mapping[str, Config]) -> str:
+    """Write the script and configurations, submit the job with sbatch, and return its job id.
+
+    Raises:
+        HpcFlError: If the files cannot be written.
+        ConfigError: If Slurm rejects the job. The previous files are then restored.
+    """
+    files = {submission.folder / name / SETTINGS: dump_config(config) for name, config in runs.items()}
+    files[submission.script] = script
+    before = {file: file.read_bytes() for file in files if file.exists()}
+    try:
+        for file, text in files.items():
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+    except OSError as error:
+        raise HpcFlError(
+            f"{submission.folder}: cannot be written ({error.strerror}); choose another with --run-dir"
+        ) from error
+    done = slurm.run_slurm_command("sbatch", "--parsable", str(submission.script))
+    if done.returncode:
+        for file in files:
+            if file in before:
+                file.write_bytes(before[file])
+            else:
+                file.unlink()
+                _remove_empty(file.parent)
+        raise ConfigError(f"Slurm would not take this job: {slurm.command_message(done)}")
+    number = done.stdout.strip().partition(";")[0]  # a cluster's name may follow
+    with submission.id_file.open("a") as numbers:
+        numbers.write(f"{number}\n")
+    return number
+
+
+def _check_free(submission: Submission) -> None:
+    """Raise ConfigError if an active job uses the submission's folder."""
+    if slurm.installed() and (jobs := submission.writers(slurm.jobs())):
+        job = jobs[0]
+        raise ConfigError(
+            f"--run-dir: {submission.folder} is in use by job {job.number} ({job.state}): wait for its end, "
+            f"or end it with hpc-fl cancel {job.number}, or choose another folder"
+        )
+
+
+def _check_elastic(
+    configs: Sequence[Config], request: AllocationRequest, site: ClusterDefaults, spares: int
+) -> None:
+    """Raise ConfigError if the runs cannot be elastic as they ask, before the job waits in the queue."""
+    elastic = [config for config in configs if config.elastic.enabled]
+    if not elastic:
+        for config in configs:
+            require_no_elastic_settings(config)
+        if spares:
+            raise ConfigError("--spares: needs --elastic; add that, or remove this option")
+        return
+    if len(elastic) < len(configs):
+        raise ConfigError("elastic.enabled: the runs of a sweep share one script; submit two sweeps")
+    if len(site.python.split()) > 1:
+        raise ConfigError(
+            f"python: got {site.python!r}, but an elastic job starts the interpreter itself with srun, "
+            "outside any container; give the path of a Python in slurm.yaml, or remove --elastic"
+        )
+    for config in configs:
+        require_recoverable(config, ulfm=False)
+        if request.ranks - spares < config.elastic.min_ranks:
+            raise ConfigError(
+                f"--spares, elastic.min_ranks: {spares} + {config.elastic.min_ranks} workers do not fit into "
+                f"{request}; ask for more with --nodes and --ntasks-per-node"
+            )
+
+
+def _check_parties(request: AllocationRequest, config: Config, spares: int) -> None:
+    """Raise ConfigError if the ranks cannot be divided into parties, before the job waits in the queue."""
+    if (request.ranks - spares) % (size := config.parallel.party_ranks):
+        raise ConfigError(
+            f"parallel.party_ranks: {request} cannot be divided into parties of {size}: ask for a "
+            f"multiple of {size} with --nodes and --ntasks-per-node"
+            + (", besides the spares" if spares else "")
+        )
+
+
+def _check_run(folder: RunDir, config: Config, resume: bool) -> None:
+    """Raise ConfigError if the folder holds a run that may not or cannot be resumed with `config`."""
+    if not folder.holds_run():
+        return
+    if not resume:
+        raise ConfigError(
+            f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another"
+        )
+    config_for_resume(folder, config)
+    from hpc_fl.checkpoint.lock import locked  # imports torch
+
+    with locked(folder.path):  # raises where a job is writing it
+        pass
+
+
+def warn_if_unschedulable(script: str) -> None:
+    """Run ``sbatch --test-only`` and warn on stderr if Slurm could not schedule the job now.
+
+    This is only a warning, because sbatch still queues a job that the nodes' current state holds up.
+    """
+    if (
+        slurm.installed()
+        and (done := slurm.run_slurm_command("sbatch", "--test-only", text=script)).returncode
+    ):
+        print(
+            f"hpc-fl submit: Slurm could not start this job now: {slurm.command_message(done)}",
+            file=sys.stderr,
+        )
+
+
+def _check_script(script: str) -> None:
+    """Raise ConfigError if the script has a bash syntax error."""
+    read = subprocess.run(["bash", "-n"], input=script, capture_output=True, text=True, check=False)
+    if read.returncode:
+        raise ConfigError(f"the site's prolog, launcher or python is not bash: {read.stderr.splitlines()[0]}")

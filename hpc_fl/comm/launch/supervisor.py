@@ -1,0 +1,147 @@
+"""The worker processes of an elastic job: started locally, through ssh or through srun, and always ended.
+
+Each worker is the child of an agent (:mod:`hpc_fl.comm.launch.agent`) on its host. Like the rest of the launcher,
+this module imports only the standard library.
+"""
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Self
+
+from hpc_fl.comm.launch import agent
+from hpc_fl.comm.launch.hosts import Host, Place
+from hpc_fl.comm.launch.mpirun import SSH_VARIABLE, portable_variables, terminal_variables
+from hpc_fl.errors import ConfigError
+
+SSH_FAILED: Final = 255
+"""The exit code of an ssh that has lost, or never had, its connection."""
+_AGENT: Final = (sys.executable, "-I", "-S", agent.__file__)
+_SRUN: Final = (
+    "srun", "--nodes=1", "--ntasks=1", "--overlap", "--mpi=none", "--export=ALL",
+    "--input=all", "--quiet",
+)  # fmt: skip
+"""Each worker is a job step of its own, so its end, or that of its node, affects no other step."""
+_STEP_SHAPE: Final = (
+    "SLURM_NTASKS_PER_NODE",
+    "SLURM_CPUS_PER_TASK",
+    "SRUN_CPUS_PER_TASK",
+    "SLURM_TRES_PER_TASK",
+    "SLURM_CPU_BIND",
+)
+"""Prefixes of the variables that confine a step to some cores. Overlapping steps could all get the same."""
+_END_WITHIN: Final = 3.0
+_POLL_SECONDS: Final = 0.01
+
+
+def agent_command(host: Host, ssh_options: Sequence[str] = ()) -> list[str]:
+    """Return the command that starts an agent on a host."""
+    if host.via == "local":
+        return list(_AGENT)
+    if host.via == "srun":
+        return [*_SRUN, f"--nodelist={host.name}", *_AGENT]
+    # Without a terminal, ssh cannot ask for a password.
+    ssh = shlex.split(os.environ.get(SSH_VARIABLE) or "ssh -o BatchMode=yes")
+    libraries = os.environ.get("LD_LIBRARY_PATH")  # A Python from an environment module needs it to start.
+    remote = [*(["env", f"LD_LIBRARY_PATH={libraries}"] if libraries else []), *_AGENT]
+    return [*ssh, *ssh_options, host.name, shlex.join(remote)]
+
+
+class Supervisor:
+    """A context manager that starts workers, and kills those that are left when it exits.
+
+    If this process is killed instead, the workers continue.
+
+    Args:
+        program: The command of every worker. It runs in this process's working directory.
+        ssh_options: Further arguments of ssh.
+        labelled: Whether each line of output is prefixed with its worker's name.
+    """
+
+    def __init__(
+        self, program: Sequence[str], ssh_options: Sequence[str] = (), *, labelled: bool = False
+    ) -> None:
+        self._program, self._ssh_options, self._labelled = list(program), ssh_options, labelled
+        self._running: dict[int, subprocess.Popen[bytes]] = {}
+
+    @property
+    def running(self) -> set[int]:
+        """The slots whose end :meth:`exits` has not yet reported."""
+        return set(self._running)
+
+    def start(self, slot: int, place: Place, variables: Mapping[str, str]) -> None:
+        """Start a worker with further environment variables. Raises ConfigError without ssh or srun."""
+        command = agent_command(place.host, self._ssh_options)
+        hidden = _STEP_SHAPE if place.host.via == "srun" else ()
+        try:
+            # In a session of its own, the agent gets no signal from the launcher's terminal.
+            self._running[slot] = subprocess.Popen(
+                command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True,
+                env={name: value for name, value in os.environ.items() if not name.startswith(hidden)},
+            )  # fmt: skip
+        except OSError as error:
+            raise ConfigError(
+                f"cannot run {command[0]} to reach {place.host.name} ({error.strerror}); install it"
+                + (f", or set {SSH_VARIABLE} to another command" if place.host.via == "ssh" else "")
+            ) from error
+        defaults = {"TORCH_CPP_LOG_LEVEL": "ERROR", "PYTHONUNBUFFERED": "1", **terminal_variables()}
+        own = {"LOCAL_RANK": str(place.local_rank)}
+        job = {
+            "command": self._program,
+            "folder": str(Path.cwd()),
+            "variables": {**defaults, **portable_variables(), **own, **variables},
+            "label": f"[worker{slot}] " if self._labelled else "",
+        }
+        self._tell(slot, json.dumps(job))
+
+    def exits(self) -> Iterator[tuple[int, int]]:
+        """Yield the slot and exit code of each worker that has ended since the last call.
+
+        The code is -N if signal N killed the worker, and :data:`SSH_FAILED` if its host cannot be reached.
+        """
+        for slot, process in list(self._running.items()):
+            if (code := process.poll()) is not None:
+                del self._running[slot]
+                if process.stdin is not None:
+                    process.stdin.close()
+                yield slot, 128 - code if 128 < code < 128 + signal.NSIG else code
+
+    def send(self, signum: signal.Signals) -> None:
+        """Send a signal to all workers."""
+        for slot in self._running:
+            self._tell(slot, str(int(signum)))
+
+    def end(self, signum: signal.Signals, seconds: float) -> None:
+        """Send a signal to all workers, and wait at most `seconds` for their end."""
+        self.send(signum)
+        self._wait(seconds)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end(signal.SIGKILL, _END_WITHIN)
+        # These hosts do not answer. On SIGTERM, srun cancels its step, and ssh closes its connection.
+        for signum in (signal.SIGTERM, signal.SIGKILL):
+            for process in self._running.values():
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signum)
+            self._wait(_END_WITHIN)
+
+    def _tell(self, slot: int, line: str) -> None:
+        if (pipe := self._running[slot].stdin) is not None:
+            with suppress(BrokenPipeError):  # The agent has ended, which `exits` reports.
+                pipe.write(f"{line}\n".encode())
+
+    def _wait(self, seconds: float) -> None:
+        deadline = time.monotonic() + seconds
+        while self._running and time.monotonic() < deadline:
+            if not list(self.exits()):
+                time.sleep(_POLL_SECONDS)

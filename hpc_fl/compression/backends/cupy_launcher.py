@@ -1,0 +1,119 @@
+"""Compiles the CUDA kernels at first use and launches them on CuPy's current stream.
+
+Binaries are cached in CuPy's cache folder under a hash of the source, options, compiler version and GPU
+architecture, so later processes do not compile again.
+"""
+
+import os
+from collections.abc import Hashable
+from hashlib import sha256
+from importlib import import_module
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl.compression.backends.library import kernels_folder
+from hpc_fl.compression.backends.signature import Array
+from hpc_fl.errors import ConfigError
+
+# No fused multiply-add and no flushing of subnormals, so that results are bitwise identical to the CPU's.
+OPTIONS: Final = ("--std=c++17", "--fmad=false", "--ftz=false")
+MIN_COMPUTE_CAPABILITY: Final = 70
+"""The minimum compute capability, times ten. The kernels need ``__nanosleep`` to wait for other blocks."""
+BLOCKS_PER_PROCESSOR: Final = 8
+INSTALL: Final = "pip install 'hpc_fl[gpu]', or 'hpc_fl[gpu12]' beside a torch for CUDA 12"
+NULL: Final = np.uint64(0)
+
+
+def import_cupy() -> Any:
+    """Return the ``cupy`` module, or raise a :class:`ConfigError` that says how to install it."""
+    try:
+        return import_module("cupy")
+    except ImportError:
+        raise ConfigError(f"the kernels on a GPU need CuPy: {INSTALL}") from None
+
+
+def source(file: str) -> str:
+    """Return kernels/cuda/``file``.cu with common.cuh inlined, or raise :class:`ConfigError` if missing."""
+    cuda = kernels_folder() / "cuda"
+    if not cuda.is_dir():
+        raise ConfigError(f"the CUDA kernels were not installed: {cuda} does not exist")
+    common = (cuda / "common.cuh").read_text().replace("#pragma once\n", "")
+    return (cuda / f"{file}.cu").read_text().replace('#include "common.cuh"\n', common)
+
+
+class CupyLauncher:
+    """Compiles and launches the CUDA kernels with CuPy. The tests replace it with a SIMT interpreter."""
+
+    def __init__(self) -> None:
+        """Create the launcher, or raise :class:`ConfigError` if CuPy or a usable GPU is missing."""
+        self._cupy = import_cupy()
+        if not self._cupy.cuda.is_available():
+            raise ConfigError("CuPy finds no GPU: move the buffers to the CPU, or see `nvidia-smi`")
+        self._architecture()
+        self._modules: dict[tuple[int, str], Any] = {}
+        self._kernels: dict[tuple[int, str], Any] = {}
+        self._resident: dict[int, int] = {}
+
+    @property
+    def resident(self) -> int:
+        """The number of 256-thread blocks that fill the current device."""
+        device = self._cupy.cuda.Device()
+        if device.id not in self._resident:
+            processors = device.attributes["MultiProcessorCount"]
+            self._resident[device.id] = processors * BLOCKS_PER_PROCESSOR
+        return self._resident[device.id]
+
+    def place(self) -> Hashable:
+        """Return the calling thread's current (device id, stream pointer)."""
+        return self._cupy.cuda.runtime.getDevice(), self._cupy.cuda.get_current_stream().ptr
+
+    def empty(self, shape: int | tuple[()], dtype: str) -> Array:
+        return self._cupy.empty(shape, dtype)
+
+    def zero(self, array: Array) -> None:
+        if array.nbytes:
+            array.data.memset_async(0, array.nbytes)
+
+    def launch(self, file: str, kernel: str, grid: int, block: int, args: tuple[Any, ...]) -> None:
+        """Enqueue ``kernel`` of kernels/cuda/``file``.cu. ``args`` are arrays, None or NumPy scalars."""
+        device = self._cupy.cuda.runtime.getDevice()
+        function = self._kernels.get((device, kernel))
+        if function is None:
+            if (device, file) not in self._modules:
+                self._modules[device, file] = self._cupy.RawModule(path=str(self._compiled(source(file))))
+            function = self._kernels[device, kernel] = self._modules[device, file].get_function(kernel)
+        function((grid,), (block,), tuple(NULL if x is None else x for x in args))
+
+    def _architecture(self) -> str:
+        """Return the current GPU's compute capability, such as "90". Raise ConfigError below 7.0."""
+        device = self._cupy.cuda.Device()
+        found: str = device.compute_capability
+        if int(found) < MIN_COMPUTE_CAPABILITY:
+            raise ConfigError(
+                f"GPU {device.id} has compute capability {found[:-1]}.{found[-1]}, the kernels need 7.0 "
+                "(Volta) or newer: move the buffers to the CPU"
+            )
+        return found
+
+    def _compiled(self, text: str) -> Path:
+        """Compile ``text`` and return the cached cubin. ``RawModule(code=...)`` would force -ftz=true."""
+        cuda = self._cupy.cuda
+        cache_key = text, OPTIONS, self._architecture(), cuda.nvrtc.getVersion()
+        folder = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser()
+        path = folder / f"hpc_fl-{sha256(repr(cache_key).encode()).hexdigest()}.cubin"
+        if not path.exists():
+            binary, _ = cuda.compiler.compile_using_nvrtc(text, OPTIONS)
+            folder.mkdir(parents=True, exist_ok=True)
+            with NamedTemporaryFile(dir=folder, delete=False) as part:
+                part.write(binary)
+            Path(part.name).replace(path)  # atomic, because other ranks may write the same file
+        return path
+
+    def host(self, array: Array) -> NDArray[Any]:
+        """Wait for the stream and return a host copy of ``array``."""
+        copied: NDArray[Any] = array.get()
+        return copied

@@ -1,0 +1,79 @@
+"""Dispatch of each CUDA kernel to the GPU that holds its arguments."""
+
+import threading
+from functools import partial
+from typing import Any
+
+import torch
+
+from hpc_fl.compression.backends.backend import SIGNATURES, Backend
+from hpc_fl.compression.backends.cuda import Cuda
+from hpc_fl.compression.backends.cupy_launcher import import_cupy
+from hpc_fl.compression.backends.device import gpu_index, on_device
+from hpc_fl.compression.backends.signature import Array
+from hpc_fl.errors import CodecError, HpcFlError
+
+
+class _Unchecked(threading.local):
+    """The streams on which the calling thread has launched kernels since its last check."""
+
+    def __init__(self) -> None:
+        self.streams: dict[tuple[Cuda, torch.device, int], torch.cuda.Stream] = {}
+
+
+_unchecked = _Unchecked()
+
+
+class GpuBackend(Backend):
+    """The kernels on CuPy arrays and CUDA tensors.
+
+    A kernel runs on the GPU of its arguments and on torch's current stream there, whichever GPU is current.
+    Deferred errors belong to the thread that launched the kernel, so a collective in a background thread
+    neither sees nor clears the errors of the training thread.
+
+    Args:
+        kernels: The launch code, which owns compiled kernels and workspaces.
+        device: The GPU on which :meth:`empty` allocates.
+    """
+
+    name = Cuda.name
+
+    def __init__(self, kernels: Cuda, device: torch.device) -> None:
+        self._kernels, self._device = kernels, device
+        for name in SIGNATURES:
+            setattr(self, name, partial(self._call, name))
+
+    def empty(self, size: int, dtype: str) -> Array:
+        with on_device(self._device):
+            return self._kernels.empty(size, dtype)
+
+    def check(self) -> None:
+        """Wait for every stream that this thread has used, clear their errors, and raise the first one."""
+        streams, _unchecked.streams = _unchecked.streams, {}
+        first: HpcFlError | None = None
+        for (kernels, device, _), stream in streams.items():
+            with torch.cuda.device(device), torch.cuda.stream(stream), on_device(device):
+                try:
+                    kernels.check()
+                except HpcFlError as error:
+                    first = first or error
+        if first is not None:
+            raise first
+
+    def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
+        indices = sorted({index for index in map(gpu_index, (*given, *named.values())) if index is not None})
+        if len(indices) > 1:
+            raise CodecError(f"{name}: the arguments are on GPUs {indices}. Move them to one GPU.")
+        with on_device(torch.device("cuda", indices[0]) if indices else self._device):
+            arguments = SIGNATURES[name].check(_device_array, given, named)
+            stream = torch.cuda.current_stream()
+            _unchecked.streams[self._kernels, stream.device, stream.cuda_stream] = stream
+            return getattr(self._kernels, name)(*arguments)
+
+
+def _device_array(x: Any) -> Array | None:
+    """Return a CuPy view of an array or tensor on the current GPU, and None for anything else."""
+    cupy = import_cupy()
+    if isinstance(x, cupy.ndarray):
+        return x
+    return cupy.from_dlpack(x) if getattr(x, "is_cuda", False) else None

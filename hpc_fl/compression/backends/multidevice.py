@@ -1,0 +1,300 @@
+"""The kernels on a buffer that is split across devices, with the results of the unsplit buffer.
+
+Buffer-sized arguments are :class:`TensorArray` objects, and their elements are processed on their own
+devices. All other arguments are NumPy arrays: a device receives or produces only its share of them.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import pairwise
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from hpc_fl.compression.backends.backend import SIGNATURES, Backend, host_array
+from hpc_fl.compression.backends.chunks import code_bytes, selected_count
+from hpc_fl.compression.backends.device import download, upload
+from hpc_fl.compression.backends.fixed_point import BLOCK, blocks_of
+from hpc_fl.compression.backends.multidevice_blocks import Run, runs_of
+from hpc_fl.compression.backends.refusal import Refusal
+from hpc_fl.compression.backends.signature import Array
+from hpc_fl.compression.backends.sparse import check_bounds, check_indices
+from hpc_fl.compression.backends.tensor_array import TensorArray, split_indices
+
+BackendOn = Callable[[torch.device], Backend]
+Output = Callable[[Run, Array], Array]
+"""Given a run and a host array, returns the array on the run's device that a kernel writes in its place."""
+
+_HOST: Final = torch.device("cpu")
+_SPARE_CANDIDATES: Final = 16
+_QUOTA_GROWTH: Final = 4
+
+
+class MultiDeviceBackend(Backend):
+    """The backend of a :class:`TensorArray`.
+
+    Results are bitwise identical to those of one device, except that a mean magnitude over several spans is
+    summed in another order. Errors are raised by the call itself, as on the CPU.
+
+    Args:
+        backend_on: Returns the backend of a single device.
+    """
+
+    name = "multi-device"
+
+    def __init__(self, backend_on: BackendOn) -> None:
+        self._backend_on, self._by_span = backend_on, _SpanKernels(backend_on)
+        for name in SIGNATURES:
+            setattr(self, name, partial(self._call, name))
+
+    def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
+        arguments = list(SIGNATURES[name].check(_take, given, named))
+        split = any(isinstance(argument, TensorArray) for argument in arguments)
+        return getattr(self._by_span if split else self._backend_on(_HOST), name)(*arguments)
+
+
+def _take(x: Any) -> Array | None:
+    return x if isinstance(x, TensorArray) else host_array(x)
+
+
+class _SpanKernels:
+    """The kernels that have buffer-sized arguments. :class:`Backend` defines what each one computes."""
+
+    def __init__(self, backend_on: BackendOn) -> None:
+        self._on = backend_on
+
+    @contextmanager
+    def _outputs(self) -> Iterator[Output]:
+        """Collect device outputs. They are checked and downloaded at the end, so devices work in parallel."""
+        pairs: list[tuple[Array, Array]] = []
+        backends: set[Backend] = set()
+
+        def output(run: Run, host: Array) -> Array:
+            backends.add(backend := self._on(run.device))
+            pairs.append((host, backend.empty(host.size, host.dtype.name)))
+            return pairs[-1][1]
+
+        try:
+            yield output
+        finally:
+            # If a CPU span has raised, an error noted by a GPU must not be left for the next call.
+            for backend in backends:
+                backend.check()
+        for (host, _), result in zip(pairs, download([array for _, array in pairs]), strict=True):
+            host[:] = result
+
+    def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, _hint: Array) -> float:
+        if c is None:
+            return self._select(g, e, indices, values)
+        # Selection may read its input several times, and c may share the memory of g.
+        if e is None:
+            c.tensor.copy_(g.tensor)
+        else:
+            torch.add(g.tensor, e.tensor, out=c.tensor)
+        least = self._select(c, None, indices, values)
+        self.scatter_add(indices, values, -1.0, c)
+        return least
+
+    def _select(self, g: Array, e: Array, indices: Array, values: Array) -> float:
+        """Find the exact global top-k among candidates that each span selects on its own device.
+
+        Taking k candidates from every span would download the whole buffer when spans are short. A span
+        therefore starts with twice its proportional share. If one of its candidates loses, none of its other
+        elements can win. If all of them win, the span is asked again for more.
+        """
+        runs, k = runs_of(g), indices.size
+        quotas = {run: 2 * k * len(run) // g.size + _SPARE_CANDIDATES for run in runs}
+        candidates: dict[Run, tuple[Array, Array]] = {}
+        winners, least = np.empty(k, np.int32), float("inf")
+        while quotas:
+            with self._outputs() as output:
+                for run, quota in quotas.items():
+                    count = min(quota, k, len(run))
+                    candidates[run] = np.empty(count, np.int32), np.empty(count, np.float32)
+                    places, found = (output(run, array) for array in candidates[run])
+                    self._on(run.device).add_topk(run.read(g), run.read(e), None, places, found, 0.0)
+            # The pool is in index order, so ties still go to the lower index.
+            pool = np.concatenate([candidates[run][1] for run in runs])
+            least = self._on(_HOST).add_topk(pool, None, None, winners, values, 0.0)
+            indices[:] = np.concatenate([candidates[run][0] + run.start for run in runs])[winners]
+            won = np.diff(np.searchsorted(indices, [0, *(run.stop for run in runs)])).tolist()
+            quotas = {
+                run: _QUOTA_GROWTH * count
+                for run, count in zip(runs, won, strict=True)
+                if count == len(candidates[run][0]) < min(k, len(run))
+            }
+        return least
+
+    def add_threshold(self, g: Array, e: Array, c: Array, tau: float, indices: Array, values: Array) -> int:
+        count = 0
+        for run in runs_of(g):
+            backend = self._on(run.device)
+            places, found = backend.empty(len(run), "int32"), backend.empty(len(run), "float32")
+            with run.write(c) as rest:
+                k = backend.add_threshold(run.read(g), run.read(e), rest, tau, places, found)
+            places, found = download([places[:k], found[:k]])
+            indices[count : count + k], values[count : count + k] = places + run.start, found
+            count += k
+        return count
+
+    def scatter_add(self, indices: Array, values: Array, weight: float, out: Array) -> None:
+        check_indices(indices, out.size)
+        if not np.isfinite(values).all():
+            raise Refusal.SPARSE_VALUE()
+        for part, inside, local in split_indices(out.tensor, indices):
+            places, terms = upload([local, values[inside]], part)
+            self._on(part.device).scatter_add(places, terms, weight, part)
+
+    def write_sparse(self, indices: Array, values: Array, starts: Array, out: Array) -> None:
+        check_bounds(starts, indices.size)
+        out.fill(0)
+        for start, stop in pairwise(starts):
+            self.scatter_add(indices[start:stop], values[start:stop], 1.0, out)
+
+    def add_sign(self, g: Array, *rest: Array) -> None:
+        self.add_sign_sum(g, 1.0, None, None, *rest)
+
+    def add_sign_sum(self, g: Array, weight: float, rows: Array, steps: Array, *rest: Array) -> None:
+        (e, e_scales, c, bounds, bits, scales), partial_means = rest, []
+        with self._outputs() as output:
+            for run, segments, local in _segmented_runs(g, bounds, 8):
+                means = np.empty(len(local) - 1, np.float32)
+                partial_means.append((segments, np.diff(local), means))
+                (edges,) = upload([local], run.device)
+                before = None if e_scales is None else upload([e_scales[segments]], run.device)[0]
+                outputs = output(run, bits[run.blocks(8)]), output(run, means)
+                backend = self._on(run.device)
+                encode = partial(backend.add_sign, run.read(g))
+                if rows is not None:
+                    parts = [rows[:, run.blocks(8)].ravel(), steps[:, segments].ravel()]
+                    terms = (part.reshape(len(rows), -1) for part in upload(parts, run.device))
+                    encode = partial(backend.add_sign_sum, run.read(g), weight, *terms)
+                with run.write(c) as kept:
+                    encode(run.read(e), before, kept, edges, *outputs)
+        sums = np.zeros(scales.size, np.float64)
+        for segments, lengths, means in partial_means:
+            sums[segments] += lengths * means
+        scales[:] = sums / np.maximum(np.diff(bounds), 1)
+
+    def sign_residual(self, c: Array, bounds: Array, scales: Array, out: Array) -> None:
+        for run, segments, local in _segmented_runs(c, bounds, 1):
+            edges, own_scales = upload([local, scales[segments]], run.device)
+            with run.write(out) as target:
+                self._on(run.device).sign_residual(run.read(c), edges, own_scales, target)
+
+    def add_signs(self, bits: Array, bounds: Array, scales: Array, weight: float, out: Array) -> None:
+        for run, segments, local in _segmented_runs(out, bounds, 8):
+            own_bits, edges, own_scales = upload([bits[run.blocks(8)], local, scales[segments]], run.device)
+            with run.write(out) as target:
+                self._on(run.device).add_signs(own_bits, edges, own_scales, weight, target)
+
+    def write_signs(self, bits: Array, bounds: Array, scales: Array, out: Array) -> None:
+        check_bounds(bounds, out.size)
+        out.fill(0)
+        self.add_signs(bits, bounds, scales, 1.0, out)
+
+    def add_quantize(
+        self, g: Array, e: Array, c: Array, width: int, block: int, key: int, codes: Array, scales: Array
+    ) -> None:
+        with self._outputs() as output:
+            for run in runs_of(g, block):
+                outputs = output(run, codes[run.blocks(8, width)]), output(run, scales[run.blocks(block)])
+                options = width, block, _advanced(key, run.start)
+                with run.write(c) as rest:
+                    self._on(run.device).add_quantize(run.read(g), run.read(e), rest, *options, *outputs)
+
+    def add_dequantized(
+        self, codes: Array, scales: Array, width: int, block: int, weight: float, out: Array
+    ) -> None:
+        for run in runs_of(out, block):
+            own_codes, own_scales = upload(
+                [codes[run.blocks(8, width)], scales[run.blocks(block)]], run.device
+            )
+            with run.write(out) as target:
+                self._on(run.device).add_dequantized(own_codes, own_scales, width, block, weight, target)
+
+    def block_exponents(self, x: Array, exponents: Array) -> None:
+        with self._outputs() as output:
+            for run in runs_of(x, BLOCK):
+                self._on(run.device).block_exponents(run.read(x), output(run, exponents[run.blocks(BLOCK)]))
+
+    def encode_fixed(self, x: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
+        *form, words = rest
+        for run in runs_of(x):
+            blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
+            *grid, own = upload([exponents[blocks], scales, part], run.device)
+            self._on(run.device).encode_fixed(run.read(x), first + run.start, *[*grid, *form, own])
+            part[:] = download([own])[0]
+
+    def decode_fixed(self, words: Array, first: int, exponents: Array, scales: Array, *rest: Any) -> None:
+        *form, out = rest
+        for run in runs_of(out):
+            blocks, part = blocks_of(first % BLOCK + run.start, len(run)), words[run.start : run.stop]
+            *grid, own = upload([exponents[blocks], scales, part], run.device)
+            with run.write(out) as target:
+                self._on(run.device).decode_fixed(own, first + run.start, *[*grid, *form, target])
+
+    def write_dequantized(self, codes: Array, scales: Array, width: int, block: int, out: Array) -> None:
+        out.fill(0)
+        self.add_dequantized(codes, scales, width, block, 1.0, out)
+
+    def scale_add(self, x: Array, weight: float, y: Array, out: Array, streams: int) -> int:
+        finite = 1
+        for run in runs_of(x):
+            with run.write(out) as target:
+                finite &= self._on(run.device).scale_add(run.read(x), weight, run.read(y), target, streams)
+        return finite
+
+    def to_halves(self, x: Array, weight: float, y: Array, bf16: int, out: Array, rounded: Array) -> None:
+        with self._outputs() as output:
+            for run in runs_of(x):
+                term = None if y is None else upload([y[run.blocks(1)]], run.device)[0]
+                halves = output(run, out[run.blocks(1)])
+                with run.write(rounded) as target:
+                    self._on(run.device).to_halves(run.read(x), weight, term, bf16, halves, target)
+
+    def from_halves(self, x: Array, bf16: int, out: Array, streams: int) -> None:
+        for run in runs_of(out):
+            (halves,) = upload([x[run.blocks(1)]], run.device)
+            with run.write(out) as target:
+                self._on(run.device).from_halves(halves, bf16, target, streams)
+
+    def add_chunks(
+        self, g: Array, e: Array, c: Array, size: int, keep: int, bits: int, *results: Array
+    ) -> None:
+        (codes, scales, steps), form = results, (size, keep, bits)
+        with self._outputs() as output:
+            for run in runs_of(g, size):
+                # keep is a multiple of 8, so the codes of every chunk start on a byte.
+                outputs = (
+                    output(run, codes[code_bytes(run.start, *form) : code_bytes(run.stop, *form)]),
+                    output(run, scales[run.blocks(size)]),
+                    output(
+                        run,
+                        steps[selected_count(run.start, size, keep) : selected_count(run.stop, size, keep)],
+                    ),
+                )
+                with run.write(c) as rest:
+                    self._on(run.device).add_chunks(run.read(g), run.read(e), rest, *form, *outputs)
+
+
+def overlapping_segments(bounds: Array, start: int, stop: int) -> tuple[slice, Array]:
+    """Return the segments that overlap a non-empty element range, and their bounds relative to the range."""
+    first, last = int(np.searchsorted(bounds, start, "right")) - 1, int(np.searchsorted(bounds, stop))
+    return slice(first, last), np.clip(bounds[first : last + 1], start, stop) - start
+
+
+def _segmented_runs(array: TensorArray, bounds: Array, block: int) -> Iterator[tuple[Run, slice, Array]]:
+    check_bounds(bounds, array.size)
+    for run in runs_of(array, block):
+        yield run, *overlapping_segments(bounds, run.start, run.stop)
+
+
+def _advanced(key: int, start: int) -> int:
+    """Return the key whose random stream is that of ``key`` from the even position ``start`` on.
+
+    :func:`hpc_fl.compression.backends.bits.uniform` adds the index of a pair of elements to the key's lower 32 bits.
+    """
+    return key >> 32 << 32 | (key + start // 2) & 0xFFFFFFFF

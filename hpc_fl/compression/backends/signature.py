@@ -1,0 +1,144 @@
+"""Validation of kernel arguments against the annotations of the kernel's reference implementation.
+
+Arguments that pass cannot cause an out-of-bounds access. Outputs must not overlap inputs unless the kernel
+allows it; overlap is not checked.
+"""
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from operator import index
+from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
+
+from hpc_fl.compression.backends.refusal import Refusal
+from hpc_fl.errors import CodecError
+
+Array = Any
+"""A NumPy or CuPy array. Each backend also accepts other arrays on its device through DLPack."""
+AsBackendArray = Callable[[Any], Array | None]
+"""Returns a zero-copy view in the backend's array type, or None for an object that is not on its device."""
+Sizes = Mapping[str, int]
+"""The named array lengths and the numeric arguments of one kernel call."""
+MAX_N: Final = 2**31 - 1
+
+
+@dataclass(frozen=True)
+class In:
+    """Annotation for a contiguous input array of shape (length,), or (m >= 1, length) with two dimensions.
+
+    ``length`` is either a name, which must have one value throughout the call, or a function of such values.
+    The number of rows m has one value too.
+    """
+
+    dtype: str
+    length: str | Callable[[Sizes], int]
+    dimensions: int = 1
+
+
+@dataclass(frozen=True)
+class Out(In):
+    """Annotation for an array that the kernel writes, and may also read."""
+
+
+@dataclass(frozen=True)
+class Number:
+    """Annotation for a number that must satisfy ``allows``. ``expected`` describes the range in errors."""
+
+    allows: Callable[[Any], bool]
+    expected: str
+
+
+def bitmask_bytes(size: Sizes) -> int:
+    """Return ceil(n / 8), the number of bytes that hold n bits."""
+    return -(-size["n"] // 8)
+
+
+Update = Annotated[Array, In("float32", "n")]
+Residual = Annotated[Array | None, In("float32", "n")]
+"""The error-feedback residual of earlier updates. None means zeros."""
+NextResidual = Annotated[Array | None, Out("float32", "n")]
+"""The output for the next residual. None disables it."""
+Sum = Annotated[Array, Out("float32", "n")]
+"""An array that a kernel adds to."""
+
+
+class Signature:
+    """The argument rules of one kernel, read from the annotations of its reference method ``definition``."""
+
+    def __init__(self, definition: Callable[..., Any]) -> None:
+        self._signature = inspect.signature(definition)
+        self._names = tuple(self._signature.parameters)[1:]
+        hints = get_type_hints(definition, include_extras=True)
+        kinds = {
+            name: get_args(hints[name]) if get_origin(hints[name]) is Annotated else (hints[name], None)
+            for name in self._names
+        }
+        self._numbers = [(name, *kind) for name, kind in kinds.items() if kind[0] in (int, float)]
+        arrays = [(name, *kind) for name, kind in kinds.items() if isinstance(kind[1], In)]
+        # Arrays that define a named length come before arrays whose length is derived from it.
+        self._arrays = sorted(arrays, key=lambda array: callable(array[2].length))
+
+    def check(self, take: AsBackendArray, given: Sequence[Any], named: Mapping[str, Any]) -> Iterable[Any]:
+        """Validate a call and return its arguments in order, as Python numbers and backend arrays.
+
+        Raises:
+            CodecError: If an argument has the wrong type, shape or value.
+        """
+        if named or len(given) != len(self._names):
+            bound = self._signature.bind(None, *given, **named)
+            bound.apply_defaults()
+            given = bound.args[1:]
+        arguments = dict(zip(self._names, given, strict=True))
+        sizes: dict[str, Any] = {}
+        for name, kind, rule in self._numbers:
+            arguments[name] = sizes[name] = _number(name, arguments[name], kind, rule)
+        for name, kind, rule in self._arrays:
+            if arguments[name] is not None or type(None) not in get_args(kind):
+                arguments[name] = _array(name, arguments[name], take, rule, sizes)
+        if "g" in arguments:
+            _check_update(arguments, sizes)
+        return arguments.values()
+
+
+def _number(name: str, x: Any, kind: type, rule: Number | None) -> Any:
+    try:
+        number = index(x) if kind is int else float(x)
+    except (TypeError, ValueError):
+        number = None
+    if number is None or (rule and not rule.allows(number)):
+        raise CodecError(f"{name}: {x!r} given, {rule.expected if rule else kind.__name__} expected")
+    return number
+
+
+def _array(name: str, x: Any, take: AsBackendArray, rule: In, sizes: dict[str, Any]) -> Array:
+    array = take(x)
+    if array is None:
+        raise CodecError(f"{name}: {type(x).__name__} given, which is no array of this backend's device")
+    size = array.shape[-1] if array.ndim else 0
+    wanted = rule.length(sizes) if callable(rule.length) else sizes.setdefault(rule.length, size)
+    strided = "" if array.flags.c_contiguous else " with gaps"
+    matches = array.ndim == rule.dimensions and array.dtype == rule.dtype and size == wanted
+    if matches and rule.dimensions == 2:
+        matches = len(array) > 0 and len(array) == sizes.setdefault("m", len(array))
+    if strided or not matches:
+        shape = f"({wanted},)" if rule.dimensions == 1 else f"({sizes.get('m', '1 or more')}, {wanted})"
+        raise CodecError(
+            f"{name}: {array.dtype} {tuple(array.shape)}{strided} given, "
+            f"contiguous {rule.dtype} {shape} expected"
+        )
+    if isinstance(rule, Out) and not getattr(array.flags, "writeable", True):  # CuPy's always are
+        raise CodecError(f"{name}: a read-only array given, it is to be written")
+    return array
+
+
+def _check_update(arguments: Mapping[str, Any], sizes: Mapping[str, int]) -> None:
+    """Check the constraints that are common to all kernels that read an update ``g``."""
+    n, k = sizes["n"], sizes.get("k", 0)
+    if n > MAX_N:
+        raise CodecError(f"update: {n} elements, at most {MAX_N}: split the buffer")
+    if k > n:
+        raise CodecError(f"top-k: k = {k} of a buffer of {n} elements; at most {n}")
+    if arguments["c"] is not None and arguments["c"] is arguments["e"]:
+        raise Refusal.RESIDUAL_WRITTEN()
+    if "e_scales" in arguments and (arguments["e"] is None) != (arguments["e_scales"] is None):
+        raise CodecError("sign: the residual e and its scales go together: give both or neither")

@@ -1,0 +1,371 @@
+"""The :class:`FlatModel`, whose parameters and averaged buffers are views of one vector."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.core.flat.rules import Rule, buffers_by_rule, check_rules, check_tensors, personal_names
+from hpc_fl.core.flat.segments import Segment, lay_out
+from hpc_fl.core.forward import PLAIN_CALL, Arguments, ModelCall, invoke, logits_of
+from hpc_fl.core.multidevice import DeviceLayout, MultiDeviceTensor, parts_of
+from hpc_fl.core.multidevice.forward import DeviceDispatcher
+from hpc_fl.core.slots import (
+    ConstantBuffer,
+    ModelShare,
+    Slot,
+    UnsplitShare,
+    named_tensors,
+    replace_tensors,
+    running_statistics,
+    with_own_storage,
+)
+from hpc_fl.errors import ModelError
+
+
+class FlatModel:
+    """A module whose trainable parameters and averaged buffers are views of one float32 vector.
+
+    Create it on every rank from an identical module. Tied weights are stored once. Parameters with
+    ``requires_grad=False`` stay where they are and are never sent.
+
+    By default, a floating-point buffer that training changes has the rule ``mean``, an integer one ``local``,
+    and every other buffer (masks, tables, class counts) ``constant``.
+
+    Args:
+        module: The module to flatten. It is modified in place.
+        rules: Buffer rules that override the defaults, by :mod:`fnmatch` pattern; the first match wins. An
+            integer buffer with the rule ``mean`` is rounded to nearest.
+        changing: The names of the buffers that training changes, as found by
+            :func:`hpc_fl.models.checks.trial_forward`. The default is the running statistics of torch's
+            normalisation layers.
+        share: The part of the module that this rank trains, if other ranks hold the rest. ``values`` and the
+            rules then cover only this part. A callable share also computes the forward pass.
+        personal: Name patterns of the parameters and changing buffers that each party keeps for itself. They
+            are trained but never sent, and come last among the trainable parameters.
+        autocast: The dtype for mixed precision in the forward pass. The tensors keep their own dtypes.
+        matrices: The names of the parameters that an optimiser such as Muon updates; see
+            :func:`hpc_fl.models.hidden_matrices`.
+        call: How the module takes a batch and its targets.
+
+    Attributes:
+        values: The flat vector (n,): the trainable parameters, then the buffers with the rule ``mean``.
+        params: The trainable part of ``values``, of shape (trainable,).
+        shared: The number of elements before the personal parameters.
+        layout: The device of each element of ``values``.
+        device: The first device of ``layout``, where batches and scalars belong.
+        devices: All devices on which this rank has tensors of the module.
+
+    Raises:
+        ModelError: If the module has no trainable parameter, a tensor is sparse, quantised or without data, a
+            complex tensor changes in training, or a pattern in ``rules`` or ``personal`` matches nothing. See
+            :meth:`require_joined` for errors that are detected later.
+
+    Example:
+        >>> model = FlatModel(nn.Linear(3, 2))
+        >>> model.load(torch.zeros(model.n))
+        >>> model(torch.ones(1, 3)).tolist()
+        [[0.0, 0.0]]
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        rules: Mapping[str, Rule] | None = None,
+        changing: Collection[str] | None = None,
+        share: ModelShare | None = None,
+        personal: Sequence[str] = (),
+        autocast: torch.dtype | None = None,
+        matrices: Collection[str] = (),
+        call: ModelCall = PLAIN_CALL,
+    ) -> None:
+        self.module, self.share, self.autocast = module, share or UnsplitShare(), autocast
+        self.matrices, self.call = matrices, call
+        self._options: tuple[Any, ...] = rules, changing, None, personal, autocast, matrices, call
+        holds = self.share.holds
+        personal_tensors = personal_names(personal, module)
+        trained = [(k, p) for k, p in module.named_parameters() if p.requires_grad and holds(k)]
+        parameters = dict(sorted(trained, key=lambda pair: pair[0] in personal_tensors))
+        buffers = {k: b for k, b in module.named_buffers() if holds(k)}
+        if changing is None:
+            changing = running_statistics(module)
+        check_rules(rules or {}, module)
+        on_all_ranks = buffers_by_rule(dict(module.named_buffers()), rules or {}, changing, personal_tensors)
+        by_rule = {rule: {k: b for k, b in named.items() if holds(k)} for rule, named in on_all_ranks.items()}
+        self._has_local_buffers = bool(on_all_ranks["local"])
+        averaged = by_rule["mean"]
+        check_tensors(parameters, buffers, by_rule["constant"])
+        self.segments = lay_out(parameters)
+        self.trainable = self.segments[-1].stop
+        self.shared_segments = tuple(
+            segment for segment in self.segments if segment.name not in personal_tensors
+        )
+        self.shared = self.shared_segments[-1].stop if self.shared_segments else 0
+        self.buffer_segments = lay_out(averaged, self.trainable)
+        self.n = self.buffer_segments[-1].stop if self.buffer_segments else self.trainable
+        parts = [part for tensor in (parameters | averaged).values() for part in parts_of(tensor)]
+        self.layout = DeviceLayout.of([(part.numel(), part.device) for part in parts])
+        values = self.layout.empty()
+        # The module's tensors point into this memory, so share_memory_() on `values` must not free it.
+        self.values = values if isinstance(values, MultiDeviceTensor) else with_own_storage(values)
+        self.device = self.values.device
+        present = [part for tensor in named_tensors(module).values() for part in parts_of(tensor)]
+        self.devices = tuple(dict.fromkeys(part.device for part in present if not part.is_meta))
+        self.params = self.values[: self.trainable]
+        self._grads: Tensor | None = None
+        self._adopt(parameters | averaged)
+        self._first = next(module.parameters())  # asked for once: it takes longer than a small batch
+        self._forward: Callable[..., Any] = module
+        if callable(share):
+            self._forward = share
+        elif len(self.devices) > 1:
+            self._forward = DeviceDispatcher(module)
+        self._parameters = tuple(module.get_parameter(name) for name in parameters)
+        self.has_grad = [False] * len(parameters)
+        self._left_out = {k: p for k, p in module.named_parameters() if not p.requires_grad and holds(k)}
+        self._places = [
+            (Slot(module, name), p, parts_of(p)[0], parts_of(p)[0].data_ptr())
+            for name, p in zip(parameters, self._parameters, strict=True)
+        ]
+        self._statistics = [(segment, Slot(module, segment.name)) for segment in self.buffer_segments]
+        self._local = {name: Slot(module, name) for name in by_rule["local"]}
+        self._unchanged = [Slot(module, name) for name in by_rule["constant"]]
+        self.keep_constants()
+
+    def _adopt(self, tensors: Mapping[str, Tensor]) -> None:
+        """Copy the tensors into ``values``, and turn the float32 ones into views of it."""
+        sharded: dict[str, Tensor] = {}
+        with torch.no_grad():
+            for segment in (*self.segments, *self.buffer_segments):
+                tensor, view = tensors[segment.name], segment.of(self.values)
+                view.copy_(tensor)
+                if tensor.dtype == torch.float32 and isinstance(view, MultiDeviceTensor):
+                    sharded[segment.name] = view
+                elif tensor.dtype == torch.float32:
+                    tensor.data = with_own_storage(view)
+        if sharded:
+            replace_tensors(self.module, sharded)
+
+    def place(self, tensor: Tensor) -> Tensor:
+        """Return ``tensor`` on the devices where this model's state belongs.
+
+        If its last dimension has one element per value, trainable parameter, shared parameter or averaged
+        buffer element, it is distributed like that part of ``values``. Otherwise it goes to ``device``.
+        """
+        if isinstance(self.values, MultiDeviceTensor) and not isinstance(tensor, MultiDeviceTensor):
+            for start, stop in ((0, self.n), (0, self.trainable), (0, self.shared), (self.trainable, self.n)):
+                if stop > start and tensor.shape[-1:] == (stop - start,):
+                    return self.layout[start:stop].distribute(tensor)
+        return tensor if isinstance(tensor, MultiDeviceTensor) else tensor.to(self.device)
+
+    def __call__(self, x: Tensor) -> Tensor:
+        """Cast floating-point ``x`` to the first parameter's dtype, and return the logits as float32."""
+        if x.is_floating_point():
+            x = x.to(self._first.dtype)
+        with self.casting():
+            output = self._forward(x)
+        return logits_of(output).float()
+
+    def arguments(self, inputs: Any, targets: Tensor | None) -> Arguments:
+        """Return the module's arguments for the inputs and targets of a batch."""
+        return self.call.arguments(inputs, targets, self._first.dtype)
+
+    def run(self, inputs: Any, targets: Tensor | None) -> Any:
+        """Call the module on the inputs and targets of a batch, and return what it returns."""
+        with self.casting():
+            return invoke(self._forward, self.arguments(inputs, targets))
+
+    def casting(self) -> AbstractContextManager[object]:
+        """Return a ``torch.autocast`` context for the ``autocast`` dtype, or a no-op if it is None."""
+        return nullcontext() if self.autocast is None else torch.autocast(self.device.type, self.autocast)
+
+    def twin(self) -> FlatModel:
+        """Return an independent FlatModel of a deep copy of the module, with the same options."""
+        return FlatModel(deepcopy(self.module), *self._options)
+
+    @property
+    def parameters(self) -> tuple[nn.Parameter, ...]:
+        """The module's trainable parameters, in the order of ``segments``."""
+        return self._parameters
+
+    @property
+    def hidden(self) -> tuple[bool, ...]:
+        """For each of ``segments``, whether it is a hidden matrix (named in ``matrices``)."""
+        return tuple(segment.name in self.matrices for segment in self.segments)
+
+    @property
+    def plain(self) -> bool:
+        """Whether all trainable parameters and averaged buffers are float32, and so views of ``values``."""
+        return all(s.dtype == torch.float32 for s in (*self.segments, *self.buffer_segments))
+
+    @property
+    def grads(self) -> Tensor:
+        """The flat gradient (trainable,), allocated at first use; see :meth:`collect_grads`."""
+        if self._grads is None:
+            self._grads = self.layout[: self.trainable].zeros()
+        return self._grads
+
+    @torch.no_grad()
+    def load(self, source: Tensor) -> None:
+        """Copy the float32 vector ``source`` (n,) into the model's parameters and averaged buffers."""
+        self.require_joined()
+        self.values.copy_(source)
+        self.publish()
+
+    @torch.no_grad()
+    def publish(self) -> None:
+        """Copy ``values`` to the module's tensors that are not views of it, such as fp16 weights."""
+        for segment, parameter in zip(self.segments, self._parameters, strict=True):
+            if segment.dtype != torch.float32:
+                parameter.copy_(segment.of(self.values))
+        for segment, slot in self._statistics:
+            view, tensor = segment.of(self.values), slot.tensor
+            if tensor.data_ptr() != view.data_ptr():
+                tensor.copy_(view if tensor.is_floating_point() else view.round())
+
+    @torch.no_grad()
+    def collect_buffers(self) -> None:
+        """Copy the averaged buffers that are not views of ``values`` back into it after local training.
+
+        These are the buffers of other dtypes, and those that the module has replaced with new tensors.
+        """
+        for segment, slot in self._statistics:
+            view, tensor = segment.of(self.values), slot.tensor
+            if tensor.data_ptr() != view.data_ptr():
+                view.copy_(tensor)
+
+    @torch.no_grad()
+    def collect_grads(self) -> Tensor:
+        """Move every parameter's ``.grad`` into ``grads`` and return it; a missing gradient gives zeros."""
+        self.require_joined()
+        self.has_grad = [parameter.grad is not None for parameter in self._parameters]
+        for segment, parameter in zip(self.segments, self._parameters, strict=True):
+            view = segment.of(self.grads)
+            if parameter.grad is None:
+                view.zero_()
+            else:
+                view.copy_(parameter.grad)
+        self.clear_grads()
+        return self.grads
+
+    def grads_by_parameter(self) -> list[Tensor | None]:
+        """Return one view of ``grads`` per parameter, or None for an unused parameter.
+
+        A parameter is unused if it had no gradient at the last :meth:`collect_grads` and its view is still
+        zero. torch's optimisers skip None, whereas with zeros their momentum would keep moving it.
+        """
+        parts = zip(self.segments, self.has_grad, strict=True)
+        return [view if has or view.any() else None for s, has in parts for view in (s.of(self.grads),)]
+
+    def clear_grads(self) -> None:
+        """Set every parameter's ``.grad`` to None, so that the next backward pass does not accumulate."""
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def require_joined(self) -> None:
+        """Check that the module still uses the flat buffer and has not changed a constant buffer.
+
+        Raises:
+            ModelError: If a parameter was replaced, for example by ``load_state_dict(assign=True)`` or
+                ``module.double()``, or a buffer with the rule ``constant`` has changed.
+        """
+        for slot, parameter, first_part, address in self._places:
+            if slot.tensor is not parameter or first_part.data_ptr() != address:
+                raise ModelError(
+                    f"parameter {slot.name} has left the flat buffer that is trained: load_state_dict("
+                    "assign=True), .to() or .double() have replaced it; make a new FlatModel(module) after "
+                    "such a call, and the optimiser after that"
+                )
+        for constant in self._constants:
+            constant.require_unchanged()
+
+    def require_none_unfrozen(self) -> None:
+        """Raise :class:`ModelError` if a parameter that was frozen at first has a gradient."""
+        for name, parameter in self._left_out.items():
+            if parameter.requires_grad and parameter.grad is not None:
+                raise ModelError(
+                    f"parameter {name} was unfrozen after FlatModel(module), so it is not in the flat buffer "
+                    "and would never be trained. Create the FlatModel and the optimiser while it has "
+                    "requires_grad=True; it may be frozen and unfrozen after that."
+                )
+
+    def frozen_segments(self) -> list[Segment]:
+        """Return the segments that are frozen now, and had no gradient at :meth:`collect_grads`."""
+        found = zip(self.segments, self._parameters, self.has_grad, strict=True)
+        return [segment for segment, parameter, has in found if not (has or parameter.requires_grad)]
+
+    def keep_constants(self) -> None:
+        """Record the current values of the constant buffers as the reference for :meth:`require_joined`."""
+        self._constants = [ConstantBuffer(slot) for slot in self._unchanged]
+
+    def local_state(self) -> dict[str, Tensor]:
+        """Return copies of a party's own state: its personal parameters and its ``local`` buffers."""
+        personal = {segment.name: segment.of(self.values).clone() for segment in self._personal_segments}
+        return personal | {name: slot.tensor.detach().clone() for name, slot in self._local.items()}
+
+    @torch.no_grad()
+    def load_local_state(self, state: Mapping[str, Tensor]) -> None:
+        """Load a party's own state, as returned by :meth:`local_state`, into the module."""
+        for segment in self._personal_segments:
+            segment.of(self.values).copy_(state[segment.name])
+        if self._personal_segments:
+            self.publish()
+        for name, slot in self._local.items():
+            slot.tensor.copy_(state[name])
+
+    @property
+    def has_local_state(self) -> bool:
+        """Whether the model has personal parameters or ``local`` buffers; equal on all of a party's ranks."""
+        return self._has_local_buffers or bool(self._personal_segments)
+
+    @property
+    def _personal_segments(self) -> tuple[Segment, ...]:
+        return self.segments[len(self.shared_segments) :]
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
+        return tensors_of(self.module)
+
+    @torch.no_grad()
+    def release(self) -> None:
+        """Detach the module from the flat buffer; afterwards only the module may be used.
+
+        A module that was spread over several devices moves to the CPU, where it can be called as usual.
+        """
+        self._grads = None
+        flat = [range(part.data_ptr(), part.data_ptr() + part.nbytes) for part in parts_of(self.values)]
+        moved: dict[str, Tensor] = {}
+        for name, tensor in named_tensors(self.module).items():
+            tensor.grad = None
+            if len(self.devices) > 1 and any(part.is_cuda for part in parts_of(tensor)):
+                moved[name] = tensor.detach().cpu()
+            elif not tensor.is_meta and any(tensor.untyped_storage().data_ptr() in part for part in flat):
+                tensor.data = tensor.data.clone()
+        if moved:
+            replace_tensors(self.module, moved)
+
+    def frozen(self) -> dict[str, Tensor]:
+        """Return the frozen parameters and the constant buffers by name, without copying them."""
+        parameters = {k: p for k, p in self.module.named_parameters() if not p.requires_grad}
+        return {**parameters, **{slot.name: slot.tensor for slot in self._unchanged}}
+
+    def why_left_out(self, *updates: Tensor) -> str:
+        """Return the reason why a party with these ``updates``, each (n,), was excluded as not finite.
+
+        The text names the first tensor with a NaN or an infinity, and otherwise the party's loss.
+        """
+        for update in updates:
+            for segment in (*self.segments, *self.buffer_segments):
+                if not segment.of(update).isfinite().all():
+                    return f"{segment.name} is not finite"
+        return f"its loss{' or its local state' if self.has_local_state else ''} is not finite"
+
+
+def tensors_of(module: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors of the module's ``state_dict()``, without non-tensor extra state."""
+    return {k: v for k, v in module.state_dict().items() if isinstance(v, Tensor)}

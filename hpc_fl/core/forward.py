@@ -1,0 +1,207 @@
+"""Calls a module with the inputs of a batch, and reads logits and loss from whatever it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils import _pytree as pytree
+
+from hpc_fl.errors import ModelError
+
+Arguments = tuple[Any, ...]
+"""The positional arguments of a call, followed by its :class:`Keywords` if it has any."""
+
+
+class Keywords(dict[str, Any]):
+    """The keyword arguments of a call, as the last element of its :data:`Arguments`."""
+
+
+pytree.register_pytree_node(
+    Keywords,
+    lambda keywords: (list(keywords.values()), list(keywords)),
+    lambda values, names: Keywords(zip(names, values, strict=True)),
+)
+
+
+class Labelled(NamedTuple):
+    """A batch's inputs with targets that are not one tensor, such as a dictionary of boxes for each image.
+
+    Only a model's own loss can use such targets, so all other code treats the pair as the batch's inputs.
+    """
+
+    inputs: Any
+    targets: Any
+
+
+def split_keywords(arguments: Arguments) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the positional and the keyword arguments of a call."""
+    if arguments and isinstance(arguments[-1], Keywords):
+        return arguments[:-1], dict(arguments[-1])
+    return arguments, {}
+
+
+def invoke(function: Callable[..., Any], arguments: Arguments) -> Any:
+    """Call ``function`` with positional and keyword arguments."""
+    positional, keywords = split_keywords(arguments)
+    return function(*positional, **keywords)
+
+
+class Output(NamedTuple):
+    """The logits (b, ...) and the scalar loss that a module returned. Either may be missing."""
+
+    logits: Tensor | None
+    loss: Tensor | None
+
+
+def read_output(returned: object) -> Output:
+    """Find the logits and the loss in the return value of a module.
+
+    A mapping or an object has them under the names ``logits`` and ``loss``. In a tuple, the first tensor with
+    dimensions is the logits, and the first scalar tensor is the loss. A lone tensor counts as a tuple of one.
+    A mapping of nothing but scalar tensors, as torchvision's detectors return, holds the terms of the loss.
+    """
+    if isinstance(returned, Mapping):
+        logits, loss = returned.get("logits"), returned.get("loss")
+        if (
+            loss is None
+            and returned
+            and all(isinstance(v, Tensor) and not v.dim() for v in returned.values())
+        ):
+            loss = sum(returned.values())
+    else:
+        logits, loss = getattr(returned, "logits", None), getattr(returned, "loss", None)
+    if logits is None and loss is None:
+        values = returned if isinstance(returned, tuple | list) else (returned,)
+        tensors = [value for value in values if isinstance(value, Tensor)]
+        logits = next((tensor for tensor in tensors if tensor.dim()), None)
+        loss = next((tensor for tensor in tensors if not tensor.dim()), None)
+    mean = (loss.mean() if loss.dim() else loss) if isinstance(loss, Tensor) else None
+    return Output(logits if isinstance(logits, Tensor) else None, mean)
+
+
+def logits_of(returned: object) -> Tensor:
+    """Return the logits in the return value of a module, or raise ModelError if it has none."""
+    logits = returned if isinstance(returned, Tensor) else read_output(returned).logits
+    if logits is None:
+        raise ModelError(
+            f"the model returned a {type(returned).__name__} without logits: return a tensor, a tuple that "
+            "holds one, or a mapping or object with 'logits'"
+        )
+    return logits
+
+
+def describe_inputs(inputs: Any) -> str:
+    """Describe a batch's inputs by their names and shapes, for an error message."""
+    if isinstance(inputs, Tensor):
+        return str(tuple(inputs.shape))
+    if isinstance(inputs, Mapping):
+        return ", ".join(f"{name}={describe_inputs(value)}" for name, value in inputs.items())
+    return " and ".join(map(describe_inputs, inputs)) if isinstance(inputs, tuple) else type(inputs).__name__
+
+
+@dataclass(frozen=True)
+class ModelCall:
+    """The convention by which a module takes a batch. :mod:`hpc_fl.training.objectives.probe` finds it.
+
+    Attributes:
+        entries: How the entries of a dictionary are passed: as ``keywords``, as ``positional`` arguments, or
+            ``whole`` in one argument.
+        dropped: The entries of a dictionary that the module does not take.
+        label_key: The name under which the module gets the targets, or None if it does not get them.
+        flat_labels: Whether the module gets targets (b, 1) as (b,), which is how the data set has them.
+        own_loss: Whether the module computes the loss.
+        shifted: Whether the output at each position predicts the next position's target, as in a causal
+            language model that shifts its labels itself.
+        per_label: Whether the module's loss is a mean over the labels that are not ignored, or else over
+            the samples.
+        additive: Whether the module's loss is such a mean at all, so that batches can be combined exactly.
+        unused_loss: Whether the module returns a loss that ignores the targets, and so is not the task's.
+        unused_labels: Why the module does not get the targets, although ``forward`` names them.
+        preshifted: Whether a causal language model gets no targets because they already are the next tokens.
+        task: The name of the built-in loss that the module's own one corresponds to, if any.
+        classes_first: Whether logits (b, C, ...) were found to have the classes in their second dimension.
+        trains_for_loss: Whether the module returns its loss only in training mode.
+    """
+
+    entries: Literal["keywords", "positional", "whole"] = "keywords"
+    dropped: frozenset[str] = frozenset()
+    label_key: str | None = None
+    flat_labels: bool = False
+    own_loss: bool = False
+    shifted: bool = False
+    per_label: bool = False
+    additive: bool = True
+    unused_loss: bool = False
+    unused_labels: str | None = None
+    preshifted: bool = False
+    task: str | None = None
+    classes_first: bool = False
+    trains_for_loss: bool = False
+
+    @property
+    def plain(self) -> bool:
+        """Whether the module maps inputs to logits, and leaves the targets and the loss to its caller."""
+        return self.label_key is None and not self.own_loss
+
+    def arguments(self, inputs: Any, targets: Tensor | None, dtype: torch.dtype) -> Arguments:
+        """Return the module's arguments for a batch, with floating-point inputs cast to ``dtype``."""
+        labels = {}
+        if isinstance(inputs, Labelled):
+            inputs, targets = inputs
+        if self.label_key is not None and targets is not None:
+            labels[self.label_key] = targets.squeeze(1) if self.flat_labels else targets
+        if isinstance(inputs, Tensor):
+            positional: tuple[Any, ...] = (_cast(inputs, dtype),)
+            return (*positional, Keywords(labels)) if labels else positional
+        inputs = pytree.tree_map_only(Tensor, lambda tensor: _cast(tensor, dtype), inputs)
+        if isinstance(inputs, dict):
+            # Sorted, because a traced module takes its arguments by position.
+            kept = {name: inputs[name] for name in sorted(inputs) if name not in self.dropped}
+            if self.entries != "positional":
+                return (kept | labels,) if self.entries == "whole" else (Keywords(kept | labels),)
+            inputs = tuple(kept.values())
+        return (*inputs, Keywords(labels)) if labels else inputs
+
+    def __call__(self, module: torch.nn.Module, inputs: Any, targets: Tensor | None = None) -> Any:
+        """Call ``module`` on a batch, and return what it returns."""
+        return invoke(module, self.arguments(inputs, targets, next(module.parameters()).dtype))
+
+    @contextmanager
+    def scoring(self, module: torch.nn.Module) -> Iterator[None]:
+        """Make a module that is in evaluation mode return its loss.
+
+        With ``trains_for_loss``, the modules that hold others are told that they train. Single layers, such
+        as BatchNorm and dropout, stay in evaluation mode.
+        """
+        layers = module.modules() if self.trains_for_loss else ()
+        modes = {one: one.training for one in layers if one is module or any(True for _ in one.children())}
+        try:
+            for layer in modes:
+                layer.training = True
+            yield
+        finally:
+            for layer, training in modes.items():
+                layer.training = training
+
+    def predicted(self, targets: Tensor) -> Tensor:
+        """Return the targets that the module predicts: all, or all but the first of each sample."""
+        return targets[:, 1:] if self.shifted else targets
+
+    def align(self, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        """Return float32 logits and targets such that each position's logits predict its target."""
+        if self.shifted:
+            logits = logits[..., :-1] if self.classes_first else logits[:, :-1]
+        return logits.float(), self.predicted(targets)
+
+
+PLAIN_CALL: Final = ModelCall()
+"""The convention of a module that takes a batch's inputs as they are, and returns logits."""
+
+
+def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    return tensor.to(dtype) if tensor.is_floating_point() else tensor

@@ -1,0 +1,35 @@
+"""Packages whose public names are imported on first use, so that importing one of their modules is cheap."""
+
+import ast
+import sys
+from collections.abc import Callable
+from functools import cache
+from importlib import import_module
+from inspect import getsource
+from typing import Any
+
+
+def lazy_exports(package: str) -> Callable[[str], Any]:
+    """Return a ``__getattr__`` for the names that ``package`` imports under ``if TYPE_CHECKING``.
+
+    Those imports are the only list of the names' modules, so type checkers and the run time cannot disagree.
+    """
+
+    def find(name: str) -> Any:
+        if name.startswith("__") or name not in (homes := _homes(package)):
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(homes[name]), name)
+
+    return find
+
+
+@cache
+def _homes(package: str) -> dict[str, str]:
+    return {
+        alias.name: line.module
+        for block in ast.parse(getsource(sys.modules[package])).body
+        if isinstance(block, ast.If)
+        for line in block.body
+        if isinstance(line, ast.ImportFrom) and line.module
+        for alias in line.names
+    }

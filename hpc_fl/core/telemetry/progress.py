@@ -1,0 +1,228 @@
+"""The progress display: a bar on a terminal or plain lines in a log, and a summary table at the end."""
+
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.telemetry import events
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.messages import (
+    describe_checkpoint,
+    describe_exclusion,
+    describe_recovery,
+    start_rows,
+)
+from hpc_fl.core.telemetry.totals import Totals, outcome_table
+from hpc_fl.core.telemetry.units import format_bytes, format_clock, format_seconds, terminal
+from hpc_fl.errors import escape_controls
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.progress import Progress
+    from rich.table import Table
+
+
+class PlainView:
+    """Prints one line per update, for log files and terminals without cursor control."""
+
+    interval = 1.0
+    """The minimum number of seconds between two calls of :meth:`show`."""
+
+    def __init__(self, console: "Console") -> None:
+        self._console = console
+
+    def show(self, number: int, rounds: int, texts: Sequence[str]) -> None:
+        """Print the status ``texts`` after round ``number`` of ``rounds``."""
+        self.line("  ".join([f"round {number:>{len(str(rounds))}}/{rounds}", *texts]))
+
+    def line(self, text: str) -> None:
+        """Print permanent text, without wrapping, above any progress bar."""
+        self._console.print(escape_controls(text), markup=False, highlight=False, soft_wrap=True)
+
+    def table(self, table: "Table") -> None:
+        """Stop any progress bar and print the summary table."""
+        self.stop()
+        self._console.print(table)
+
+    def stop(self) -> None:
+        """Stop updating the display in place. Plain lines need no clean-up."""
+
+
+class LiveView(PlainView):
+    """A bar in the last line of a terminal; other lines scroll by above it."""
+
+    interval = 0.1
+    _progress: "Progress | None" = None
+
+    def show(self, number: int, rounds: int, texts: Sequence[str]) -> None:
+        """Draw the bar."""
+        if self._progress is None:
+            self._progress = self._start(rounds)
+        self._progress.update(self._progress.task_ids[0], completed=number, status="  ".join(texts))
+        self._progress.refresh()
+
+    def stop(self) -> None:
+        """Stop updating the progress bar, and leave it as last drawn."""
+        if self._progress is not None:
+            self._progress.stop()
+            self._progress = None
+
+    def _start(self, rounds: int) -> "Progress":
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+        status = TextColumn("{task.fields[status]}", markup=False)
+        columns = TextColumn("round"), MofNCompleteColumn(), BarColumn(bar_width=12), status
+        # Refresh manually: a refresh thread would interrupt training ten times a second.
+        progress = Progress(*columns, console=self._console, auto_refresh=False)
+        progress.add_task("", total=rounds, status="")
+        progress.start()
+        # Keep the cursor visible, because a job that MPI aborts cannot restore it.
+        self._console.show_cursor(True)
+        return progress
+
+
+def choose_view(console: "Console | None", live: bool | None) -> PlainView:
+    """Return a progress bar for a terminal, and plain lines otherwise.
+
+    Args:
+        console: The output. None is standard output.
+        live: Force the bar (True) or lines (False). None follows HPC_FL_LIVE, then the kind of output.
+    """
+    if live is None and (requested := os.environ.get("HPC_FL_LIVE")) is not None:
+        live = requested == "1"
+    elif live is None and console is not None:
+        live = console.is_terminal
+    elif live is None:
+        live = os.environ.get("TERM") != "dumb" and _terminal_width() > 0
+    if live:
+        return LiveView(console or terminal(force_terminal=True))
+    return PlainView(console or terminal(force_terminal=False, color_system=None, width=100))
+
+
+def _terminal_width() -> int:
+    """Return the width of standard output in columns, or 0 if it is not a terminal."""
+    try:
+        return os.get_terminal_size(sys.stdout.fileno()).columns
+    except (OSError, ValueError, AttributeError):
+        return 0
+
+
+class ProgressSink:
+    """A sink that displays a run's progress. Only one rank creates it.
+
+    mpirun gives its ranks a terminal of zero width even if its output goes to a file, so such a terminal
+    counts as a file. A launcher on a real terminal sets HPC_FL_LIVE=1, and COLUMNS to the width.
+    HPC_FL_LIVE=0 forces lines.
+
+    Args:
+        console: The output. None is standard output.
+        live: True redraws a bar up to ten times a second. False prints at most one round a second, but always
+            the first and last round and all other events. None chooses the bar on a terminal.
+        clock: Returns the time in seconds.
+    """
+
+    def __init__(
+        self,
+        console: "Console | None" = None,
+        *,
+        live: bool | None = None,
+        clock: Callable[[], float] = time.perf_counter,
+    ) -> None:
+        self._view = choose_view(console, live)
+        self._clock = clock
+        self._totals = Totals()
+        self._started: events.RunStarted | None = None
+        self._shown = 0
+        self._next_show = float("-inf")
+        self._latest: events.RoundFinished | None = None
+        self._origin: tuple[float, int] | None = None
+
+    def handle(self, event: events.Event) -> None:
+        """Display one event. Rounds are rate-limited, but always added to the totals."""
+        match event:
+            case events.RoundFinished():
+                self._round_finished(event)
+            case events.RunStarted():
+                self._started = event
+                self._view.line(describe_recovery(event) if event.recovered else _start_table(event))
+            case events.RunFinished():
+                if self._latest is not None and self._latest.round != self._shown:
+                    self._show(self._latest, self._clock())
+                self._view.table(self._outcome(event))
+            case events.PartyLeftOut():
+                self._view.line(describe_exclusion(event))
+            case events.CheckpointWritten():
+                self._view.line(describe_checkpoint(event))
+            case events.Notice(text):
+                self._view.line(text)
+
+    def close(self) -> None:
+        """Leave the terminal as it was; closing twice is allowed."""
+        self._view.stop()
+
+    def _outcome(self, finished: events.RunFinished) -> "Table":
+        """Return the final table. After a recovery, it covers all records and not only this generation's."""
+        started = self._started
+        if started is None or not started.recovered or started.run_dir is None:
+            return outcome_table(finished, started, self._totals)
+        totals, seconds = Totals(), finished.seconds
+        for record in read_jsonl(started.run_dir / "metrics.jsonl"):
+            totals.add(record)
+            seconds = record["elapsed"]
+        return outcome_table(replace(finished, seconds=seconds), replace(started, first_round=1), totals)
+
+    def _round_finished(self, event: events.RoundFinished) -> None:
+        self._totals.add(event.metrics)
+        self._latest = event
+        now = self._clock()
+        if self._origin is None:
+            self._origin = (now, event.round)
+        if now >= self._next_show or event.round == event.rounds:
+            self._show(event, now)
+
+    def _show(self, event: events.RoundFinished, now: float) -> None:
+        self._next_show = now + self._view.interval
+        self._shown = event.round
+        self._view.show(event.round, event.rounds, list(filter(None, self._status_fields(event, now))))
+
+    def _status_fields(self, event: events.RoundFinished, now: float) -> list[str]:
+        """Return the fields of a status line (scores, bytes, speed), empty for those that do not apply."""
+        totals = self._totals
+        seconds = self._seconds_per_round(event, now)
+        left, recovered = event.rounds - event.round, self._started is not None and self._started.recovered
+        sent = event.metrics["bytes_so_far"] if recovered else totals.bytes_total
+        return [
+            self._format_score("accuracy", "accuracy"),
+            self._format_score("own models", "model_accuracy"),
+            self._format_score("parties' test", "party_test_accuracy"),
+            self._format_score("loss", "loss") or self._format_score("train loss", "train_loss"),
+            self._format_score("distance", "consensus_distance", ".3g"),
+            f"sent {format_bytes(sent)}",
+            f"{format_seconds(seconds)}/round",
+            f"ETA {format_clock(seconds * left)}" if left > 0 else "",
+            f"left out {totals.left_out:,} updates" if totals.left_out else "",
+        ]
+
+    def _format_score(self, name: str, key: str, digits: str = ".4f") -> str:
+        """Format the latest value of a score, followed by ``@round`` if it is from an earlier round."""
+        score = self._totals.last.get(key)
+        if score is None:
+            return ""
+        return f"{name} {score.value:{digits}}{'' if score.round == self._shown else f' @{score.round}'}"
+
+    def _seconds_per_round(self, event: events.RoundFinished, now: float) -> float:
+        """Return the mean wall time per round, excluding the first round with its start-up costs."""
+        began, first = self._origin or (now, event.round)
+        if event.round > first:
+            return (now - began) / (event.round - first)
+        return float(event.metrics.get("round_seconds", 0.0))
+
+
+def _start_table(event: events.RunStarted) -> str:
+    """Return the run's name above its settings, in two aligned columns that are never wrapped."""
+    rows = start_rows(event)
+    width = max(map(len, rows))
+    return "\n".join([f"run {event.name}", *(f"  {key:<{width}}  {value}" for key, value in rows.items())])

@@ -1,0 +1,67 @@
+"""Scalars for TensorBoard, written without torch or TensorFlow."""
+
+import importlib.util
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+from hpc_fl.core.telemetry.background import BackgroundSink, Timed
+from hpc_fl.core.telemetry.events import RunStarted
+from hpc_fl.errors import HpcFlError
+
+# Seconds until a scalar is on disk; TensorBoard itself polls every 30 s.
+_FLUSH_SECONDS: Final = 10
+
+
+class TensorBoardSink(BackgroundSink):
+    """Writes the numbers of each round as scalars into `directory`; the step is the round.
+
+    A thread imports tensorboard (0.4 s) and writes. A resumed run hides the points of an earlier session from
+    its first round on. Raises HpcFlError at once when tensorboard is not installed, and at the next event or
+    at `close` when writing failed.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        if importlib.util.find_spec("tensorboard") is None:
+            advice = 'pip install "hpc_fl[tensorboard]"'
+            raise HpcFlError(f"TensorBoard output needs the package tensorboard: {advice}")
+        super().__init__()
+        self._directory = directory
+
+    def failed(self, why: Exception) -> None:
+        raise HpcFlError(f"TensorBoard files in {self._directory}: {why}") from why
+
+    def write(self, events: Iterator[Timed]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event as Record
+        from tensorboard.compat.proto.event_pb2 import SessionLog
+        from tensorboard.compat.proto.summary_pb2 import Summary
+        from tensorboard.summary.writer.event_file_writer import EventFileWriter
+
+        with closing(EventFileWriter(str(self._directory), flush_secs=_FLUSH_SECONDS)) as writer:
+            for now, event in events:
+                if isinstance(event, RunStarted):
+                    start = SessionLog(status=SessionLog.START)
+                    writer.add_event(Record(wall_time=now, step=event.first_round, session_log=start))
+                else:
+                    found = scalars(event.metrics).items()
+                    summary = Summary(value=[Summary.Value(tag=tag, simple_value=x) for tag, x in found])
+                    writer.add_event(Record(wall_time=now, step=event.round, summary=summary))
+
+
+def scalars(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Flatten a metrics.jsonl record to scalars by tag, joining nested keys with "/".
+
+    Bytes are summed over ranks, lists of parties become their lengths, and "round" and "time" are omitted.
+    """
+    by_tag: dict[str, float] = {}
+    for key, value in metrics.items():
+        if key in ("cohort", "counted", "left_out"):
+            by_tag[f"{key}_size"] = len(value)
+        elif key == "bytes_sent":
+            by_tag |= {f"bytes_sent/{kind}": float(sum(sent)) for kind, sent in value.items()}
+        elif isinstance(value, Mapping):
+            by_tag |= {f"{key}/{name}": number for name, number in scalars(value).items()}
+        elif isinstance(value, (int, float)) and key not in ("round", "time"):
+            by_tag[key] = float(value)
+    return by_tag

@@ -1,0 +1,196 @@
+"""Totals over the rounds of a run, and the summary table that is printed at its end."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from hpc_fl.core.telemetry.events import RunFinished, RunStarted
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+SCORES: Final = {
+    "accuracy": "accuracy",
+    "f1": "F1",
+    "loss": "loss",
+    "bits_per_byte": "bits per byte",
+    "train_loss": "train loss",
+    "party_test_accuracy": "parties' test accuracy",
+    "party_train_accuracy": "parties' training accuracy",
+    "model_accuracy": "accuracy of own models",
+    "consensus_distance": "consensus distance",
+}
+"""Display names of the record keys that measure model quality.
+
+``model_accuracy`` is the mean test accuracy of the parties' own models. The per-party accuracies are means
+over parties too.
+"""
+METRICS: Final = "metrics/"
+"""The prefix that turns the name of a user's metric into a key."""
+_SPREADS: Final = ("party_test_accuracy", "party_train_accuracy", "model_accuracy")
+_NOT_COVERED: Final = "all losses and scores, also those on training samples: they have no noise"
+"""The values in the summary table that the differential-privacy guarantee does not cover."""
+_DIRECTIONS: Final = {"accuracy": 1, "loss": -1, "bits_per_byte": -1}
+"""The scores whose best value is tracked: 1 if higher is better, -1 if lower is better."""
+
+
+class Score(NamedTuple):
+    """A value and the round that it belongs to."""
+
+    round: int
+    value: float
+
+
+@dataclass(slots=True)
+class Totals:
+    """Running totals of metrics.jsonl records.
+
+    ``phase_seconds`` sums each round's maximum over ranks. ``last`` and ``best`` use the keys of
+    :data:`SCORES`; NaN can be the last value but never the best.
+
+    ``bytes_sent`` maps each kind of traffic to the bytes sent per rank. Ranks are renumbered when some die,
+    so one entry may then hold the bytes of several processes.
+    """
+
+    rounds: int = 0
+    bytes_sent: dict[str, list[int]] = field(default_factory=dict)
+    phase_seconds: dict[str, float] = field(default_factory=dict)
+    round_seconds: float = 0.0
+    left_out: int = 0
+    last: dict[str, Score] = field(default_factory=dict)
+    best: dict[str, Score] = field(default_factory=dict)
+    has_epsilon: bool = False
+
+    def add(self, record: Mapping[str, Any]) -> None:
+        """Add one round's record to the totals. Missing keys are skipped."""
+        self.rounds += 1
+        for kind, sent in record.get("bytes_sent", {}).items():
+            self.bytes_sent[kind] = _sum_by_rank(self.bytes_sent.get(kind, []), sent)
+        for phase, seconds in record.get("seconds", {}).items():
+            self.phase_seconds[phase] = self.phase_seconds.get(phase, 0.0) + seconds
+        self.round_seconds += record.get("round_seconds", 0.0)
+        self.left_out += len(record.get("left_out", ()))
+        self.has_epsilon = record.get("epsilon") is not None
+        for key in SCORES:
+            holder, name = (record.get(key) or {}, "mean") if key in _SPREADS else (record, key)
+            if name in holder:
+                value = holder[name]  # null stands for NaN, as in a file
+                self._add_score(key, Score(record["round"], math.nan if value is None else value))
+        for name, value in (record.get("metrics") or {}).items():
+            self._add_score(METRICS + name, Score(record["round"], math.nan if value is None else value))
+
+    @property
+    def metrics(self) -> list[str]:
+        """The keys of the user's metrics in ``last``."""
+        return [key for key in self.last if key.startswith(METRICS)]
+
+    def _add_score(self, key: str, score: Score) -> None:
+        self.last[key] = score
+        if sign := _DIRECTIONS.get(key):
+            best = self.best.get(key)
+            if sign * score.value > (sign * best.value if best else -math.inf):
+                self.best[key] = score
+
+    @property
+    def bytes_by_rank(self) -> list[int]:
+        """The bytes sent by each rank, summed over all kinds of traffic."""
+        return _sum_by_rank(*self.bytes_sent.values())
+
+    @property
+    def bytes_total(self) -> int:
+        """The bytes sent by all ranks, summed over all kinds of traffic."""
+        return sum(map(sum, self.bytes_sent.values()))
+
+
+def _sum_by_rank(*counts: list[int]) -> list[int]:
+    return [sum(each) for each in zip_longest(*counts, fillvalue=0)]
+
+
+def outcome_table(finished: RunFinished, started: RunStarted | None, totals: Totals) -> "Table":
+    """Build the summary table of a finished run: scores, traffic and time, omitting empty rows.
+
+    The strings and numbers of ``finished.summary`` follow under their own keys.
+    """
+    from rich import box
+    from rich.table import Table
+    from rich.text import Text
+
+    first = 1 if started is None else started.first_round  # later than 1 where the run was resumed
+    rows = {
+        **{name: _score_text(totals, key) for key, name in SCORES.items()},
+        **{f"metric {key.removeprefix(METRICS)}": _score_text(totals, key) for key in totals.metrics},
+        **_traffic_rows(totals, "in all" if first == 1 else "since the run was resumed"),
+        **_time_rows(totals),
+        "left out": f"{totals.left_out:,} updates" if totals.left_out else "none",
+        "run folder": "" if started is None else str(started.run_dir or ""),
+        **{key.replace("_", " "): _cell_text(value) for key, value in finished.summary.items()},
+        "outside epsilon": _NOT_COVERED if totals.has_epsilon else "",
+    }
+    name = "" if started is None else f"{started.name}: "
+    rounds = _describe_rounds(first, finished.rounds_done)
+    title = Text(f"{name}{finished.reason}, {rounds} in {format_seconds(finished.seconds)}")
+    table = Table(
+        title=title, title_justify="left", title_style="bold", box=box.SIMPLE_HEAD, show_header=False
+    )
+    table.add_column(no_wrap=True)
+    table.add_column(overflow="fold")
+    for key, value in rows.items():
+        if value:
+            table.add_row(key, Text(value))
+    return table
+
+
+def _describe_rounds(first: int, last: int) -> str:
+    if first > last:
+        return "no further round"
+    if first > 1:
+        return f"rounds {first:,} to {last:,}"
+    return f"{last:,} round{'' if last == 1 else 's'}"
+
+
+def _traffic_rows(totals: Totals, span: str) -> dict[str, str]:
+    by_rank = totals.bytes_by_rank
+    if not by_rank:
+        return {}
+    kinds = {kind: sum(sent) for kind, sent in totals.bytes_sent.items()}
+    largest_first = sorted(kinds.items(), key=lambda item: -item[1])
+    least, mean, most = min(by_rank), sum(by_rank) / len(by_rank), max(by_rank)
+    return {
+        "bytes sent": f"{format_bytes(totals.bytes_total)} {span}",
+        "  by rank": f"{format_bytes(mean)} mean, {format_bytes(least)} to {format_bytes(most)}",
+        "  by kind": ", ".join(f"{kind} {format_bytes(sent)}" for kind, sent in largest_first),
+    }
+
+
+def _time_rows(totals: Totals) -> dict[str, str]:
+    if not totals.rounds:
+        return {}
+    mean = totals.round_seconds / totals.rounds
+    # Each phase reports its slowest rank, so the phases can add up to more than the round.
+    parts = "; slowest rank in each phase:" if len(totals.bytes_by_rank) > 1 else ""
+    whole = totals.round_seconds or 1.0
+    return {
+        "time in rounds": f"{format_seconds(totals.round_seconds)}, {format_seconds(mean)} a round{parts}"
+    } | {
+        f"  {phase}": f"{format_seconds(seconds):>7} {100 * seconds / whole:>4.0f} %"
+        for phase, seconds in totals.phase_seconds.items()
+        if seconds > 0
+    }
+
+
+def _score_text(totals: Totals, key: str) -> str:
+    last, best = totals.last.get(key), totals.best.get(key)
+    if last is None:
+        return ""
+    text = f"{last.value:{'.3g' if key == 'consensus_distance' else '.4f'}} (round {last.round})"
+    return text if best in (None, last) else f"{text}, best {best.value:.4f} (round {best.round})"
+
+
+def _cell_text(value: object) -> str:
+    """Format a number or string for a table cell. Other values become an empty string."""
+    if isinstance(value, float):
+        return f"{value:.6g}"
+    return str(value) if isinstance(value, (str, int)) else ""

@@ -1,0 +1,59 @@
+"""Metadata for reproducing a run or a benchmark: Python and package versions, git commit and machine."""
+
+import platform
+import subprocess
+import sys
+import time
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+_PACKAGES: Final = (
+    "hpc_fl", "torch", "numpy", "mpi4py", "pydantic", "safetensors", "scikit-learn", "cupy-cuda13x"
+)  # fmt: skip
+
+
+def versions() -> dict[str, Any]:
+    """Return the versions, commit, host, command line and time as JSON types. Missing packages are None."""
+    return {
+        "python": platform.python_version(),
+        "packages": {name: version_of(name) for name in _PACKAGES},
+        "commit": _commit(),
+        "host": platform.node(),
+        "system": platform.platform(),
+        "command": sys.argv,
+        "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
+    }
+
+
+@cache
+def version_of(package: str) -> str | None:
+    """Return the installed version of a distribution, or None if it is not installed."""
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return None
+
+
+@cache
+def release() -> str:
+    """Return hpc_fl's version with a checksum of its source, which is equal only for the same code."""
+    package, checksum = Path(__file__).parents[1], 0
+    for name in sorted(path for path in package.rglob("*.py") if "_kernels" not in path.parts):
+        checksum = crc32(name.read_bytes(), checksum)
+    return f"{version_of('hpc_fl')}+{checksum:08x}"
+
+
+@cache
+def _commit() -> str | None:
+    """Return hpc_fl's git commit, with "+changes" if files are modified, or None outside a checkout."""
+    command = ["git", "describe", "--always", "--abbrev=40", "--exclude=*", "--dirty=+changes"]
+    try:
+        found = subprocess.run(
+            command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=5, check=True
+        )
+    except (OSError, subprocess.SubprocessError):
+        return None
+    return found.stdout.strip()

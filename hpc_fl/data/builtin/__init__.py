@@ -1,0 +1,1 @@
+"""The data sets that a configuration can name: digits, images, text and synthetic data."""

@@ -1,0 +1,280 @@
+"""Text data for language modelling: windows of tokens, whose targets are the next tokens.
+
+A document is a file, or a topic of Python's documentation. All documents are tokenised once into a file in
+the user's cache folder, which the ranks of a machine memory-map.
+"""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from fcntl import LOCK_EX, flock
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import IO, Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from hpc_fl.data.provenance import PUBLIC, Provenance
+from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices, repeatable
+from hpc_fl.data.splits.split import SplitRule, held_out_count
+from hpc_fl.errors import DataError, few
+from hpc_fl.tables.files import matching_files
+from hpc_fl.tables.readers.text import TextFile, read_text
+
+_HOLDOUT: Final = 0.1
+_IGNORED: Final = -100
+"""The label of padding positions, which is the default ``ignore_index`` of torch's cross-entropy."""
+
+Documents = Mapping[str, Callable[[], str]]
+"""A function that reads each document's text, by the document's name."""
+
+
+@dataclass(frozen=True)
+class Tokenizer:
+    """A tokenizer: ``encode`` maps text to ids below ``classes``, and ``vocabulary`` is its unique name."""
+
+    encode: Callable[[str], npt.ArrayLike]
+    classes: int
+    vocabulary: str
+
+
+@dataclass(frozen=True)
+class Corpus:
+    """The concatenated ``tokens`` of all documents, with each one's token count and its UTF-8 byte length."""
+
+    tokens: Array
+    sizes: Int64Array
+    lengths: Int64Array
+
+
+class TextSource:
+    """A source of token windows, with the next tokens as targets. Both are int64 arrays (n, length).
+
+    A window starts every ``stride`` tokens of each of ``documents``, which are indices into the corpus and
+    serve as groups. A document's last window is padded with ignored labels. The attributes ``tokens`` and
+    ``text_bytes`` are the total size of these documents. ``overlap_bytes`` is the size of all samples if
+    windows overlap, and otherwise 0.
+    """
+
+    labels: Int64Array | None = None
+
+    def __init__(
+        self, corpus: Corpus, documents: Int64Array, length: int, stride: int, vocabulary: str
+    ) -> None:
+        sizes = corpus.sizes[documents]
+        counts = np.where(sizes > 1, 1 + -(-np.maximum(sizes - 1 - length, 0) // stride), 0)
+        number = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+        self.groups: Int64Array | None = np.repeat(documents, counts)
+        self._tokens, self._ends = corpus.tokens, np.cumsum(corpus.sizes)[self.groups]
+        self._starts = self._ends - corpus.sizes[self.groups] + stride * number
+        self.shape: tuple[int, ...] = (length,)
+        self.vocabulary = vocabulary
+        self.tokens, self.text_bytes = int(sizes.sum()), int(corpus.lengths[documents].sum())
+        self.overlap_bytes = 2 * len(self) * length * np.dtype(np.int64).itemsize if stride < length else 0
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    @repeatable
+    def rows(self, indices: Int64Array) -> tuple[Array, Array]:
+        indices = check_indices(indices, len(self))
+        positions, ends = (
+            self._starts[indices, None] + np.arange(self.shape[0] + 1),
+            self._ends[indices, None],
+        )
+        tokens = self._tokens[np.minimum(positions, ends - 1)].astype(np.int64)
+        return tokens[:, :-1].copy(), np.where(positions[:, 1:] < ends, tokens[:, 1:], _IGNORED)
+
+
+def text(
+    train: str | None = None,
+    *,
+    test: str | None = None,
+    tokenizer: str = "bytes",
+    holdout: float | None = None,
+    length: int = 128,
+    stride: int | None = None,
+    site: str | None = None,
+    grows: bool = False,
+    split: SplitRule = "stratified",
+) -> Dataset:
+    """Load text files as a data set for next-token prediction. Each document is a group.
+
+    Args:
+        train: A glob pattern of files. None uses the topics of Python's documentation.
+        test: A pattern of test files, only with ``train``. Without it, whole documents are held out, the same
+            ones in every run.
+        tokenizer: ``bytes``, or the name or folder of a Hugging Face tokenizer.
+        holdout: The approximate fraction of the text to hold out. By default a tenth.
+        length: The number of tokens per sample.
+        stride: The number of tokens between the starts of training samples. By default, and at most,
+            ``length``.
+        site: The data set's name.
+        grows: Documents may be added later, and none may then move between training and test data.
+        split: Any rule but "stratified" chooses the test files by their names alone, not by their lengths.
+
+    Returns:
+        The data set, with notes on what was assumed to read the files.
+
+    Raises:
+        DataError: If a file or the tokenizer cannot be read, or no text is left for training or testing.
+    """
+    own, shared, notes = _documents(train, test)
+    names, encoder = [*own, *shared], _tokenizer(tokenizer)
+    corpus = _encoded({**own, **shared}, encoder)
+    held_out = np.arange(len(names)) >= len(own)
+    by_length = not shared and not grows and (train is None or split == "stratified")
+    if not shared:
+        share = _HOLDOUT if holdout is None else holdout
+        held_out = _held_out(names, corpus.sizes if by_length else None, share, grows)
+    train_source, test_source = (
+        TextSource(corpus, np.flatnonzero(which), length, step, encoder.vocabulary)
+        for which, step in ((~held_out, stride or length), (held_out, length))
+    )
+    if not len(train_source) or not len(test_source):
+        lacking = "test on" if len(train_source) else "learn from"
+        raise DataError(
+            f"{few(names, 4)}: no document with text is left to {lacking}, as each is held out whole or "
+            "not at all; give more files, or others in data.test"
+        )
+    if empty := [Path(name).name for name, size in zip(names, corpus.sizes, strict=True) if size < 2]:
+        notes.append(f"{few(empty, 4)}: too short to learn from")
+    if short := np.count_nonzero((corpus.sizes > 1) & (corpus.sizes <= length)):
+        notes.append(f"{short} of {len(names)} documents are shorter than data.length, {length} tokens")
+    provenance = PUBLIC if train is None else _provenance(by_length, overlap=(stride or length) < length)
+    named = tuple(f"{site or 'text'}: {note}" for note in notes)
+    return Dataset(site or "text", train_source, test_source, encoder.classes, named, provenance=provenance)
+
+
+def _provenance(by_length: bool, *, overlap: bool) -> Provenance:
+    steps = []
+    if by_length:
+        steps.append(
+            "the held-out documents are chosen by their lengths (give data.test, or start a new run)"
+        )
+    if overlap:
+        steps.append("samples of text overlap, so each passage is in several of them (remove data.stride)")
+    return Provenance(within_party=tuple(steps))
+
+
+def _documents(train: str | None, test: str | None) -> tuple[Documents, Documents, list[str]]:
+    """Return the training documents, the test documents, and notes on their encodings."""
+    if train is None:
+        from pydoc_data.topics import topics
+
+        return {name: partial(str, topic) for name, topic in topics.items()}, {}, []
+    own, shared = (
+        {str(path): read_text(path, "") for path in paths} for paths in matching_files(train, test)
+    )
+    assumed: dict[str, list[str]] = {}
+    for name, found in {**own, **shared}.items():
+        assumed.setdefault(found.remark, []).append(Path(name).name)
+    notes = [f"{few(names, 4)}: {remark}" for remark, names in assumed.items() if remark]
+    read, held = ({name: partial(_read, one) for name, one in part.items()} for part in (own, shared))
+    return read, held, notes
+
+
+def _read(text: TextFile) -> str:
+    with text.open() as file:
+        return file.read()
+
+
+def _held_out(
+    names: Sequence[str], sizes: Int64Array | None, share: float, grows: bool
+) -> npt.NDArray[np.bool_]:
+    """Choose the test documents by a hash of their names.
+
+    They make up ``share`` of all tokens, or of the documents if ``sizes`` is None, and are at least one. With
+    ``grows``, each document's own hash decides.
+    """
+    hashes = np.array([int.from_bytes(blake2b(name.encode(), digest_size=4).digest()) for name in names])
+    if grows:
+        return hashes < share * 2**32
+    if sizes is None:
+        return np.argsort(np.argsort(hashes)) < max(1, held_out_count(len(names), share))
+    held, room = np.zeros(len(names), bool), share * sizes.sum()
+    for document in np.argsort(hashes):
+        held[document] = 1 < sizes[document] <= room
+        room -= held[document] * sizes[document]
+    if not held.any():
+        held[np.where(sizes > 1, sizes, sizes.max() + 1).argmin()] = True
+    return held
+
+
+def _tokenizer(name: str) -> Tokenizer:
+    if name == "bytes":
+        return Tokenizer(lambda text: np.frombuffer(text.encode(), np.uint8), 256, name)
+    try:
+        import tokenizers
+    except ImportError as error:
+        raise DataError(
+            f"data.tokenizer: {name} needs the package tokenizers: run `pip install 'hpc_fl[text]'`"
+        ) from error
+    try:
+        if Path(name).is_dir():
+            found = tokenizers.Tokenizer.from_file(str(Path(name) / "tokenizer.json"))
+        else:
+            found = tokenizers.Tokenizer.from_pretrained(name)
+    except Exception as error:  # tokenizers raises plain Exception
+        raise DataError(
+            f"data.tokenizer: {name} cannot be loaded ({str(error).partition(chr(10))[0]}); "
+            "expected bytes, or the name or the folder of a Hugging Face tokenizer with a tokenizer.json"
+        ) from error
+    found.no_truncation()
+    found.no_padding()
+    classes = 1 + max(found.get_vocab().values())
+    digest = blake2b(found.to_str().encode(), digest_size=4).hexdigest()
+    return Tokenizer(
+        lambda text: found.encode(text, add_special_tokens=False).ids, classes, f"{classes} tokens ({digest})"
+    )
+
+
+def _encoded(documents: Documents, tokenizer: Tokenizer) -> Corpus:
+    """Tokenise the documents, or memory-map the result from a cache file named by a hash of their content.
+
+    One rank of a machine writes a missing file while the others wait. If the cache is not writable, each rank
+    uses a temporary file.
+    """
+    content, lengths = blake2b(tokenizer.vocabulary.encode(), digest_size=16), []
+    for read in documents.values():
+        utf8 = read().encode()
+        content.update(blake2b(utf8).digest())
+        lengths.append(len(utf8))
+    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hpc_fl" / "text"
+    cache_file = folder / content.hexdigest()
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / "lock").open("a") as lock, TemporaryDirectory(dir=folder) as new:
+            flock(lock, LOCK_EX)
+            if not cache_file.exists():
+                with (Path(new) / "tokens").open("wb") as file:
+                    _write(file, documents, tokenizer)
+                (Path(new) / "tokens").replace(cache_file)
+        mapped = np.memmap(cache_file, np.uint8, "r")
+    except OSError:
+        with TemporaryFile() as file:
+            _write(file, documents, tokenizer)
+            mapped = np.memmap(file, np.uint8, "r")
+    sizes, tokens = np.split(np.asarray(mapped), [8 * len(documents)])
+    return Corpus(tokens.view(_dtype(tokenizer)), sizes.view(np.int64), np.array(lengths))
+
+
+def _write(file: IO[bytes], documents: Documents, tokenizer: Tokenizer) -> None:
+    """Write each document's token count as int64, followed by the tokens of all documents."""
+    file.seek(8 * len(documents))
+    sizes = []
+    for read in documents.values():
+        tokens = np.asarray(tokenizer.encode(read()), _dtype(tokenizer))
+        file.write(tokens.data)
+        sizes.append(len(tokens))
+    file.seek(0)
+    file.write(np.array(sizes, np.int64).data)
+    file.flush()
+
+
+def _dtype(tokenizer: Tokenizer) -> np.dtype[Any]:
+    """Return the smallest integer dtype that holds every token id."""
+    return np.min_scalar_type(tokenizer.classes - 1)

@@ -1,0 +1,1 @@
+"""Reading batches on demand, in a rank or in its worker processes."""

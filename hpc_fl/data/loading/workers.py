@@ -1,0 +1,235 @@
+"""A rank's pool of worker processes: one persistent torch DataLoader that serves all parties and rounds.
+
+The DataLoader's sampler is a feed of jobs. A job holds its own seed, so its batch does not depend on the
+worker that reads it. Several readers may be open at once. When another one takes its turn, the batches in
+flight are first collected for the reader that asked for them, so none is lost or read twice.
+"""
+
+from __future__ import annotations
+
+import gc
+import multiprocessing
+import os
+import pickle
+import signal
+import threading
+import traceback
+import warnings
+import weakref
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from multiprocessing.reduction import ForkingPickler
+from typing import Any, Final, cast
+
+import torch
+from torch.utils.data import DataLoader, Dataset, get_worker_info
+
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.loading.loader_options import LoaderOptions
+from hpc_fl.data.loading.reading import Job, describe, read_job
+from hpc_fl.data.loading.seeded import seed_globals
+from hpc_fl.data.source import Source
+from hpc_fl.errors import DataError, few
+
+_PARENT_CHECK_SECONDS: Final = 0.5
+
+
+@dataclass(eq=False)
+class _Reader:
+    """One open call of :meth:`WorkerPool.read`."""
+
+    jobs: Iterator[Job]
+    ready: deque[tuple[Job, Batch | DataError]] = field(default_factory=deque)
+
+
+class _Feed:
+    """The DataLoader's sampler, which numbers the current reader's jobs and remembers those in flight."""
+
+    def __init__(self) -> None:
+        self.jobs: Iterator[Job] = iter(())
+        self.in_flight: deque[tuple[int, Job]] = deque()
+        self._sent = 0
+
+    def __iter__(self) -> _Feed:
+        return self
+
+    def __next__(self) -> tuple[int, Job]:
+        self._sent += 1
+        self.in_flight.append((self._sent, next(self.jobs)))
+        return self.in_flight[-1]
+
+
+class _Pickled:
+    """A value pickled at once. The result queue would drop one that fails, and the rank would wait."""
+
+    def __init__(self, value: object) -> None:
+        self._pickled = bytes(ForkingPickler.dumps(value))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (self._pickled,)
+
+
+class _JobDataset(Dataset[Any]):
+    """Runs jobs in a worker. ``working_on`` is shared memory with the number of each worker's latest job."""
+
+    def __init__(self, sources: Mapping[int, Source], working_on: Any) -> None:
+        self._sources, self._working_on = sources, working_on
+
+    def __getitem__(self, numbered: tuple[int, Job]) -> _Pickled | DataError:
+        number, job = numbered
+        worker = get_worker_info()
+        assert worker is not None
+        self._working_on[worker.id] = number
+        seed_globals(job.key)
+        try:
+            return _Pickled(read_job(self._sources[job.source], job))
+        except DataError as error:
+            if error.__cause__ is not None:
+                error.add_note(f"In the worker:\n{''.join(traceback.format_exception(error.__cause__))}")
+            return error
+        except Exception as error:  # It is raised in the rank.
+            return DataError(
+                f"{job.owner}: a data loader worker cannot send its batch ({describe(error)}). Let "
+                "collate_fn return only tensors and plain values, free /dev/shm, or set workers=0."
+            )
+
+
+class WorkerPool:
+    """Forks ``options.workers`` processes that read from ``sources``. Any thread may use the pool.
+
+    The workers end with :meth:`close`, when the pool is no longer referenced, or when the rank dies.
+
+    Args:
+        sources: The sources by number. The workers see them as they are now.
+        options: The numbers of workers and of batches that each reads ahead.
+        pin_for: The GPU for which batches are pinned, or None.
+    """
+
+    def __init__(
+        self, sources: Mapping[int, Source], options: LoaderOptions, pin_for: torch.device | None
+    ) -> None:
+        context = multiprocessing.get_context("fork")
+        self._lock, self._feed = threading.Lock(), _Feed()
+        self._current: _Reader | None = None
+        self._failure: str | None = None
+        self._working_on = context.RawArray("q", options.workers)
+        with warnings.catch_warnings(), nullcontext() if pin_for is None else torch.cuda.device(pin_for):
+            warnings.filterwarnings("ignore", "This DataLoader will create")
+            self._loader = DataLoader(
+                _JobDataset(sources, self._working_on),
+                batch_size=None,
+                sampler=self._feed,
+                num_workers=options.workers,
+                collate_fn=_unchanged,
+                pin_memory=pin_for is not None,
+                worker_init_fn=_detach_from_rank,
+                multiprocessing_context=context,
+                generator=torch.Generator(),  # The default would draw from the generator of dropout.
+                prefetch_factor=options.prefetch,
+                persistent_workers=True,
+            )
+            self._results = cast(Any, iter(self._loader))
+        # torch would raise a worker's death from a signal handler, at any line of the main thread and without
+        # the party. Without that handler, the wait for a batch notices the death within five seconds.
+        torch._C._remove_worker_pids(id(self._results))
+        self._results._worker_pids_set = False
+        self._stop = weakref.finalize(self, _stop_workers, self._results, os.getpid())
+
+    def read(self, jobs: Iterable[Job]) -> Iterator[tuple[Job, Batch]]:
+        """Yield each job with its batch, in order. Raise DataError for a failed job or a dead worker."""
+        reader = _Reader(iter(jobs))
+        while (found := self._next(reader)) is not None:
+            job, result = found
+            if isinstance(result, DataError):
+                raise result
+            yield job, result
+
+    def close(self) -> None:
+        """Stop the workers. Readers that are still open fail."""
+        self._failure = self._failure or "the data loader was closed while batches were being read"
+        self._stop()
+
+    def _next(self, reader: _Reader) -> tuple[Job, Batch | DataError] | None:
+        with self._lock:
+            if reader.ready:
+                return reader.ready.popleft()
+            if self._failure is not None:
+                raise DataError(self._failure)
+            try:
+                if reader is not self._current:
+                    self._switch_to(reader)
+                return self._receive() if self._feed.in_flight else None
+            except Exception as error:
+                self._failure = str(error) if isinstance(error, DataError) else self._explain(error)
+                self.close()
+                raise DataError(self._failure) from error
+
+    def _switch_to(self, reader: _Reader) -> None:
+        self._feed.jobs = iter(())
+        while self._current is not None and self._feed.in_flight:
+            self._current.ready.append(self._receive())
+        self._current, self._feed.jobs = reader, reader.jobs
+        iter(self._loader)  # Persistent workers stay, and the DataLoader asks the feed again.
+
+    def _receive(self) -> tuple[Job, Batch | DataError]:
+        result = next(self._results)
+        return self._feed.in_flight.popleft()[1], result
+
+    def _explain(self, error: Exception) -> str:
+        """Describe a failure of the DataLoader, with the job that a dead worker had or that was due next."""
+        in_flight = dict(self._feed.in_flight)
+        job = next(iter(in_flight.values()), None) or next(self._feed.jobs, None)
+        what = f"the data loader failed ({describe(error)})"
+        for worker, number in zip(self._results._workers, self._working_on, strict=True):
+            worker.join(_PARENT_CHECK_SECONDS / len(self._working_on))  # It may be dying at this moment.
+            if (code := worker.exitcode) is not None:
+                job = in_flight.get(number, job)
+                how = (
+                    f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+                )
+                what = f"a data loader worker (pid {worker.pid}) {how}"
+                break
+        where = (
+            what if job is None else f"{job.owner}: {what} while samples {few(job.rows.tolist())} were due"
+        )
+        return (
+            f"{where}. It may have run out of memory, or a decoder may have crashed; workers=0 shows which."
+        )
+
+
+def _unchanged(result: Any) -> Any:
+    return result
+
+
+def _stop_workers(results: Any, rank_pid: int) -> None:
+    if os.getpid() != rank_pid:
+        return
+    results._shutdown_workers()
+    for worker in results._workers:  # torch leaves them running at exit, or if they are stuck in a sample.
+        worker.kill()
+        worker.join()
+
+
+def _detach_from_rank(_worker: int) -> None:
+    """Undo what a forked worker must not inherit from its rank.
+
+    A batch system sends its stop signals to every process of a job. The rank then finishes its round and
+    needs its workers for that, so they obey only a SIGTERM from the rank itself.
+    """
+    gc.freeze()  # Finalisers of the rank's garbage, such as communicators, must not run here.
+    threading.excepthook = threading.__excepthook__
+    for signum in (signal.SIGINT, signal.SIGUSR1):
+        signal.signal(signum, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    threading.Thread(target=_exit_with_rank, args=(os.getppid(),), daemon=True).start()
+
+
+def _exit_with_rank(rank_pid: int) -> None:
+    """End this worker when its rank asks or is gone. It would keep the rank's sockets and locks open."""
+    while os.getppid() == rank_pid:
+        received = signal.sigtimedwait({signal.SIGTERM}, _PARENT_CHECK_SECONDS)
+        if received is not None and received.si_pid == rank_pid:
+            break
+    os._exit(0)

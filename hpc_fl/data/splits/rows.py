@@ -1,0 +1,65 @@
+"""Lazy sequences of each party's row indices, so that a million parties do not need a million arrays."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self, overload
+
+import numpy as np
+
+from hpc_fl.core import rng
+from hpc_fl.data.source import Int64Array
+
+
+class Rows(Sequence[Int64Array], ABC):
+    """A sequence of each party's ascending int64 sample indices. ``sizes`` holds their lengths."""
+
+    sizes: Int64Array
+
+    def __len__(self) -> int:
+        return len(self.sizes)
+
+    @overload
+    def __getitem__(self, party: int) -> Int64Array: ...
+    @overload
+    def __getitem__(self, party: slice) -> Sequence[Int64Array]: ...
+    def __getitem__(self, party: int | slice) -> Int64Array | Sequence[Int64Array]:
+        chosen = range(len(self))[party]
+        if isinstance(chosen, int):
+            return np.sort(self._unsorted(chosen)).astype(np.int64, copy=False)
+        return [self[one] for one in chosen]
+
+    @abstractmethod
+    def _unsorted(self, party: int) -> Int64Array:
+        """Return one party's sample indices, in any order."""
+
+
+@dataclass(frozen=True, eq=False)
+class SlicedRows(Rows):
+    """Party i holds ``sizes[i]`` entries of ``order`` from ``starts[i]`` on."""
+
+    order: Int64Array
+    starts: Int64Array
+    sizes: Int64Array
+
+    @classmethod
+    def of(cls, order: Int64Array, sizes: Int64Array) -> Self:
+        """Give the parties consecutive slices of ``order`` with the lengths ``sizes``."""
+        return cls(order, np.cumsum(sizes) - sizes, sizes)
+
+    def _unsorted(self, party: int) -> Int64Array:
+        start = self.starts[party]
+        return self.order[start : start + self.sizes[party]]
+
+
+@dataclass(frozen=True, eq=False)
+class SampledRows(Rows):
+    """Rows drawn with replacement from ``range(samples)``, determined by ``key`` and the party's id."""
+
+    key: int
+    samples: int
+    sizes: Int64Array
+
+    def _unsorted(self, party: int) -> Int64Array:
+        [drawn] = rng.below(self.samples, self.key, np.array([party]), int(self.sizes[party]))
+        return np.asarray(drawn, np.int64)

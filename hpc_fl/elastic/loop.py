@@ -1,0 +1,225 @@
+"""The recovery loop of every elastic program: run on the current group, and again whenever it changes.
+
+::
+
+    worker 0   attempt ------> fault --> form --> restore the last commit --> attempt --> finish
+    worker 1   attempt --x
+    worker 2   attempt ------> fault --> form --> restore the last commit --> attempt --> finish
+    spare      wait -------------------> form --> receive the last commit --> attempt --> finish
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from hpc_fl.checkpoint.store import Snapshot
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.elastic.failures import Failures
+from hpc_fl.elastic.membership.base import Generation, Membership, RunEndedError
+from hpc_fl.elastic.replicas import Replicas
+from hpc_fl.errors import DeadRanksError, TransportError, listed
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+STORE_LOST: Final = "the loss of the store"
+"""The reason for the stop of a run whose workers have all lost the store."""
+
+
+class NewcomersWaitError(DeadRanksError):
+    """Ends an attempt just after a commit, so that the next generation can include the newcomers."""
+
+    def __init__(self) -> None:
+        super().__init__("newcomers wait to join", ())
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The decision of all ranks in a commit: to continue, to regroup or to stop.
+
+    Attributes:
+        newcomers: Whether workers wait to join or to leave. The caller should then raise
+            :class:`NewcomersWaitError`.
+        save: Whether the state should go to disk first, because a rank may leave together with its buddy.
+        stop: The reason to save the committed state and stop, or None.
+    """
+
+    newcomers: bool = False
+    stop: str | None = None
+    save: bool = False
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One generation's turn at the work.
+
+    Attributes:
+        transport: The ranks that train, which are the first ones of the generation.
+        generation: The group.
+        membership: This worker's membership.
+        replicas: The committed state.
+        failures: This worker's record of errors.
+        cleanup: Takes the functions that free the attempt's resources after a fault. They run once the
+            generation has ended, so that nothing in them can wait for another rank.
+        always: Takes the functions that run when the attempt has returned or raised.
+    """
+
+    transport: Transport
+    generation: Generation
+    membership: Membership
+    replicas: Replicas
+    failures: Failures
+    cleanup: ExitStack = field(default_factory=ExitStack)
+    always: ExitStack = field(default_factory=ExitStack)
+
+    def commit(self, snapshot: Snapshot, droppable: Callable[[str], bool] = lambda _: False) -> Verdict:
+        """Make ``snapshot`` the state to recover from (collective); see :meth:`Replicas.commit`."""
+        membership, last = self.membership, max((one.round for one in self.replicas.held), default=None)
+        leaves = membership.leaving() is not None
+        flags = membership.joining, membership.stop is not None, membership.store_lost, leaves
+        table = self.replicas.commit(self.transport, snapshot, droppable, flags)
+        joining, stop, store_lost, leaving = table.T
+        advanced = last is not None and last != snapshot.round
+        membership.committed(advanced=advanced)
+        self.failures.tried = True
+        if advanced:
+            self.failures.progressed()
+        logger.debug("committed round %d", snapshot.round, extra={"commit": self.replicas.held[0]})
+        if store_lost.all():
+            return Verdict(stop=STORE_LOST)
+        if stop.any():
+            return Verdict(stop=membership.stop or "a signal to the launcher")
+        staying = int((leaving == 0).sum())
+        if leaving.any() and (2 * staying < len(leaving) or staying < membership.rules.min_ranks):
+            return Verdict(stop=membership.leaving() or "a signal to other workers")
+        return Verdict(newcomers=bool(joining.any() or leaving.any()), save=bool(leaving.any()))
+
+
+@contextmanager
+def _cheap_collections() -> Iterator[None]:
+    """Hide the existing objects from the garbage collector. Scanning torch's would delay each recovery."""
+    if gc.get_freeze_count():  # The program has done so itself.
+        yield
+        return
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
+@_cheap_collections()
+def run_elastic(
+    membership: Membership,
+    attempt: Callable[[Attempt], T],
+    replicas: Replicas,
+    *,
+    multiple: int = 1,
+    wrap: Callable[[Transport], Transport] = lambda transport: transport,
+    exit_code: Callable[[T], int] | None = None,
+    keep_open: bool = False,
+) -> T:
+    """Run ``attempt`` on one generation after another, until all its workers have returned from it.
+
+    Args:
+        membership: This worker's membership, which the caller closes.
+        attempt: Restores the last commit from ``Attempt.replicas``, if there is one, and trains.
+        replicas: The committed state.
+        multiple: An attempt uses a multiple of this many ranks. The remaining workers wait.
+        wrap: Returns the transport to use in place of a generation's own.
+        exit_code: Gives the launcher's exit code for a result. The default is 0.
+        keep_open: Whether to return as soon as this worker's attempt has, with the generation still running.
+            The caller then trains, calls this function again after a fault, and finishes the membership.
+
+    Returns:
+        The result of the attempt that all workers completed.
+
+    Raises:
+        RunEndedError: If the run cannot continue, or has ended without this worker's taking part.
+        SystemExit: If ``attempt`` raised an error of its own on some worker; see :meth:`Failures.settle`.
+    """
+    failures, results, before = Failures(membership), list[T](), None
+    while True:
+        try:
+            generation = membership.form()
+        except RunEndedError as ended:
+            if ended.finished and results:  # Another worker was lost after all had reached the end.
+                return results[0]
+            raise
+        _report_losses(membership, before, generation)
+        failures.forget_unless_same(before, generation)
+        before, results, cleanup = generation, [], ExitStack()
+        try:
+            transport = wrap(generation.transport)
+            failures.settle(transport, generation)
+        except TransportError:
+            continue
+        try:
+            if (active := _active_ranks(transport, replicas, multiple)) is not None:
+                with _ending_on_thread_errors(membership, failures, generation), ExitStack() as always:
+                    turn = Attempt(active, generation, membership, replicas, failures, cleanup, always)
+                    results.append(attempt(turn))
+            if transport.size % multiple:  # A waiting worker must notice if all that train have died.
+                transport.barrier()
+            if not keep_open:
+                membership.finish(exit_code(results[0]) if results and exit_code else 0)
+        except Exception as error:
+            failures.record(generation.number, error)
+            membership.leave()
+        else:
+            if results:
+                return results[0]
+            raise RunEndedError("this worker was not needed", 0, finished=True)
+        try:
+            cleanup.close()
+        except Exception:  # A cause that lasts, such as a full disk, shows again in the next attempt.
+            logger.debug(
+                "the resources of generation %d were not all freed", generation.number, exc_info=True
+            )
+        gc.collect()  # The next attempt needs the memory of this one's model.
+
+
+def _active_ranks(transport: Transport, replicas: Replicas, multiple: int) -> Transport | None:
+    """Return the ranks that train, or None on the others. Too few stay together to refuse the work."""
+    active = transport.size - transport.size % multiple
+    if active in (0, transport.size):
+        return transport
+    if not replicas.private:
+        replicas.hand_over(transport, active)
+    group = transport.split(transport.rank >= active)
+    return group if transport.rank < active else None
+
+
+def _report_losses(membership: Membership, before: Generation | None, now: Generation) -> None:
+    """Name the workers that are gone, unless a coordinator has done so."""
+    gone = [] if before is None else [name for name in before.workers if name not in now.workers]
+    if before is not None and gone and now.transport.rank == 0 and not membership.run_id:
+        text = f"{listed(gone)} died; continuing with {len(now.workers)} of {len(before.workers)} ranks"
+        print_and_log(__name__, logging.WARNING, text)
+
+
+@contextmanager
+def _ending_on_thread_errors(membership: Membership, failures: Failures, now: Generation) -> Iterator[None]:
+    """End the generation if a thread fails, because the training thread may be waiting for that thread."""
+
+    def failed(args: threading.ExceptHookArgs) -> None:
+        if isinstance(args.exc_value, Exception):
+            failures.record(now.number, args.exc_value)
+            membership.leave()
+
+    previous = threading.excepthook
+    if threading.current_thread() is threading.main_thread():  # Ranks that are threads share the hook.
+        threading.excepthook = failed
+    try:
+        yield
+    finally:
+        if threading.excepthook is failed:
+            threading.excepthook = previous

@@ -1,0 +1,231 @@
+"""The coordinator's decisions about the group, as a state machine that does no input or output.
+
+::
+
+    starting --all founders wait--> running --a worker or link is lost, or newcomers enter--> broken
+                                       ^------------- a quorum of the survivors waits -----------+
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from math import inf
+from typing import Final
+
+from hpc_fl.comm.membership_protocol import Announcement, Contact, Rules, Status
+from hpc_fl.elastic.membership.quorum import extend, has_quorum, largest_side
+from hpc_fl.errors import EXIT_FAILURE, EXIT_RESUME, listed
+
+_MOST_STRIKES: Final = 3
+"""The run fails when this many generations in a row have failed to connect, or to end a round in time."""
+
+
+@dataclass(eq=False)
+class Peer:
+    """An admitted worker, as the coordinator sees it.
+
+    Attributes:
+        slot: The number that the launcher gave it, if any.
+        spare: Whether it enters only to replace a lost worker.
+        status: Its last heartbeat.
+        heard: The time at which that heartbeat was first read.
+        arrived: The time at which it began to wait for a generation.
+    """
+
+    contact: Contact
+    slot: int | None = None
+    spare: bool = False
+    status: Status = field(default_factory=Status)
+    heard: float = 0.0
+    arrived: float = inf
+
+
+class Group:
+    """Decides on the generations of a run. Times are seconds on the coordinator's clock, from 0.
+
+    Args:
+        ranks: The number of founders, and the size at which spares keep the group.
+        rules: The limits of the run.
+        say: Receives a line about each change.
+
+    Attributes:
+        peers: The admitted workers that have not exited, by id.
+        announcement: The newest generation and its state.
+        end: The exit code and the reason, if the run cannot continue.
+        unfounded: The founders' slots whose processes were killed before the first generation.
+        refused: Workers to be sent away, with the reason for each. The caller removes the entries.
+    """
+
+    def __init__(self, ranks: int, rules: Rules, say: Callable[[str], None]) -> None:
+        self.peers: dict[int, Peer] = {}
+        self.announcement = Announcement()
+        self.end: tuple[int, str] | None = None
+        self.unfounded: set[int] = set()
+        self.refused: dict[int, str] = {}
+        self._ranks, self._rules, self._say = ranks, rules, say
+        self._now = self._progress = 0.0
+        self._first_contact = inf
+        self._short_since: float | None = None
+        self._committed: Sequence[Contact] = ()
+        """The workers of the last generation that committed."""
+        self._strikes = 0
+
+    def hear(self, id_: int, status: Status, now: float) -> None:
+        """Take note of a worker's heartbeat."""
+        peer, current = self.peers[id_], self.announcement
+        if status.beat != peer.status.beat:
+            peer.heard = now
+        advanced = status.rounds != peer.status.rounds
+        if status.committed == current.generation > 0 and (
+            advanced or peer.status.committed != status.committed
+        ):
+            self._committed, self._progress = current.members, now
+            self._strikes = 0 if advanced else self._strikes
+        peer.arrived = min(peer.arrived, now) if status.waiting else inf
+        peer.status = status
+
+    def decide(self, now: float) -> None:
+        """Advance the state machine, after the heartbeats up to ``now`` have been heard."""
+        self._now = now
+        if not self.announcement.generation:
+            self._first_contact = min(self._first_contact, now)
+            self._found()
+            return
+        if not self.announcement.broken:
+            self._watch()
+        if self.announcement.broken and self.end is None:
+            self._regroup()
+
+    def unresponsive(self) -> list[Peer]:
+        """Return the workers that are silent, or neither train in the current generation nor wait for one."""
+        training = () if self.announcement.broken else self.announcement.members
+        return [
+            peer
+            for id_, peer in self.peers.items()
+            if self._is_lost(id_) or not (peer.status.waiting or peer.contact in training)
+        ]
+
+    def _found(self) -> None:
+        """Form the first generation once every founder waits. After ``wait``, half of them are enough."""
+        slots = {peer.slot: id_ for id_, peer in self.peers.items() if self._is_ready(id_)}
+        ready = [slots[slot] for slot in range(self._ranks) if slot in slots]
+        side, patient = largest_side(ready, self._linked), self._now - self._first_contact < self._rules.wait
+        if patient and len(side) < self._ranks - len(self.unfounded):
+            return
+        members = self._with_newcomers([id_ for id_ in ready if id_ in side])
+        if 2 * len(side) >= self._ranks and len(members) >= self._rules.min_ranks:
+            self._announce(members)
+            self._committed = self.announcement.members
+        elif not patient or 2 * len(side) < self._ranks:
+            advice = "Check that every host can start hpc-fl and reach the launcher, or raise elastic.wait."
+            if len(side) < len(ready):
+                advice = "The hosts must reach each other over UDP and TCP. Check comm.interface."
+            self.end = EXIT_FAILURE, f"only {len(side)} of {self._ranks} workers have started. {advice}"
+
+    def _watch(self) -> None:
+        """End the running generation if it has lost a worker, and otherwise announce any newcomers."""
+        current = self.announcement
+        ids = [member.id for member in current.members]
+        broken = any(self._is_lost(id_) or self.peers[id_].status.left >= current.generation for id_ in ids)
+        if not broken and self._now - self._progress > self._rules.round_timeout:
+            broken = True
+            self._strike(
+                f"no round has ended within elastic.round_timeout={self._rules.round_timeout:g} s. Raise it."
+            )
+        joining = not broken and len(self._with_newcomers(ids)) > len(ids)
+        self.announcement = replace(current, broken=broken, joining=joining)
+
+    def _regroup(self) -> None:
+        """Form the next generation once every worker of the last one waits or is lost."""
+        previous = [member.id for member in self.announcement.members]
+        overdue = self._now - self._progress > self._rules.round_timeout + self._rules.silence
+        if not overdue and not all(self._is_ready(id_) or self._is_lost(id_) for id_ in previous):
+            return
+        committed = [member.id for member in self._committed]
+        veterans = [id_ for id_ in dict.fromkeys(committed + previous) if self._is_ready(id_)]
+        side = largest_side(sorted(veterans, key=lambda id_: self.peers[id_].arrived), self._linked)
+        if side.issuperset(previous) and self._could_not_connect(previous, committed):
+            return
+        members = self._with_newcomers([id_ for id_ in dict.fromkeys(previous + committed) if id_ in side])
+        if has_quorum(side, committed, previous) and len(members) >= self._rules.min_ranks:
+            self._report(members)
+            self._announce(members)
+        else:
+            self._wait_for_workers(len(side.intersection(committed)), len(members))
+
+    def _could_not_connect(self, previous: Sequence[int], committed: Sequence[int]) -> bool:
+        """Handle a generation whose workers all live but could not connect. Return True to decide again."""
+        problem = next(filter(None, (self.peers[id_].status.problem for id_ in previous)), "")
+        newcomers = [id_ for id_ in previous if id_ not in committed]
+        if problem and newcomers:
+            self.refused |= dict.fromkeys(newcomers, problem)
+        elif problem:
+            self._strike(problem)
+        return bool(self.refused) or self.end is not None
+
+    def _strike(self, problem: str) -> None:
+        self._strikes += 1
+        if self._strikes >= _MOST_STRIKES:
+            self.end = EXIT_FAILURE, f"in {_MOST_STRIKES} attempts, {problem}"
+
+    def _wait_for_workers(self, survivors: int, available: int) -> None:
+        rules, size = self._rules, len(self._committed)
+        lack = f"only {survivors} of {size} workers are left, and training needs half of them"
+        if 2 * survivors >= size and available < rules.min_ranks:
+            lack = f"only {available} workers are left, and elastic.min_ranks is {rules.min_ranks}"
+        if self._short_since is None and self.peers:
+            self._short_since = self._now
+            self._say(f"{lack}; waiting up to {rules.wait:g} s for more (elastic.wait)")
+        if stop := self.announcement.stop:
+            self.end = EXIT_RESUME, f"{lack}; stopped by {stop}"
+        elif not self.peers:
+            self.end = EXIT_FAILURE, "all workers have exited"
+        elif self._now - (self._short_since or self._now) > rules.wait:
+            self.end = EXIT_RESUME, f"{lack}; no others have come within {rules.wait:g} s"
+
+    def _with_newcomers(self, ids: Sequence[int]) -> list[int]:
+        """Return ``ids`` with the waiting workers that reach all of them. Spares only fill vacancies."""
+        ready = [id_ for id_ in self.peers if id_ not in ids and self._is_ready(id_)]
+        members = extend(ids, (id_ for id_ in ready if not self.peers[id_].spare), self._linked)
+        wanted = max(self._ranks, len(members))
+        return extend(members, ready, self._linked)[:wanted]
+
+    def _announce(self, ids: Sequence[int]) -> None:
+        for id_ in ids:
+            self.peers[id_].spare = False
+        members, number = [self.peers[id_].contact for id_ in ids], self.announcement.generation + 1
+        self.announcement = Announcement(number, members, broken=False, stop=self.announcement.stop)
+        self._progress, self._short_since = self._now, None
+
+    def _report(self, ids: Sequence[int]) -> None:
+        before = self.announcement.members
+        changes = [f"{member.name} {self._fate(member.id)}" for member in before if member.id not in ids]
+        contacts = [self.peers[id_].contact for id_ in ids]
+        changes += [f"{contact.name} joins" for contact in contacts if contact not in before]
+        if changes:
+            self._say(f"{listed(changes)}; continuing with {len(ids)} ranks")
+
+    def _fate(self, id_: int) -> str:
+        if id_ not in self.peers:
+            return "has exited"
+        if self._is_lost(id_):
+            return f"has been silent for {self._rules.silence:g} s"
+        return "cannot reach all other workers" if self._is_ready(id_) else "hangs"
+
+    def _is_lost(self, id_: int) -> bool:
+        return id_ not in self.peers or self._now - self.peers[id_].heard > self._rules.silence
+
+    def _is_ready(self, id_: int) -> bool:
+        """Return whether a worker waits for the next generation and has been heard lately."""
+        peer = self.peers.get(id_)
+        if peer is None or not peer.status.waiting or self._now - peer.heard > self._rules.silence / 2:
+            return False
+        return peer.status.left >= self.announcement.generation
+
+    def _linked(self, one: int, other: int) -> bool:
+        return self._hears(one, other) and self._hears(other, one)
+
+    def _hears(self, one: int, other: int) -> bool:
+        status = self.peers[one].status
+        return other <= status.known and other not in status.unheard

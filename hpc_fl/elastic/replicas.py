@@ -1,0 +1,303 @@
+"""The last committed round in host memory, from which an elastic run recovers.
+
+::
+
+    prepare   each rank sends the party state that has changed to its buddies
+    commit    one allgather, which completes on a rank only if every rank has prepared
+    keep      each rank overwrites its copy of the round before
+
+A rank that fails in the allgather keeps both rounds, because another may have overwritten the older one.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import logging
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.checkpoint.lazy import materialize
+from hpc_fl.checkpoint.store import Snapshot
+from hpc_fl.comm.control import allgather_integers, allgather_json, broadcast_bytes
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import COMMITS, SHARED_STATE
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.elastic.commit import Choice, Commit, Content, Part, buddies, choose
+from hpc_fl.elastic.membership.base import Generation
+from hpc_fl.elastic.tensor_messages import TensorMessage, exchange_tensors
+
+logger = logging.getLogger(__name__)
+
+REPLICATION: Final = "replication"
+"""The ledger's kind for the bytes of commits."""
+RECOVERY: Final = "recovery"
+"""The ledger's kind for the bytes of a recovery, and of the round that a fault has cut short."""
+
+_memcmp: Final = ctypes.CDLL(None).memcmp
+_memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
+
+
+@dataclass(frozen=True)
+class Found:
+    """The state that a group has found in its ranks' memory.
+
+    Attributes:
+        choice: The commit that can be restored, or None.
+        meta: Its metadata.
+        newest: The round of the newest commit, even if too much of it is lost. None if there was none.
+    """
+
+    choice: Choice | None
+    meta: dict[str, Any]
+    newest: int | None
+
+
+class Replicas:
+    """This worker's copies of the committed state. They outlive sessions and generations.
+
+    After each change of the group, every rank calls :meth:`locate`, then :meth:`fetch` if a commit was found,
+    and then :meth:`commit` at once and after every round.
+
+    Args:
+        replicas: The number of other ranks that keep each rank's party state.
+        private: Whether party state must not leave its rank. A lost rank's parties are then absent.
+
+    Attributes:
+        held: The commits of which this worker has a copy, oldest first.
+        ledger: Counts the bytes that are sent.
+    """
+
+    def __init__(self, replicas: int = 1, *, private: bool = False) -> None:
+        self.held: list[Commit] = []
+        self.ledger = Ledger()
+        self.private, self._replicas = private, 0 if private else replicas
+        self._epoch, self._epoch_id = (0, 0), ""
+        self._workers: Sequence[str] = ()
+        self._targets: Sequence[int] = ()
+        self._sources: Sequence[int] = ()
+        self._last: Commit | None = None
+        """The last commit since :meth:`locate`, against which changes are found."""
+
+    def locate(self, transport: Transport, generation: Generation | None = None) -> Found:
+        """Agree on the newest commit that the ranks can restore. Every rank must call this.
+
+        Args:
+            transport: The ranks, which are the first ones of ``generation``.
+            generation: The group whose commits follow, if any do.
+        """
+        transport = declare(transport, COMMITS)
+        mine = [commit.summary() for commit in self.held]
+        held, names = zip(*allgather_json(transport, [mine, secrets.token_hex(8)]), strict=True)
+        if generation is not None:
+            self._begin(transport, generation, names[0])
+        choice, newest = choose(
+            held, () if generation is None else generation.workers, whole=not self.private
+        )
+        if choice is None:
+            return Found(None, {}, newest)
+        root, own = choice.holders[0], self._find(choice.id)
+        if own is not None:
+            logger.debug("restoring round %d", choice.round, extra={"restoring": own})
+        text = json.dumps(own.meta).encode() if own is not None and transport.rank == root else None
+        return Found(
+            choice, json.loads(broadcast_bytes(declare(transport, SHARED_STATE), text, root)), newest
+        )
+
+    def _begin(self, transport: Transport, generation: Generation, name: str) -> None:
+        session = self._epoch[1] + 1 if self._epoch[0] == generation.number else 0
+        self._epoch, self._epoch_id, self._last = (generation.number, session), name, None
+        self._workers = generation.workers[: transport.size]
+        plan = buddies(generation.hosts[: transport.size], self._replicas)
+        self._targets = plan[transport.rank]
+        self._sources = [rank for rank, targets in enumerate(plan) if transport.rank in targets]
+
+    def _find(self, id_: str) -> Commit | None:
+        return next((commit for commit in self.held if commit.id == id_), None)
+
+    def fetch(self, transport: Transport, found: Found, party_ids: Sequence[int]) -> Snapshot:
+        """Return a copy of the commit that :meth:`locate` has found. Every rank must call this.
+
+        Args:
+            transport: The ranks that located it.
+            found: Their result, which must have a choice.
+            party_ids: The parties that this rank hosts now.
+        """
+        choice = found.choice
+        assert choice is not None
+        own = self._find(choice.id)
+        if own is not None:  # A round that was only prepared now takes the place of the committed one.
+            own.contents = list(choice.contents)
+        shared = self._fetch_shared(declare(transport, SHARED_STATE), choice, own)
+        if self.private:
+            committed = (commit for commit in reversed(self.held) if commit.contents is not None)
+            own = own or next(committed, None)
+            parts = [] if own is None else [part.tensors for part in own.parts.values()]
+            tensors = _cloned(_of_parties(parts, party_ids))
+        else:
+            tensors = self._fetch_parties(transport, choice, own, party_ids)
+        self.held = [] if own is None else [own]
+        parties: PartyStates = {}
+        for key, tensor in tensors.items():
+            party, _, name = key.partition("/")
+            parties.setdefault(int(party), {})[name] = tensor
+        return Snapshot(choice.round, shared, parties, found.meta, party_ids)
+
+    def _fetch_shared(self, transport: Transport, choice: Choice, own: Commit | None) -> dict[str, Tensor]:
+        holders, lacking = choice.holders, sorted(set(range(transport.size)).difference(choice.holders))
+        source_of = {rank: holders[at % len(holders)] for at, rank in enumerate(lacking)}
+        if own is None:
+            source = source_of[transport.rank]
+            return self._exchange(transport, {}, [source], RECOVERY)[source].tensors
+        served = [rank for rank, source in source_of.items() if source == transport.rank]
+        self._exchange(transport, dict.fromkeys(served, TensorMessage(own.shared)), (), RECOVERY)
+        return _cloned(own.shared)
+
+    def _fetch_parties(
+        self, transport: Transport, choice: Choice, own: Commit | None, party_ids: Sequence[int]
+    ) -> dict[str, Tensor]:
+        """Send each party's state from the rank that has it to the rank that hosts it now."""
+        rank, hosted = transport.rank, allgather_json(transport, [int(party) for party in party_ids])
+        senders, outgoing = sorted(set(choice.sources.values())), {}
+        if own is not None and rank in senders:
+            parts = [own.parts[of].tensors for of, source in choice.sources.items() if source == rank]
+            outgoing = {dest: TensorMessage(_of_parties(parts, ids)) for dest, ids in enumerate(hosted)}
+        kept = _cloned(outgoing.pop(rank).tensors) if outgoing else {}
+        received = self._exchange(transport, outgoing, [one for one in senders if one != rank], RECOVERY)
+        return kept | {
+            key: tensor for message in received.values() for key, tensor in message.tensors.items()
+        }
+
+    def commit(
+        self,
+        transport: Transport,
+        snapshot: Snapshot,
+        droppable: Callable[[str], bool] = lambda _: False,
+        flags: Sequence[int] = (),
+    ) -> NDArray[np.int64]:
+        """Replicate a round's state, and keep it in place of the round before. Every rank must call this.
+
+        Args:
+            transport: The ranks that called :meth:`locate`.
+            snapshot: The state. Its tensors may be on any device, and must not change during the call.
+            droppable: Tells from its name whether a party's tensor gets no replica.
+            flags: Integers that are sent along with the commit.
+
+        Returns:
+            The ``flags`` of all ranks, with one row for each.
+        """
+        transport, rank = declare(transport, COMMITS), transport.rank
+        states = snapshot.parties.items()
+        own = {f"{party}/{name}": _on_host(one) for party, state in states for name, one in state.items()}
+        replicated = [key for key in own if not droppable(key.partition("/")[2])]
+        content = Content.REPLICATED if replicated else Content.NOTHING
+        content |= Content.DROPPABLE if len(replicated) < len(own) else Content.NOTHING
+        last = self._last
+        before = {} if last is None else last.parts[rank].tensors
+        own |= {key: before[key] for key in replicated if key in before and _same(own[key], before[key])}
+        changed = {key: own[key] for key in replicated if own[key] is not before.get(key)}
+        parts = self._replicate(transport, TensorMessage(changed, [content, [*before.keys() - own.keys()]]))
+        # Under data.local, the other sites need not know what state this one has.
+        parts[rank] = Part(own, Content.NOTHING if self.private else content, original=True)
+        shared = {name: _on_host(tensor) for name, tensor in snapshot.tensors.items()}
+        meta, order = json.loads(json.dumps(snapshot.meta)), (*self._epoch, snapshot.round)
+        commit = Commit(f"{self._epoch_id}-{snapshot.round}", order, self._workers, meta, shared, parts)
+        try:
+            table = allgather_integers(transport, parts[rank].content, *flags)
+        except Exception:
+            commit.shared, parts[rank].tensors = _cloned(shared), _cloned(own)
+            self.held.append(commit)
+            raise
+        self.ledger.add(REPLICATION, table[0].nbytes * (transport.size - 1))
+        commit.contents, self.held = table[:, 0].tolist(), []
+        commit.shared = _overwrite({} if last is None else last.shared, shared)
+        parts[rank].tensors = _overwrite(before, own)
+        self._last, self.held = commit, [commit]
+        return table[:, 1:]
+
+    def _replicate(self, transport: Transport, changes: TensorMessage) -> dict[int, Part]:
+        """Send this rank's changes to its buddies, and return the replicas that this rank keeps."""
+        received = self._exchange(
+            transport, dict.fromkeys(self._targets, changes), self._sources, REPLICATION
+        )
+        parts = {}
+        for source, message in received.items():
+            content, removed = message.note
+            tensors = ({} if self._last is None else self._last.parts[source].tensors) | message.tensors
+            for key in removed:
+                tensors.pop(key, None)
+            parts[source] = Part(tensors, content, original=False)
+        return parts
+
+    def hand_over(self, transport: Transport, active: int) -> None:
+        """Give the party state of the ranks from ``active`` on to earlier ones. Every rank must call this."""
+        rank = transport.rank
+        if rank >= active:
+            tensors = {
+                key: one for at, commit in enumerate(self.held) for key, one in commit.flat(at).items()
+            }
+            message = TensorMessage(tensors, [commit.describe() for commit in self.held])
+            self._exchange(transport, {rank % active: message}, (), RECOVERY)
+            return
+        sources = range(rank + active, transport.size, active)
+        for message in self._exchange(transport, {}, sources, RECOVERY).values():
+            for at, description in enumerate(message.note):
+                self.adopt(Commit.from_flat(description, message.tensors, at))
+
+    def adopt(self, commit: Commit) -> None:
+        """Add another worker's copy of a commit to those that this worker holds."""
+        if (own := self._find(commit.id)) is None:
+            self.held.append(commit)
+            return
+        own.contents = own.contents or commit.contents
+        own.parts = (
+            commit.parts | own.parts | {of: part for of, part in commit.parts.items() if part.original}
+        )
+
+    def _exchange(
+        self, transport: Transport, outgoing: Mapping[int, TensorMessage], sources: Sequence[int], kind: str
+    ) -> dict[int, TensorMessage]:
+        received, sent = exchange_tensors(transport, outgoing, sources)
+        self.ledger.add(kind, sent)
+        return received
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    """Return a contiguous host tensor, which is ``tensor``'s own memory if possible."""
+    return materialize(tensor).detach().cpu().contiguous()
+
+
+def _same(one: Tensor, other: Tensor) -> bool:
+    """Return whether two contiguous host tensors are bitwise identical. It stops at the first difference."""
+    alike = one.dtype == other.dtype and one.shape == other.shape
+    return alike and not (one.nbytes and _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes))
+
+
+def _cloned(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: tensor.clone() for name, tensor in tensors.items()}
+
+
+@torch.no_grad()
+def _overwrite(old: Mapping[str, Tensor], new: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a copy of ``new`` that reuses the memory of ``old`` where it fits."""
+
+    def copy(target: Tensor | None, source: Tensor) -> Tensor:
+        if target is None or target.dtype != source.dtype or target.shape != source.shape:
+            return source.clone()
+        return target if target is source else target.copy_(source)
+
+    return {name: copy(old.get(name), tensor) for name, tensor in new.items()}
+
+
+def _of_parties(parts: Sequence[Mapping[str, Tensor]], party_ids: Sequence[int]) -> dict[str, Tensor]:
+    wanted = set(map(str, party_ids))
+    return {key: tensor for part in parts for key, tensor in part.items() if key.partition("/")[0] in wanted}

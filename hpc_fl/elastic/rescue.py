@@ -1,0 +1,77 @@
+"""Files in which workers without a group leave their last commit, for a later ``--resume``.
+
+::
+
+    RUN/rescue/worker2@node7-SHA256.safetensors   the shared state, the worker's parties and its replicas
+
+A worker that has lost its group cannot know whether the others still train. It therefore only adds a file of
+its own, and never touches the checkpoints. A resumed run uses the files if together they hold a whole round
+that is newer than its newest checkpoint.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import secrets
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+
+from hpc_fl.checkpoint.files import write_tensors
+from hpc_fl.checkpoint.migrations import FORMAT
+from hpc_fl.elastic.commit import Commit
+
+RESCUE: Final = "rescue"
+_DESCRIPTION: Final = "description"
+
+
+def write_rescue(run: Path, worker: str, held: Sequence[Commit]) -> int | None:
+    """Write a worker's commits into a run's folder. Return the last committed round, or None without one.
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
+    if not held:
+        return None
+    text = json.dumps({"format": FORMAT, "commits": [commit.describe() for commit in held]}).encode()
+    tensors = {key: tensor for at, commit in enumerate(held) for key, tensor in commit.flat(at).items()}
+    tensors[_DESCRIPTION] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
+    (run / RESCUE).mkdir(parents=True, exist_ok=True)
+    draft = run / RESCUE / f"{worker}-{secrets.token_hex(4)}.tmp"
+    try:
+        record = write_tensors(draft, tensors)
+        draft.rename(draft.with_name(f"{worker}-{record.sha256}.safetensors"))
+    finally:
+        draft.unlink(missing_ok=True)
+    return max((commit.round for commit in held if commit.contents is not None), default=None)
+
+
+def read_rescues(run: Path, after_round: int, warn: Callable[[str], None]) -> list[Commit]:
+    """Return the commits in a run's folder that are newer than a round. Their tensors are memory maps."""
+    commits = []
+    for path in sorted((run / RESCUE).glob("*.safetensors")):
+        try:
+            with path.open("rb") as file:
+                if hashlib.file_digest(file, "sha256").hexdigest() != path.stem.rpartition("-")[2]:
+                    raise ValueError("its SHA-256 is not the one in its name")
+            tensors = load_file(path)
+            content = json.loads(tensors[_DESCRIPTION].numpy().tobytes())
+            if content["format"] != FORMAT:
+                raise ValueError(f"it has format {content['format']}")
+            commits += [Commit.from_flat(one, tensors, at) for at, one in enumerate(content["commits"])]
+        except (OSError, SafetensorError, ValueError, KeyError, TypeError) as error:
+            warn(f"warning: {path} cannot be read and is skipped ({error})")
+    for commit in commits:
+        commit.order = 0, 0, commit.round  # Generations are numbered from 1 again after each resume.
+    return [commit for commit in commits if commit.round > after_round]
+
+
+def remove_rescues(run: Path) -> None:
+    """Remove the files, once a checkpoint has superseded them."""
+    shutil.rmtree(run / RESCUE, ignore_errors=True)

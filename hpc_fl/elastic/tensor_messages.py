@@ -1,0 +1,81 @@
+"""Messages of named host tensors between ranks. A JSON header describes them; nothing is unpickled."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.comm.transport import RequestGroup, Transport
+from hpc_fl.core.slots import as_bytes
+from hpc_fl.errors import WireError
+
+_TAG: Final = 0x5250
+_SMALL_BYTES: Final = 64 << 10
+"""Tensors up to this size are copied into one message. Each larger one is sent from its own memory."""
+
+
+@dataclass
+class TensorMessage:
+    """Contiguous host tensors by name, and any JSON value."""
+
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    note: Any = None
+
+
+def exchange_tensors(
+    transport: Transport, outgoing: Mapping[int, TensorMessage], sources: Iterable[int]
+) -> tuple[dict[int, TensorMessage], int]:
+    """Send a message to some ranks, and receive one from each of ``sources``.
+
+    Returns:
+        The received messages by rank, whose tensors own their memory, and the number of bytes sent.
+
+    Raises:
+        WireError: If a header is malformed.
+    """
+    parts = [(part, dest) for dest, message in outgoing.items() for part in _encode(message)]
+    sends = RequestGroup([transport.isend(part, dest, _TAG) for part, dest in parts])
+    received = {source: _receive(transport, source) for source in sources}
+    sends.wait()
+    return received, sum(part.nbytes for part, _ in parts)
+
+
+def _encode(message: TensorMessage) -> list[NDArray[Any]]:
+    """Return the lengths, the header with the small tensors, and each large tensor."""
+    tensors = message.tensors
+    entries = [(name, str(one.dtype).removeprefix("torch."), one.shape) for name, one in tensors.items()]
+    header = np.frombuffer(json.dumps([message.note, entries]).encode(), np.uint8)
+    data = [as_bytes(tensor).numpy() for tensor in tensors.values()]
+    head = np.concatenate([header, *(one for one in data if one.size <= _SMALL_BYTES)])
+    lengths = np.array([header.size, head.size], np.int64)
+    return [lengths, head, *(one for one in data if one.size > _SMALL_BYTES)]
+
+
+def _receive(transport: Transport, source: int) -> TensorMessage:
+    lengths = np.empty(2, np.int64)
+    transport.recv(lengths, source, _TAG, "no")
+    head, at = np.empty(lengths[1], np.uint8), int(lengths[0])
+    transport.recv(head, source, _TAG, "no")
+    try:
+        note, entries = json.loads(head[:at].tobytes())
+        tensors = {
+            str(name): torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+            for name, dtype, shape in entries
+        }
+    except (ValueError, TypeError, AttributeError, RuntimeError) as error:
+        raise WireError(f"rank {source} sent state with a malformed header ({error})") from None
+    for tensor in tensors.values():
+        data = as_bytes(tensor).numpy()
+        if data.size > _SMALL_BYTES:
+            transport.recv(data, source, _TAG, "no")
+        else:
+            data[:] = head[at : at + data.size]
+            at += data.size
+    return TensorMessage(tensors, note)

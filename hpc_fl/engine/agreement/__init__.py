@@ -1,0 +1,1 @@
+"""The ranks' agreement on the configuration and the folder of a run, before any data are opened."""

@@ -1,0 +1,78 @@
+"""Compares the privacy that a site asks for with the privacy that a run has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from hpc_fl.config.privacy import ClipSection, NoiseSection
+from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.section import Named
+from hpc_fl.engine.agreement.conflict import Conflict
+
+_TRUST: Final = ("local", "distributed", "central")
+"""The places where noise is added, by how much a site must rely on other ranks."""
+
+
+def weakened_requests(own: RunSchema, run: RunSchema) -> Iterator[Conflict]:
+    """Yield a conflict for each privacy setting of ``own`` that ``run`` lacks or weakens."""
+    for key, asked, got, holds in _comparisons(own, run):
+        if not holds:
+            yield Conflict(
+                key,
+                f"this site asks for {_shown(asked)}, but the run has {_shown(got)}, which does not protect "
+                "as well. Have it set for all sites, in the configuration of the lead (rank 0).",
+            )
+
+
+def _comparisons(own: RunSchema, run: RunSchema) -> Iterator[tuple[str, Any, Any, bool]]:
+    """Yield (key, the site's value, the run's value, whether the run's value suffices)."""
+    yield "data.local", own.data.local, run.data.local, run.data.local or not own.data.local
+    if (asked := own.exchange.secure) is not None:
+        got = run.exchange.secure
+        yield "exchange.secure", "secure aggregation", got, got is not None
+        if got is not None:
+            yield (
+                "exchange.secure.threshold",
+                asked.threshold,
+                got.threshold,
+                got.threshold >= asked.threshold,
+            )
+            yield "exchange.secure.by", asked.by, got.by, asked.by in ("masks", got.by)
+            yield (
+                "exchange.secure.elements",
+                asked.elements,
+                got.elements,
+                got.elements in ("random", asked.elements),
+            )
+    if (dp := own.training.dp) is not None:
+        has = run.training.dp
+        yield "training.dp", "DP-SGD", has, has is not None
+        if has is not None:
+            enough = (has.multiplier or 0) >= (dp.multiplier or 0)
+            yield "training.dp.multiplier", dp.multiplier, has.multiplier, enough
+            yield "training.dp.norm", dp.norm, has.norm, has.norm <= dp.norm
+            yield "training.dp.sampling", dp.sampling, has.sampling, has.sampling == dp.sampling
+    transforms = run.exchange.transforms
+    for one in own.exchange.transforms:
+        covered = any(_covers(other, one) for other in transforms)
+        yield "exchange.transforms", one.model_dump(), [other.model_dump() for other in transforms], covered
+    budget, allowed = own.privacy, run.privacy
+    if budget.epsilon is not None:
+        within = allowed.epsilon is not None and allowed.epsilon <= budget.epsilon
+        yield "privacy.epsilon", budget.epsilon, allowed.epsilon, within
+    if dp is not None or own.exchange.noise is not None or budget != type(budget)():
+        yield "privacy.delta", budget.delta, allowed.delta, allowed.delta <= budget.delta
+
+
+def _covers(got: Named, asked: Named) -> bool:
+    """Return whether the transform ``got`` protects at least as well as ``asked``."""
+    if isinstance(got, ClipSection) and isinstance(asked, ClipSection):
+        return got.norm <= asked.norm and got.per_segment >= asked.per_segment
+    if isinstance(got, NoiseSection) and isinstance(asked, NoiseSection):
+        return got.multiplier >= asked.multiplier and _TRUST.index(got.where) <= _TRUST.index(asked.where)
+    return got.model_dump() == asked.model_dump()
+
+
+def _shown(value: object) -> str:
+    return "none" if value in (None, []) else str(value)

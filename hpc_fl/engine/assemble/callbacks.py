@@ -1,0 +1,137 @@
+"""Builds the callbacks that the configuration asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+from math import ceil
+
+import torch
+from torch import Tensor
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_bytes
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import PUBLIC_SAMPLES
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.schema import Stop
+from hpc_fl.config.training import Prune
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.assemble.data.online import Online
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.resume import allows_absent_sites
+from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.engine.callbacks.balancing import LoadBalancing
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.distillation import Distillation
+from hpc_fl.engine.callbacks.early_stopping import EarlyStopping
+from hpc_fl.engine.callbacks.failed_rounds import FailedRoundLimit
+from hpc_fl.engine.callbacks.online_data import OnlineData
+from hpc_fl.engine.callbacks.party_names import PartyNames
+from hpc_fl.engine.callbacks.pruning import Pruning
+from hpc_fl.engine.rounds import Rounds
+from hpc_fl.engine.rounds.monitor import Monitor
+from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.strategies import Distil
+from hpc_fl.training.executor import LocalWork
+
+
+def make_loop_callbacks(
+    config: Config,
+    rounds: Rounds,
+    parties: Parties,
+    online: Online,
+    transport: Transport,
+    *,
+    classifies: bool,
+    monitor: Monitor | None,
+    shared_folder: bool,
+    training_seconds: Callable[[], float],
+) -> Iterator[Callback]:
+    """Yield the callbacks that work in every mode.
+
+    Args:
+        config: The resolved configuration.
+        rounds: The rounds of the run.
+        parties: The parties and their placement.
+        online: Reloads the data.
+        transport: The ranks that host parties.
+        classifies: Whether the task has an accuracy.
+        monitor: The score that ``evaluate.monitor`` names, if any.
+        shared_folder: Whether all ranks see the same checkpoints.
+        training_seconds: Returns how long this rank's parties have trained.
+
+    Raises:
+        ConfigError: If a callback cannot serve this task or these ranks.
+    """
+    may_join = config.cohort.within is not None or allows_absent_sites(config)
+    yield PartyNames(list(parties.store.names), parties.dataset.classes, parties.sizes, may_join)
+    yield EarlyStopping(config.stop or Stop(), classifies, monitor)
+    if config.data.online is not None:
+        yield OnlineData(online, online.resumed, rounds.renew)
+    if (limit := config.max_failed_rounds) is not None:
+        if config.keeps_pace != "synchronous":  # Give every party that many attempts.
+            limit *= ceil(config.parties / rounds.cohort.expected())
+        yield FailedRoundLimit(limit)
+    if config.comm.balance and shared_folder:
+        yield LoadBalancing(
+            transport, parties.sizes, parties.placement, config.comm.servers, training_seconds
+        )
+
+
+def make_pruning(section: Prune, model: FlatModel, *, stale_starts: bool) -> Pruning:
+    """Build the callback of ``training.prune``. See :class:`Pruning` for ``stale_starts``."""
+    return Pruning(
+        model=model,
+        keep=section.keep,
+        rounds=section.rounds,
+        structured=section.name == "structured",
+        initial=model.params.clone() if section.name == "lottery" else None,
+        stale_starts=stale_starts,
+    )
+
+
+def make_distillation(
+    strategy: Distil,
+    model: FlatModel,
+    work: LocalWork,
+    parties: Parties,
+    transport: Transport,
+    ledger: Ledger,
+    spans: Spans,
+) -> Distillation:
+    """Build the callback of ``strategy: distil``. Every rank must call this.
+
+    Raises:
+        ConfigError: If the shared samples do not fit the data, or differ between ranks.
+    """
+    pattern = strategy.shared
+    return Distillation(
+        options=strategy,
+        model=model,
+        work=work,
+        transport=transport,
+        ledger=ledger,
+        spans=spans,
+        placement=parties.placement,
+        sizes=parties.sizes,
+        store=parties.store,
+        shared=None
+        if pattern is None
+        else _shared_samples(pattern, parties.dataset, transport).to(model.device),
+    )
+
+
+def _shared_samples(pattern: str, dataset: data.Dataset, transport: Transport) -> Tensor:
+    x, _ = empty_batch(dataset)
+    try:
+        found = data.unlabelled(pattern, x.shape[1:], x.dtype)
+    except DataError as error:
+        raise ConfigError(f"strategy.shared: {error}") from error
+    digests = allgather_bytes(declare(transport, PUBLIC_SAMPLES), blake2b(found.tobytes()).digest())
+    if len(set(digests)) > 1:
+        raise ConfigError(f"strategy.shared: {pattern} holds other samples on other ranks; give all the same")
+    return torch.from_numpy(found)

@@ -1,0 +1,166 @@
+"""Saves and restores a run's tensors, and returns its module, however the model is split."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
+from hpc_fl.checkpoint.model_file import write_model
+from hpc_fl.checkpoint.split.remote import RemoteTensors
+from hpc_fl.checkpoint.split.resharding import EARLY
+from hpc_fl.checkpoint.split.split_state import SplitState
+from hpc_fl.checkpoint.split.whole_module import first_names, host_tensors, whole_state
+from hpc_fl.checkpoint.store import MODEL
+from hpc_fl.checkpoint.tensor_file import open_tensors
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import CHECKPOINTS
+from hpc_fl.core.flat import tensors_of
+from hpc_fl.core.slots import named_tensors, replace_tensors
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.rounds import Rounds, RoundState
+from hpc_fl.errors import listed
+from hpc_fl.strategies.streams import split_into_fragments
+
+
+class Checkpointer:
+    """Moves tensors between a run and its checkpoints in chunks. Every rank must make the same calls.
+
+    Args:
+        context: The run's objects on this rank.
+        rounds: The owner of the run's state.
+        store: Where the checkpoints go.
+
+    Attributes:
+        module: The trained module, once :meth:`finish` has returned.
+    """
+
+    def __init__(self, context: RunContext, rounds: Rounds, store: CheckpointStore | SeparateStores) -> None:
+        self._context, self._rounds, self._store = context, rounds, store
+        self._world = declare(context.world, CHECKPOINTS)
+        self.module = context.model.module
+        config = context.config
+        fragmenter = (
+            partial(split_into_fragments, fragments=config.strategy.options()["fragments"])
+            if config.streams
+            else None
+        )
+        self._split = SplitState(context.model, context.party, fragmenter)
+        self._writes_parties = _writes_parties(context, store)
+        spread = context.party is not None or len(context.model.devices) > 1
+        self._spread = context.stages is not None and any(allgather_json(self._world, spread))
+        self._model_file: Path | None = None
+        self._host_tensors: dict[str, Tensor] = {}
+
+    def write(self, round_: int, meta: dict[str, Any], *, best: bool = False) -> Path:
+        """Write the checkpoint of a round with the given metadata, and return its folder."""
+        remote = RemoteTensors(self._context.party)
+        snapshot = self._lazy_snapshot(round_, meta, remote)
+        folder = self._store.write(snapshot, self._world, best=best, turn=remote.turn)
+        self._model_file = folder / MODEL if self._spread else None
+        return folder
+
+    def snapshot(self, round_: int, meta: dict[str, Any]) -> Snapshot:
+        """Return what :meth:`write` would write, with the other ranks' tensors copied to this one."""
+        remote = RemoteTensors(self._context.party)
+        snapshot = self._lazy_snapshot(round_, meta, remote)
+        with remote.turn():
+            return snapshot.materialized()
+
+    def state(self, round_: int, meta: dict[str, Any]) -> Snapshot:
+        """Return only what the next round depends on. The tensors are valid until then, and are no copies."""
+        remote, state = RemoteTensors(self._context.party), self._rounds.registry.state(derived=False)
+        shared = self._split.join(state.shared, remote)
+        parties = self._split.join_parties(state.parties, remote)
+        is_first = self._context.party is None or self._context.party.rank == 0
+        with remote.turn():
+            return Snapshot(round_, shared, parties if is_first else {}, meta | self._layout).materialized()
+
+    @cached_property
+    def _layout(self) -> dict[str, Any]:
+        return self._split.meta()
+
+    def _lazy_snapshot(self, round_: int, meta: dict[str, Any], remote: RemoteTensors) -> Snapshot:
+        state = self._rounds.state()
+        module = self._global_module(state.shared["params"])
+        aliases = {key: name for key, name in first_names(module).items() if key != name}
+        meta = meta | self._layout | {"aliases": aliases}
+        shared = self._split.join(state.shared, remote)
+        parties = self._split.join_parties(state.parties, remote)
+        model = whole_state(module, self._context.model.share, remote) if self._rounds.whole else {}
+        if not self._writes_parties:
+            return Snapshot(round_, shared, meta=meta, model=model)
+        return Snapshot(round_, shared, parties, meta, self._context.parties.store.party_ids, model)
+
+    def _global_module(self, params: Tensor) -> nn.Module:
+        """Return the module with ``params`` and the mean of the parties' local buffers."""
+        self._context.model.load(params)
+        self._context.buffers.enter_mean(self._context.transport)
+        self._context.model.share.gather()
+        return self._rounds.module()
+
+    def restore(self, snapshot: Snapshot, warn: Callable[[str], None]) -> None:
+        """Read this rank's slices of ``snapshot``, and ``warn`` of what a change of the split affects."""
+        lost, same_cuts = set[str](), True
+        if self._context.party is not None and "owners" not in snapshot.meta:
+            fits = all(map(self._split.may_fit, snapshot.parties.values()))
+            same_cuts = all(allgather_json(self._world, fits))
+        select = partial(self._split.select, meta=snapshot.meta, lost=lost, same_cuts=same_cuts)
+        shared = select(snapshot.tensors)
+        parties = {party: select(state) for party, state in snapshot.parties.items()}
+        self._rounds.restore(RoundState(shared, parties))
+        if self._context.party is None and snapshot.meta.get("party_ranks", 1) == 1:
+            return
+        early = EARLY in shared and len(shared[EARLY]) > 0
+        reports = allgather_json(self._world, (sorted(lost), early))
+        changed = "the model is split over ranks differently than in the checkpoint"
+        if names := sorted({name for of_rank, _ in reports for name in of_rank}):
+            warn(f"{changed}, so this state is reset: {listed(names)}. parallel.cuts pins the split.")
+        if any(of_rank for _, of_rank in reports):
+            warn(f"{changed}, so the updates that were in flight are applied without their delay.")
+
+    def finish(self, round_: int, meta: dict[str, Any]) -> None:
+        """Make :attr:`module` the whole trained model; other ranks' layers are mapped from the checkpoint."""
+        context = self._context
+        if self._spread and self._model_file is None:  # a resumed run had no rounds left
+            self._find_model_file(round_, meta)
+        self.module = module = self._global_module(self._rounds.params)
+        if self._model_file is not None:
+            self._host_tensors = host_tensors(
+                module, context.model.share, self._model_file, self._world, context.party
+            )
+            absent = [name for name, tensor in named_tensors(module).items() if tensor.is_meta]
+            replace_tensors(module, {name: self._host_tensors[name] for name in absent})
+
+    def _find_model_file(self, round_: int, meta: dict[str, Any]) -> None:
+        """Use the stored model if it is intact. Writing it again would also replace the stored state."""
+        self._model_file = self._store.model_file(round_)
+        if not all(allgather_json(self._world, self._model_file is not None)):
+            self.write(round_, meta)
+
+    def write_model(self, path: Path) -> None:
+        """Write the finished module's ``state_dict``. A single rank may call this."""
+        write_model(
+            tensors_of(self.module) if self._model_file is None else open_tensors(self._model_file), path
+        )
+
+    def release(self) -> None:
+        """Detach :attr:`module` from the run. A module that was split is then on the CPU."""
+        if self._host_tensors:
+            replace_tensors(self.module, self._host_tensors)
+        self._context.model.release()
+
+
+def _writes_parties(context: RunContext, store: CheckpointStore | SeparateStores) -> bool:
+    """Return whether this is its party's first rank on its file system, and so writes the party's state."""
+    if context.party is None:
+        return True
+    earlier = set(allgather_json(context.party, context.world.rank)[: context.party.rank])
+    if isinstance(store, SeparateStores):
+        earlier &= set(store.neighbours(context.world))
+    return not earlier

@@ -1,0 +1,398 @@
+"""Builds the objects that a run needs on one rank, apart from its rounds.
+
+Every setting that the configuration leaves open, such as ``auto``, is resolved here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import prod
+
+from torch import nn
+
+from hpc_fl import data
+from hpc_fl.checkpoint import require_writable
+from hpc_fl.collectives.cost import choose_codec
+from hpc_fl.collectives.probe import measure_world
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import MACHINE, SPEED, SPLIT_MODEL
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config, make_config
+from hpc_fl.config.compatibility import check_party_counts
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.data.arrays import as_run_data
+from hpc_fl.data.pytorch.kinds import unwrapped_advice
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.data.online import Online
+from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
+from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
+from hpc_fl.engine.assemble.models.footprint import RunBuffers
+from hpc_fl.engine.assemble.models.kept_module import KeptModule
+from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, undone_before_placement
+from hpc_fl.engine.assemble.models.stages import (
+    data_on,
+    divide_ranks,
+    is_distributed,
+    make_stages,
+    require_independent_samples,
+)
+from hpc_fl.engine.assemble.parts import has_parameter, make_cohort, make_schedule, read_data
+from hpc_fl.engine.assemble.privacy import as_trial, first_call_notices, make_model_guard, make_secret_cohort
+from hpc_fl.engine.assemble.scheduler import in_virtual_time
+from hpc_fl.engine.assemble.training.dp_sgd import with_calibrated_noise
+from hpc_fl.engine.assemble.training.executor import ExecutorContext, choose_executor, make_executor
+from hpc_fl.engine.assemble.training.work import make_work, steps_per_party, with_speeds
+from hpc_fl.errors import ConfigError
+from hpc_fl.gossip.topology import Schedule
+from hpc_fl.parallel import Split
+from hpc_fl.privacy.record import PrivacyRecord
+from hpc_fl.training.cohort import Cohort
+from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
+from hpc_fl.training.executors import auto
+
+_Opened = data.Dataset | data.LocalData
+
+
+@dataclass(frozen=True)
+class RunContext:
+    """The objects that all rounds of a run share on this rank.
+
+    Attributes:
+        config: The resolved configuration. It names the number of parties, the codec, the executor and the
+            threads that were chosen, so that a resumed run is bitwise identical.
+        world: All ranks of the run.
+        transport: The ranks that exchange updates with this one. This is ``world``, unless a party has
+            several ranks. It then holds the ranks that have the same part of the model.
+        party: The ranks that share a party's model with this one, or None if there is no other.
+        parties: The parties, and the samples of those on this rank.
+        model: This rank's model.
+        buffers: The personal parameters and local buffers of the hosted parties.
+        cohort: Names the parties of each round. In virtual time, this is the scheduler.
+        work: The local work of a round.
+        executor: Trains the hosted parties.
+        executor_choice: The executor's name, and the reason for it.
+        own_model: Whether the user passed a model factory instead of ``config.model``.
+        why_codec: Why ``exchange.codec: auto`` chose its codec, or an empty string.
+        schedule: The mixing matrices of a gossip run, or None for a run with a global model.
+        online: Reloads the data under ``data.online``.
+        stages: The split of the model over devices or ranks, or None.
+        spans: Times the phases of a round.
+        executors: The inputs from which further executors are built.
+        drawn: The rule that draws the parties, before virtual time is applied to it.
+        ledger: Counts the bytes that are sent.
+        counts: Counts events in transforms, such as clipped updates.
+        build_fallback: Why a split model was first built whole in host memory, or None.
+        min_sites: The fewest contributing ranks that a site's policy demands.
+        model_notices: Warnings from the model's trial passes.
+    """
+
+    config: Config
+    world: Transport
+    transport: Transport
+    party: Transport | None
+    parties: Parties
+    model: FlatModel
+    buffers: LocalBuffers
+    cohort: Cohort
+    work: LocalWork
+    executor: Executor
+    executor_choice: auto.ExecutorChoice
+    own_model: bool
+    why_codec: str
+    schedule: Schedule | None
+    online: Online
+    stages: Split | None
+    spans: Spans
+    executors: ExecutorContext
+    drawn: Cohort
+    ledger: Ledger = field(default_factory=Ledger)
+    counts: Ledger = field(default_factory=Ledger)
+    build_fallback: str | None = None
+    min_sites: int = 0
+    model_notices: tuple[str, ...] = ()
+
+    @property
+    def record(self) -> PrivacyRecord:
+        """This rank's record of the noise mechanism's calls."""
+        return self.executors.record
+
+    def exchange_context(self) -> ExchangeContext:
+        """Return the part of the run that exchanges and their transforms are built from."""
+        return ExchangeContext(
+            config=self.config,
+            model=self.model,
+            transport=self.transport,
+            placement=self.parties.placement,
+            expected=self.cohort.expected(),
+            ledger=self.ledger,
+            counts=self.counts,
+            spans=self.spans,
+            record=self.record,
+            cohort=self.drawn,
+            buffers=self.buffers,
+            min_sites=self.min_sites,
+        )
+
+
+def make_context(
+    asked: Config,
+    world: Transport,
+    spans: Spans,
+    *,
+    model: Callable[[], nn.Module] | None = None,
+    dataset: data.DataLike | None = None,
+    placement: tuple[Sequence[int], ...] | None = None,
+    before: ResumeInfo = NEW_RUN,
+    open_data: Callable[[Callable[[], _Opened]], _Opened] = lambda read: read(),
+    min_sites: int = 0,
+    kept: KeptModule | None = None,
+) -> RunContext:
+    """Build the data, the model and the executor of a run on this rank. Every rank must call this.
+
+    Args:
+        asked: The configuration as the user wrote it. It must be equal on all ranks, except for ``data``
+            under ``data.local``.
+        world: All ranks of the run.
+        spans: Times the phases of a round.
+        model: A model factory to use instead of ``asked.model``.
+        dataset: A data set, or a function that returns one, to use instead of ``asked.data``.
+        placement: Each rank's party ids. None balances the ranks by the parties' numbers of samples.
+        before: The preprocessing, parties and split with which a resumed run began.
+        open_data: Calls the function that reads this rank's data, within the limits of the sites' policies.
+        min_sites: The fewest contributing ranks that a site's policy demands.
+        kept: Has the module of an earlier session, which is used again unless the model is split.
+
+    Returns:
+        The context, with the resolved configuration.
+
+    Raises:
+        ConfigError: If the configuration does not suit the data or the ranks, for example if a cohort is
+            larger than the number of parties.
+    """
+    transport, party = divide_ranks(asked, world)
+    party = None if party is None else declare(party, SPLIT_MODEL)
+    reader = data_reader(asked, dataset, before)
+
+    def read(round_: int) -> _Opened:
+        return open_data(partial(reader, round_))
+
+    parties = make_parties(asked, read(0), transport, main_device(asked, world.local_rank), placement, before)
+    try:
+        placed = _place_model(
+            asked, model, parties, world, transport, party, kept, unguarded=before.unguarded
+        )
+        context = _with_training(placed, read, world, transport, party, spans, own_model=model is not None)
+        context.parties.start()
+    except BaseException:
+        parties.close()
+        raise
+    return replace(context, min_sites=min_sites)
+
+
+def data_reader(
+    config: Config, dataset: data.DataLike | None, before: ResumeInfo
+) -> Callable[[int], _Opened]:
+    """Return the function that opens the run's data as they are before a round."""
+    if dataset is None:
+        return lambda round_: read_data(config, round_, before=before)
+    if callable(dataset) and not unwrapped_advice(dataset):
+        takes_round = has_parameter(dataset, "round_")
+        return lambda round_: data.function(dataset, {"round_": round_} if takes_round else {})
+    given = as_run_data(dataset, "dataset")
+    if config.data.online and (isinstance(given, data.Dataset) or given.named is not None):
+        raise ConfigError(
+            "data.online: got a data set, which cannot be read again. Pass a function that returns one."
+        )
+    return lambda _: given
+
+
+@dataclass(frozen=True)
+class _PlacedModel:
+    """The model on its devices, with the configuration and the parties as placing it has left them."""
+
+    config: Config
+    why_codec: str
+    parties: Parties
+    built: BuiltModule
+    flat: FlatModel
+    stages: Split | None
+    unguarded: bool
+
+
+def _place_model(
+    asked: Config,
+    model: Callable[[], nn.Module] | None,
+    parties: Parties,
+    world: Transport,
+    transport: Transport,
+    party: Transport | None,
+    kept: KeptModule | None,
+    *,
+    unguarded: bool,
+) -> _PlacedModel:
+    """Build the model, check that it fits, and put it whole or split on this rank's devices."""
+    workers, device = make_workers(asked, world.local_rank), main_device(asked, world.local_rank)
+    if model is None:
+        require_known_shapes(asked, parties.dataset)
+    build = partial(
+        build_within_memory,
+        asked,
+        parties.dataset,
+        device,
+        model,
+        deferred=is_distributed(asked, workers),
+        sharded=workers is not None and workers.sharded,
+        local_ranks=world.local_size,
+        unguarded=unguarded,
+    )
+    built = (
+        build() if kept is None or workers is not None else kept.get((device, parties.dataset.classes), build)
+    )
+    config, why_codec = _with_parties_and_codec(asked, parties, built.shared_shapes, world)
+    footprint = RunBuffers(config, built, device, len(parties.store.party_ids), transport.size).footprint()
+    if workers is None:
+        require_whole_fit(built.module, footprint, device, declare(world, MACHINE))
+        built = materialized(built)
+        flat, stages = flatten_whole(config, built, world), None
+    else:
+        with undone_before_placement(built) if guards_model(config) else nullcontext():
+            flat, stages = make_stages(
+                config,
+                built,
+                parties,
+                workers,
+                footprint,
+                world=declare(world, MACHINE),
+                peers=transport,
+                party=party,
+            )
+        parties = data_on(parties, flat.device)
+    require_writable(flat.state_dict())
+    return _PlacedModel(config, why_codec, parties, built, flat, stages, unguarded)
+
+
+def _with_training(
+    placed: _PlacedModel,
+    read: Callable[[int], _Opened],
+    world: Transport,
+    transport: Transport,
+    party: Transport | None,
+    spans: Spans,
+    *,
+    own_model: bool,
+) -> RunContext:
+    """Add the cohort, the local work and the executor to a placed model."""
+    parties, flat, record = placed.parties, placed.flat, PrivacyRecord()
+    for reason in parties.unbounded:
+        record.no_bound(reason)
+    secret = make_secret_cohort(placed.config, world)
+    drawn = secret or make_cohort(placed.config, parties.sizes)
+    cohort = in_virtual_time(placed.config, drawn, parties.sizes, transport)
+    buffers, ledger = make_local_buffers(placed.config, flat), Ledger()
+    guard = make_model_guard(placed.config, placed.built, flat, record, unguarded=placed.unguarded)
+    with as_trial(guard):
+        config, work, choice = _plan_training(placed, cohort, record, transport)
+    executors = ExecutorContext(
+        config=config,
+        store=parties.store,
+        sizes=parties.sizes,
+        stages=placed.stages,
+        transport=transport,
+        ledger=ledger,
+        record=record,
+        guard=guard,
+    )
+
+    def after_reload(sizes: Int64Array) -> Cohort:
+        executors.forecast(work)
+        return secret or make_cohort(config, sizes)
+
+    return RunContext(
+        config=config,
+        world=world,
+        transport=transport,
+        party=party,
+        parties=parties,
+        model=flat,
+        buffers=buffers,
+        cohort=cohort,
+        work=work,
+        executor=make_executor(executors, flat, work, buffers),
+        executors=executors,
+        drawn=drawn,
+        executor_choice=choice,
+        own_model=own_model,
+        why_codec=placed.why_codec,
+        schedule=make_schedule(config, transport, parties.placement),
+        ledger=ledger,
+        online=Online(config, read, parties, transport, flat.device, after_reload, record),
+        stages=placed.stages,
+        spans=spans,
+        build_fallback=placed.built.fallback,
+        model_notices=tuple(first_call_notices(placed.built)),
+    )
+
+
+def _plan_training(
+    placed: _PlacedModel, cohort: Cohort, record: PrivacyRecord, transport: Transport
+) -> tuple[Config, LocalWork, auto.ExecutorChoice]:
+    """Resolve the local work, its noise and its executor, and return the configuration that names them."""
+    config, parties, flat, built, stages = (
+        placed.config,
+        placed.parties,
+        placed.flat,
+        placed.built,
+        placed.stages,
+    )
+    work = make_work(config, built.trial, parties, transport)
+    if config.training.steps_by is not None and config.training.speeds is None:
+        config = with_speeds(config, flat, parties, work, transport)
+        work = replace(work, steps=replace(work.steps, each=steps_per_party(config.training)))
+    require_independent_samples(config, flat, work.loss, parties.dataset)
+    config = with_calibrated_noise(config, work, parties.sizes, cohort, record, transport)
+    choice = choose_executor(
+        config,
+        flat,
+        parties.store,
+        work,
+        transport,
+        sizes=parties.sizes,
+        expected=cohort.expected(),
+        split=stages is not None,
+    )
+    return _with_executor(config, choice), work, choice
+
+
+def _with_parties_and_codec(
+    asked: Config, parties: Parties, shapes: tuple[tuple[int, ...], ...], transport: Transport
+) -> tuple[Config, str]:
+    """Fill in the number of parties, and resolve the codec ``auto`` by a short measurement of the network.
+
+    Return the new configuration and the reason for the codec.
+    """
+    tree, why = asked.model_dump(mode="json") | {"parties": len(parties.sizes)}, ""
+    if asked.exchange.codec.name == "auto":
+        found = choose_codec(measure_world(declare(transport, SPEED)), sum(map(prod, shapes)), shapes)
+        tree["exchange"]["codec"] = {"name": found.codec, **found.options}
+        why = found.why
+    config = make_config(tree)
+    if problem := next(check_party_counts(config), None):
+        raise ConfigError(problem)
+    return config, why
+
+
+def _with_executor(config: Config, choice: auto.ExecutorChoice) -> Config:
+    training = config.training.model_copy(update={"executor": choice.name})
+    comm = config.comm.model_copy(update={"threads": choice.threads or config.comm.threads})
+    return config.model_copy(update={"training": training, "comm": comm})

@@ -1,0 +1,1 @@
+"""Builders of a run's parties and of the stores that hold their samples."""

@@ -1,0 +1,109 @@
+"""The options that need more of the data or of the model than batches and their loss.
+
+All such options are declared here, and each is rejected by name before training if its need is not met.
+"""
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
+from hpc_fl.core.forward import Labelled, ModelCall
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.source import BatchSource, Source
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.errors import ConfigError
+from hpc_fl.strategies import Distil, Ensemble, Strategy
+
+
+def options_needing_tensors(config: Config) -> list[str]:
+    """Return the configured options whose code reads a party's samples as two whole tensors."""
+    return _chosen(
+        {
+            "training.executor: vmap": config.training.executor == "vmap",
+            "training.solver: cocoa": _solver(config) == "cocoa",
+            "partition: vertical": config.mode is Mode.VERTICAL,
+        }
+    )
+
+
+def options_needing_random_access(config: Config) -> list[str]:
+    """Return the configured options that read all of a party's samples or chosen ones, unlike a stream."""
+    training, strategy = config.training, _strategy(config)
+    return _chosen(
+        {
+            "training.dp": training.dp is not None,
+            "training.solver: svrg": _solver(config) == "svrg",
+            "training.balance_classes": training.balance_classes,
+            "training.steps_by without training.speeds": bool(training.steps_by and training.speeds is None),
+            "cohort: power_of_choice": config.cohort.name == "power_of_choice",
+            f"strategy: {config.strategy.name} with full gradients": bool(
+                strategy and strategy.whole_gradient
+            ),
+            "strategy: distil without strategy.shared": isinstance(strategy, Distil) and not strategy.shared,
+            "student": config.student is not None,
+        }
+    )
+
+
+def require_splittable_batches(config: Config, source: Source) -> None:
+    """Raise ConfigError if the model is to be split, but its trace would be fixed to one batch's samples."""
+    if config.parallel.total > 1 and isinstance(source, BatchSource):
+        inputs = example_of(source, 2, torch.device("cpu")).inputs
+        if isinstance(inputs, Labelled) and isinstance(inputs.targets, list):
+            raise ConfigError(
+                "parallel: a split model needs batches of tensors, but these hold a list with each sample's "
+                "targets. Do not split the model, or let collate_fn pad and stack the targets."
+            )
+
+
+def require_supported_batches(
+    config: Config, example: Batch, call: ModelCall, *, collated: bool, classes_first: bool = False
+) -> None:
+    """Raise ConfigError for an option that cannot work with such batches, or with a model that is so called.
+
+    Args:
+        config: The configuration.
+        example: A batch of the training data.
+        call: How the model takes a batch.
+        collated: Whether a ``collate_fn`` makes the batches, so that their shapes may vary.
+        classes_first: Whether a cross-entropy takes the classes from the logits' second dimension.
+    """
+    strategy, inputs = _strategy(config), example.inputs
+    distilling = _chosen({"strategy: distil": isinstance(strategy, Distil), "student": bool(config.student)})
+    combining = [*distilling, *_chosen({"strategy: ensemble": isinstance(strategy, Ensemble)})]
+    by_tokens = _chosen({"strategy.weighting: tokens": getattr(strategy, "weighting", None) == "tokens"})
+    stacks = isinstance(inputs, Tensor) and (inputs.is_floating_point() or not collated) and not call.shifted
+    unmet = {
+        "a model that does not compute its own loss": options_needing_tensors(config)
+        if not call.plain
+        else [],
+        "inputs that are one tensor of a fixed shape": [] if stacks else distilling,
+        "logits with the classes last, such as logits.movedim(1, -1)": distilling if classes_first else [],
+        "logits for a built-in loss, which the model's own loss does not match": (
+            combining if call.own_loss and call.task is None else []
+        ),
+        "samples of a fixed number of tokens, which collated batches do not have": by_tokens
+        if collated
+        else [],
+    }
+    for need, options in unmet.items():
+        if options:
+            raise ConfigError(
+                f"{options[0]} needs {need}. Remove the option, or change the model or the data."
+            )
+
+
+def _chosen(options: Mapping[str, bool]) -> list[str]:
+    return [option for option, chosen in options.items() if chosen]
+
+
+def _solver(config: Config) -> str | None:
+    return None if config.training.solver is None else config.training.solver.name
+
+
+def _strategy(config: Config) -> Strategy | None:
+    return make_strategy(config) if config.exchange.topology is None else None

@@ -1,0 +1,294 @@
+"""Builds the parties of a run in which each rank opens its own. Only metadata about them are sent."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any, Final
+from zlib import crc32
+
+import numpy as np
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.parties import PARTY_METADATA
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.data.fingerprint import ANY, Fingerprint, checksum, content, disagreement, layout
+from hpc_fl.data.people import RunPeople
+from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
+from hpc_fl.data.pytorch.columns import same_class_names
+from hpc_fl.data.source import BatchSource, has_flat_targets
+from hpc_fl.data.stores.streams import StreamSource
+from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.parties import Parties, text_size, tokens_per_byte
+from hpc_fl.engine.assemble.data.resume import ResumeInfo
+from hpc_fl.engine.assemble.data.stores import Stores
+from hpc_fl.errors import DataError, few
+from hpc_fl.sites.data.site_checks import (
+    AnySite,
+    can_compare,
+    compare_data,
+    has_warnings,
+    label_offset_notes,
+    site_warning_notices,
+)
+
+_UNWEIGHTED: Final = "an iterable data set without a size"
+_CLASSES_OF_SOME_SITE: Final = Provenance(
+    across_parties=(f"{INFERRED_CLASSES} (set data.classes, or pass classes to from_arrays or from_torch)",)
+)
+
+Metadata = Mapping[str, Any]
+
+
+def gather_parties(
+    config: Config,
+    mine: data.LocalData,
+    transport: Transport,
+    stores: Stores,
+    before: ResumeInfo,
+    *,
+    order: Sequence[str] = (),
+    example: data.Source | None = None,
+) -> Parties:
+    """Collect the parties of all ranks, each hosted where its data are. Every rank must call this.
+
+    Ids ascend by name, or by rank and position if two parties share a name, so the same sites get the same
+    ids in every run. An absent party has no samples, and a new one comes last. A site's notes, labels and
+    fingerprints stay with it. Under differential privacy, it sends nothing that was computed from its
+    training samples but their number and the number of classes.
+
+    ``order`` holds the names of all parties by id if every rank can open every party. The ranks then share
+    their notes and fingerprints, and a rank without parties passes an ``example`` of the samples.
+    """
+    private = is_private(config)
+    metadata = _site_metadata(mine, transport.rank, private=private)
+    if order:
+        metadata = _with_fingerprints(metadata, mine, order[0], private=private)
+    any_site = AnySite(transport, secure=config.exchange.secure is not None and not order)
+    if any_site.secure and mine.recipe is None:  # A preprocessing names the classes of all sites.
+        metadata = _with_pooled_classes(metadata, max(mine.classes or 0, before.classes), any_site)
+    sites = allgather_json(declare(transport, PARTY_METADATA), metadata)
+    brought = [party for site in sites for party in site["parties"]]
+    parties = _in_id_order(brought, ranks_change=config.elastic.enabled)
+    _check_local_parties(mine.name, parties, {f"rank {at}": site["test"] for at, site in enumerate(sites)})
+    _check_collated_parties(parties, sites, have_examples=bool(order))
+    classes = _classes(mine.name, sites, before)
+    notes = [*mine.notes]
+    if order:
+        notes += [note for site in sites for note in site["notes"]]
+        notes += data.label_offset_warnings({party["name"]: party["labels"] for party in parties})
+    else:
+        notes += site_warning_notices(sites, transport.rank)
+        notes += compare_data(mine, sites, parties, transport, private=private)
+        if not private and not before.resumed:  # Asking other sites again would show who had answered.
+            notes += label_offset_notes(mine, classes or 0, any_site)
+    names = list(dict.fromkeys((*order, *before.parties, *(party["name"] for party in parties))))
+    found = _hosted(mine, parties, names, transport, stores, example)
+    provenance = Provenance.combined(Provenance(**site["provenance"]) for site in sites if site["provenance"])
+    by_name = {party["name"]: party for party in parties}
+    in_order = [by_name[name] for name in order]
+    return replace(
+        found,
+        dataset=replace(found.dataset, classes=classes, provenance=provenance),
+        notes=tuple(dict.fromkeys((*found.notes, *notes))),
+        facts=_facts(in_order, sites[0]["test"], classes, private=private) if order else None,
+    )
+
+
+def _hosted(
+    mine: data.LocalData,
+    parties: Sequence[Metadata],
+    names: Sequence[str],
+    transport: Transport,
+    stores: Stores,
+    example: data.Source | None,
+) -> Parties:
+    """Number the parties as in ``names``, and store the samples of those that this rank brought."""
+    present = {party["name"]: party for party in parties}
+    ranks = np.array([present[name]["rank"] if name in present else -1 for name in names])
+    placement = tuple(tuple(np.flatnonzero(ranks == rank).tolist()) for rank in range(transport.size))
+    brought = list(mine.parties.values())
+    own = {party: brought[present[names[party]]["place"]] for party in placement[transport.rank]}
+    sample = _example(parties, [*(party.train for party in brought), example, mine.test])
+    train = {party: one.train for party, one in own.items()}
+    held_out = {party: one.held_out for party, one in own.items()}
+    store = stores.of_parties("training", train, names, sample)
+    has_tests = store.sequential or any(party["held_out"] for party in parties)
+    absent = [name for name in names if name not in present]
+    unweighted = len(parties) > 1 and parties[0]["kind"] == _UNWEIGHTED
+    return Parties(
+        dataset=data.Dataset(mine.name, sample, sample, None),
+        sizes=np.array([present[name]["samples"] if name in present else 0 for name in names], np.int64),
+        placement=placement,
+        store=store,
+        judged=stores.of_parties("test", held_out, names, sample) if has_tests else store,
+        test=None if mine.test is None else stores.shared_test(mine.test),
+        notes=(
+            *([f"{few(absent)} away: the others continue"] if absent else []),
+            *(["the streams have no lengths, so all parties have equal weights"] if unweighted else []),
+        ),
+        tokens_per_byte=tokens_per_byte(
+            [party["text"] for party in parties] if mine.test is None else [text_size(mine.test)]
+        ),
+        people=RunPeople.of_sources(train, held_out if has_tests else train, mine.test),
+    )
+
+
+def _classes(name: str, sites: Sequence[Metadata], before: ResumeInfo) -> int | None:
+    classes: int = max(before.classes, *(site["classes"] for site in sites if site["parties"]))
+    if before.parties and classes > before.classes > 0:
+        raise DataError(
+            f"{name}: {classes} classes, and the run began with {before.classes}: a site with classes "
+            "of its own has to be there at the start"
+        )
+    return classes or None
+
+
+def _example(parties: Sequence[Metadata], at_hand: Sequence[data.Source | None]) -> data.Source:
+    """Return samples from which a model takes its shapes: zeros, unless the shapes are not fixed."""
+    shapes = parties[0]["layout"]
+    if any(party["layout"]["shape of x"] == ANY for party in parties):
+        return next(source for source in at_hand if source is not None)
+    x, y = (np.zeros((1, *shapes[f"shape of {part}"]), shapes[f"type of {part}"]) for part in "xy")
+    flat = any(source is not None and has_flat_targets(source) for source in at_hand)
+    return data.ArraySource(x, y[:, 0] if flat else y)
+
+
+def _facts(
+    parties: Sequence[Metadata], test: Fingerprint, classes: int | None, *, private: bool
+) -> Fingerprint:
+    """Return the fingerprint of parties in the order of their ids, which does not depend on their ranks."""
+    sizes = np.array([(party["samples"], party["held_out"]) for party in parties])
+    facts = {"training samples": int(sizes[:, 0].sum()), "classes": classes, **parties[0]["layout"]}
+    facts["checksum of the parties' sizes"] = checksum(sizes)
+    if private:
+        return facts
+    labels = crc32(" ".join(party["label checksum"] for party in parties).encode())
+    return {**test, **parties[0]["content"], **facts, "checksum of the parties' labels": labels}
+
+
+def _site_metadata(mine: data.LocalData, rank: int, *, private: bool) -> Metadata:
+    """Return all the metadata that other ranks get about this site."""
+    sources = [source for party in mine.parties.values() for source in (party.train, party.held_out)]
+    declared = [one.class_names or [] for one in (*sources, mine.test) if isinstance(one, BatchSource)]
+    parties = [
+        {
+            "name": name,
+            "rank": rank,
+            "place": place,
+            "samples": len(party.train),
+            "held_out": 0 if party.held_out is None else len(party.held_out),
+            "columns": party.columns,
+            "layout": layout(party.train),
+            "kind": _kind(party.train),
+            "text": text_size(party.held_out),
+        }
+        for place, (name, party) in enumerate(mine.parties.items())
+    ]
+    test = {"held-out samples for all": 0 if mine.test is None else len(mine.test)}
+    shared_notes = {*mine.recipe.remarks} if mine.recipe else set()
+    warns = not private and has_warnings([note for note in mine.notes if note not in shared_notes])
+    return {
+        "parties": parties,
+        "test": test if mine.test is None else {**test, **layout(mine.test)},
+        "classes": mine.classes or 0,
+        "warns": warns and next(iter(mine.parties), ""),
+        "compares": can_compare(),
+        "provenance": asdict(mine.provenance) if mine.parties and private else None,
+        "class names": max(declared, key=len, default=[]),
+    }
+
+
+def _with_pooled_classes(metadata: Metadata, classes: int, any_site: AnySite) -> Metadata:
+    """Replace all that shows this site's largest label by what holds for all sites (collective)."""
+    provenance = metadata["provenance"] and Provenance(**metadata["provenance"])
+    steps = provenance.across_parties if provenance else ()
+    others = tuple(step for step in steps if not step.startswith(INFERRED_CLASSES))
+    inferred = _CLASSES_OF_SOME_SITE.across_parties if any_site([others != steps])[0] else ()
+    provenance = provenance and asdict(replace(provenance, across_parties=others + inferred))
+    return {**metadata, "classes": any_site.maximum(classes), "provenance": provenance}
+
+
+def _with_fingerprints(metadata: Metadata, mine: data.LocalData, first: str, *, private: bool) -> Metadata:
+    """Add the notes, labels and checksums that ranks share if they can all open the same parties."""
+
+    def of_party(name: str, party: data.LocalParty) -> Metadata:
+        if private:
+            return {"labels": []}
+        return {
+            "labels": data.labels_of(party),
+            "label checksum": checksum(party.train.labels),
+            "content": content(party.train, "first party's") if name == first else {},
+        }
+
+    return {
+        **metadata,
+        "parties": [
+            {**one, **of_party(one["name"], mine.parties[one["name"]])} for one in metadata["parties"]
+        ],
+        "test": {**metadata["test"], **({} if mine.test is None else content(mine.test, "held-out"))},
+        "notes": () if private else mine.notes,
+    }
+
+
+def _kind(source: data.Source) -> str:
+    if not isinstance(source, StreamSource):
+        return "a map-style data set"
+    return _UNWEIGHTED if source.weight is None else "an iterable data set with a size"
+
+
+def _check_collated_parties(
+    parties: Sequence[Metadata], sites: Sequence[Metadata], *, have_examples: bool
+) -> None:
+    """Raise DataError if the sites' data sets differ in kind or class names, or a rank has no example."""
+    kinds = {party["kind"]: party["name"] for party in reversed(parties)}
+    if len(kinds) > 1:
+        found = " and ".join(f"party {name} has {kind}" for kind, name in reversed(kinds.items()))
+        raise DataError(
+            f"{found}. Give all parties map-style data sets, or all iterable ones; and pass sizes to "
+            "from_torch for all of those or for none."
+        )
+    same_class_names({f"the data of rank {rank}": site["class names"] for rank, site in enumerate(sites)})
+    idle = [rank for rank, site in enumerate(sites) if not site["parties"] and len(site["test"]) == 1]
+    if idle and not have_examples and any(party["layout"]["shape of x"] == ANY for party in parties):
+        raise DataError(
+            f"rank {idle[0]} has no samples, but needs one to check the model, because the other ranks' "
+            "batches have no fixed shape. Give it a party, or give all ranks a shared test set."
+        )
+
+
+def _in_id_order(parties: list[dict[str, Any]], *, ranks_change: bool) -> list[dict[str, Any]]:
+    """Return the parties in the order of their ids, with unique names."""
+    shared = [name for name, count in Counter(party["name"] for party in parties).items() if count > 1]
+    if not shared:
+        return sorted(parties, key=lambda party: str(party["name"]))
+    if ranks_change:
+        raise DataError(
+            f"several sites have a party named {few(shared)}, but an elastic run tells parties apart by "
+            "name. Give each site its own with data.site, or name the files or the parties differently."
+        )
+    return [{**party, "name": f"{party['name']} of rank {party['rank']}"} for party in parties]
+
+
+def _check_local_parties(name: str, parties: Sequence[Metadata], tests: Mapping[str, Fingerprint]) -> None:
+    """Raise DataError if the sites' columns, shapes or test sets differ."""
+    if not parties:
+        raise DataError(f"{name}: data.local is set, but no rank brings data")
+    data.check_columns({party["name"]: party["columns"] for party in parties})
+    if difference := disagreement(tests):
+        raise DataError(f"{name}: the held-out set for all is not the same on all ranks: {difference}")
+    layouts = {party["name"]: party["layout"] for party in parties}
+    test = next(iter(tests.values()))
+    if len(test) > 1:
+        layouts["the held-out set for all"] = test
+    elif not any(party["held_out"] for party in parties):
+        raise DataError(
+            f"{name}: no samples are held out to measure the model on. Raise data.holdout, or, to train on "
+            "all rows, give every rank the same test set (data.test)"
+        )
+    if difference := disagreement(layouts):
+        raise DataError(f"{name}: the data do not fit together: {difference}")

@@ -1,0 +1,89 @@
+"""Data that arrive during a run: files that grow, and streams that are drawn again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from hpc_fl import data
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.data.fingerprint import layout
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.data.resume import ResumeInfo
+from hpc_fl.errors import DataError
+from hpc_fl.privacy.record import PrivacyRecord
+from hpc_fl.training.cohort import Cohort
+
+
+@dataclass(frozen=True)
+class Online:
+    """Reads the data again every ``data.online`` rounds.
+
+    The shared test set stays that of the first reading, so that scores can be compared.
+
+    Attributes:
+        config: The run's configuration.
+        read: Returns the data as they are before a round.
+        parties: The run's parties, whose samples are replaced.
+        transport: The ranks that host parties.
+        device: The device of the samples.
+        cohort_for: Returns the cohort rule for new numbers of samples. Under noise its draws must be secret.
+        record: The privacy record, which notes if a later reading voids the run's epsilon.
+    """
+
+    config: Config
+    read: Callable[[int], data.Dataset | data.LocalData]
+    parties: Parties
+    transport: Transport
+    device: torch.device
+    cohort_for: Callable[[Int64Array], Cohort]
+    record: PrivacyRecord
+
+    def __call__(self, round_: int) -> Cohort | None:
+        """Read the data if that is due before round ``round_``, counted from 0. Every rank must call this.
+
+        Returns:
+            The cohort rule for the new data, or None if nothing was read.
+
+        Raises:
+            DataError: If the data have other parties, columns or classes than at the start.
+        """
+        every = self.config.data.online
+        return None if every is None or not round_ or round_ % every else self._reload(round_)
+
+    def resumed(self, round_: int) -> Cohort | None:
+        """Repeat the last reading of a run that resumes before round ``round_``; see :meth:`__call__`."""
+        every = self.config.data.online
+        if every is None or round_ < every or not round_ % every:
+            return None
+        return self._reload(round_ - round_ % every)
+
+    def _reload(self, round_: int) -> Cohort:
+        parties, made = self.parties, self.read(round_)
+        before = ResumeInfo(parties.recipe, legacy_split=parties.legacy_split, resumed=True)
+        found = make_parties(
+            self.config, made, self.transport, self.device, parties.placement, before, parties.stores
+        )
+        layouts = [
+            (
+                one.store.names or len(one.sizes),
+                [tuple(ids) for ids in one.placement],
+                layout(one.dataset.train),
+            )
+            for one in (parties, found)
+        ]
+        if layouts[0] != layouts[1] or (found.dataset.classes or 0) > (parties.dataset.classes or 0):
+            raise DataError(
+                f"{found.dataset.name}: the data read before round {round_ + 1} (data.online) have other "
+                "parties, columns or classes than at the start; the model cannot take them: begin a new run"
+            )
+        for reason in found.unbounded:
+            self.record.no_bound(reason)
+        parties.become(found)
+        parties.start()
+        return self.cohort_for(parties.sizes)

@@ -1,0 +1,307 @@
+"""Builds a run's parties, places them on ranks and loads this rank's samples.
+
+One data set is partitioned over the parties. Under ``data.local``, or if the data name their parties, each
+rank opens its own parties instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TypeVar
+from zlib import crc32
+
+import numpy as np
+import torch
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.parties import PARTY_METADATA
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
+from hpc_fl.core.rng import key
+from hpc_fl.data.fingerprint import (
+    ANY,
+    Fingerprint,
+    checksum,
+    disagreement,
+    fingerprint,
+)
+from hpc_fl.data.local import NamedParties
+from hpc_fl.data.people import RunPeople, known_people
+from hpc_fl.data.source import Int64Array
+from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
+from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
+from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
+from hpc_fl.engine.assemble.data.local_parties import gather_parties
+from hpc_fl.engine.assemble.data.parties import Parties, make_partition, text_size, tokens_per_byte
+from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
+from hpc_fl.engine.assemble.parts import empty_batch
+from hpc_fl.engine.rundir import NAMED_PARTIES
+from hpc_fl.errors import ConfigError, DataError, few
+from hpc_fl.exchange.robust.attack import mislabelled
+from hpc_fl.sites.data.alignment import AlignedTables, align_tables
+from hpc_fl.sites.data.preprocess import preprocess, require_declared_columns
+from hpc_fl.tables.preprocessing.column_rules import NO_RULES
+from hpc_fl.training.objectives.losses import IGNORED
+from hpc_fl.training.seeding import Stream
+
+_Data = TypeVar("_Data", bound=data.Dataset | data.LocalData)
+
+
+def make_parties(
+    config: Config,
+    made: data.Dataset | data.LocalData,
+    transport: Transport,
+    device: torch.device,
+    placement: tuple[Sequence[int], ...] | None = None,
+    before: ResumeInfo = NEW_RUN,
+    stores: Stores | None = None,
+) -> Parties:
+    """Build the parties of all ranks, and load this rank's samples. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        made: The data, which must be the same on every rank. Under ``data.local``, this rank's own.
+        transport: The ranks that host parties.
+        device: The device for the samples.
+        placement: Each rank's party ids, if the parties are placed already.
+        before: What a resumed run keeps from its beginning.
+        stores: The builder of an earlier reading's stores, whose data loader and choices are kept.
+
+    Returns:
+        The parties.
+
+    Raises:
+        DataError: On every rank, if the ranks' data do not fit together.
+        ConfigError: If the configuration does not suit the data or the number of ranks.
+    """
+    if is_private(config) and not before.legacy_split:
+        made = _with_at_least_two_classes(made)
+    stores = stores or Stores(config, made.loading, declare(transport, PARTY_METADATA), device)
+    found = _load_parties(config, made, transport, stores, placement, before)
+    require_splittable_batches(config, found.dataset.train)
+    found = replace(found, stores=stores, notes=(*found.notes, *stores.notes))
+    pooled = not config.data.local and (isinstance(made, data.Dataset) or made.named is None)
+    parties = _with_privacy(config, found, before, pooled=pooled)
+    if config.attack is not None and config.attack.name == "label_flip":
+        classes = parties.dataset.classes
+        if classes is None:
+            raise ConfigError("simulate.attack: label_flip needs classes, and their number to be known")
+        parties = replace(parties, store=mislabelled(parties.store, config.attack.parties, classes))
+    if _learns_labels_as_numbers(config, parties):
+        parties = replace(parties, dataset=replace(parties.dataset, classes=None))
+    if config.data.augment is None:
+        return parties
+    augment = data.Augmentation(**config.data.augment.model_dump(), seed=key(config.seed, Stream.AUGMENT))
+    more = augment.sizes(parties.sizes) - parties.sizes
+    note = f"data.augment: {np.count_nonzero(more)} of {len(more)} parties get {more.sum()} samples made of "
+    return replace(
+        parties,
+        sizes=parties.sizes + more,
+        store=augment(parties.store),
+        notes=(*parties.notes, f"{note}their own, and weigh as much more"),
+    )
+
+
+def _learns_labels_as_numbers(config: Config, parties: Parties) -> bool:
+    """Return whether the loss wants one output for the user's integer target, and not one for each class."""
+    dataset = parties.dataset
+    if dataset.provenance.public or parties.recipe is not None or parties.linked is not None:
+        return False
+    return config.training.loss in ("mse", "bce") and empty_batch(dataset)[1].ndim == 1
+
+
+def _with_at_least_two_classes(made: _Data) -> _Data:
+    """Raise one class to two, because the model's width must not reveal whether any label is 1."""
+    if isinstance(made, data.LocalData) and (named := made.named) is not None:
+        widened = replace(named, open=lambda names: _with_at_least_two_classes(named.open(names)))
+        return replace(made, named=widened)
+    return replace(made, classes=2) if made.classes == 1 else made
+
+
+def _with_privacy(config: Config, parties: Parties, before: ResumeInfo, *, pooled: bool) -> Parties:
+    """Add what the data's preparation, and the partition of ``pooled`` data, mean for the run's epsilon."""
+    if not is_private(config):
+        return parties
+    dataset = parties.dataset
+    unbounded = unbounded_steps(config, dataset.provenance, dataset.train if pooled else None)
+    notes = parties.notes
+    if not unbounded and dataset.columns is None:
+        notes = (*notes, privacy_claim(config, dataset.provenance, text=config.data.name == "text"))
+    private = not (before.legacy_split or dataset.provenance.public)
+    facts = None if private and pooled else parties.facts
+    return replace(
+        parties,
+        notes=notes,
+        unbounded=unbounded,
+        legacy_split=before.legacy_split,
+        private=private,
+        facts=facts,
+    )
+
+
+def _load_parties(
+    config: Config,
+    made: data.Dataset | data.LocalData,
+    transport: Transport,
+    stores: Stores,
+    placement: tuple[Sequence[int], ...] | None,
+    before: ResumeInfo,
+) -> Parties:
+    """Preprocess, partition and place the data, before attacks and augmentation are applied."""
+    if config.data.local and config.mode is Mode.VERTICAL:
+        aligned = align_tables(made, transport, before)
+        if not before.resumed:
+            table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
+            require_declared_columns(
+                config, transport, *((table.rules, table.names) if table else (NO_RULES, ()))
+            )
+        return _vertical_parties(aligned, made.name, transport, stores.device)
+    if not config.data.local and isinstance(made, data.LocalData) and made.named is not None:
+        return _named_parties(config, made.named, transport, stores, placement)
+    made, recipe = preprocess(config, made, transport, before.recipe, new_run=not before.resumed)
+    if config.data.local:
+        mine = replace(data.as_local(made), recipe=recipe)
+        return replace(gather_parties(config, mine, transport, stores, before), recipe=recipe)
+    dataset = data.as_dataset(made)
+    facts = fingerprint(dataset)
+    _check_same(dataset.name, facts, transport)
+    partition = make_partition(config, dataset)
+    if config.mode is Mode.VERTICAL:
+        dataset = replace(dataset, columns=partition.columns)
+    stores.on_demand("training", [dataset.train])  # Rejects options before the hold-out reads any sample.
+    partition, tested = _with_party_tests(config, dataset, partition)
+    placement = placement or _place(config, partition.sizes, transport.size)
+    hosted, seldom = placement[transport.rank], is_seldom_needed(config, dataset.train, partition)
+    store = judged = stores.of_partition("training", dataset.train, partition, hosted, seldom=seldom)
+    if tested is not None:
+        judged = stores.of_partition("test", *tested, hosted, seldom=seldom)
+    return Parties(
+        dataset,
+        partition.sizes,
+        placement,
+        store,
+        judged,
+        stores.shared_test(dataset.test),
+        data.notes_of(made),
+        tokens_per_byte([text_size(dataset.test)]),
+        recipe,
+        facts=facts,
+        people=RunPeople(
+            _people_by_party(dataset.train, partition, hosted),
+            _people_by_party(*(tested or (dataset.train, partition)), hosted),
+            known_people(dataset.test),
+        ),
+    )
+
+
+def _people_by_party(
+    source: data.Source, partition: data.Partition, hosted: Sequence[int]
+) -> dict[int, Int64Array]:
+    people = known_people(source)
+    return {} if people is None else {party: people[partition.rows[party]] for party in hosted}
+
+
+def _place(config: Config, sizes: Sequence[int] | Int64Array, ranks: int) -> tuple[Sequence[int], ...]:
+    """Balance the parties over the ranks that are not servers."""
+    servers = config.comm.servers
+    if 2 * servers > ranks:
+        raise ConfigError(f"comm.servers: got {servers}, expected at most half of {ranks} ranks")
+    return data.place(sizes, ranks - servers) + ((),) * servers
+
+
+def _named_parties(
+    config: Config,
+    named: NamedParties,
+    transport: Transport,
+    stores: Stores,
+    placement: tuple[Sequence[int], ...] | None,
+) -> Parties:
+    """Place parties that every rank knows by name, and open those of this rank."""
+    if config.partition.name in ("features", "vertical"):
+        raise ConfigError(
+            f"partition: {config.partition.name} divides one data set by its features, but from_torch was "
+            "given a data set for each party. Pass one data set, or remove the partition."
+        )
+    if config.evaluate.holdout is not None:
+        raise ConfigError(
+            "evaluate.holdout splits the parties of one data set, but from_torch was given a data set for "
+            "each party. Pass it their test sets as {party: dataset} instead."
+        )
+    if not named.names:
+        raise DataError("from_torch: train has no parties. Only with data.local may a rank have none.")
+    facts = {NAMED_PARTIES: few(named.names), "checksum of their names": crc32(repr(named.names).encode())}
+    sizes = ANY if named.sizes is None else checksum(np.array(named.sizes))
+    _check_same("from_torch", facts | {"checksum of their sizes": sizes}, transport)
+    placement = placement or _place(config, named.sizes or [1] * len(named.names), transport.size)
+    hosted = [named.names[party] for party in placement[transport.rank]]
+    mine = named.open(hosted or named.names[:1])  # A rank without parties needs an example for its model.
+    example = next(iter(mine.parties.values())).train
+    mine = mine if hosted else replace(mine, parties={})
+    found = gather_parties(config, mine, transport, stores, NEW_RUN, order=named.names, example=example)
+    note = f"the {len(named.names)} parties are those given to from_torch: parties and partition do not apply"
+    return replace(found, facts=facts | dict(found.facts or {}), notes=(note, *found.notes))
+
+
+def _with_party_tests(
+    config: Config, dataset: data.Dataset, partition: data.Partition
+) -> tuple[data.Partition, tuple[data.Source, data.Partition] | None]:
+    """Return the parties' training samples, and their own test samples if they have any."""
+    if share := config.evaluate.holdout:
+        # People that were only detected in a table do not decide a split.
+        detected = config.data.name == "files" and config.data.options().get("subject") is None
+        split = hold_out if detected else hold_out_people
+        train, test = split(dataset.train, partition, share, grows=bool(config.data.online))
+        if not test.sizes.any():
+            raise DataError(f"evaluate.holdout: no party has enough samples to hold out {share:g} of them")
+        return train, (dataset.train, test)
+    source = dataset.party_test or dataset.test
+    own = follow_groups(dataset.train, partition, source) if config.partition.name == "natural" else None
+    return partition, None if own is None else (source, own)
+
+
+def _check_same(name: str, mine: Fingerprint, transport: Transport) -> None:
+    """Raise DataError unless all ranks have the same data set, which one partition requires."""
+    found = allgather_json(transport, mine)
+    facts = {f"rank {rank}": fact for rank, fact in enumerate(found)}
+    if difference := disagreement(facts):
+        raise DataError(
+            f"{name}: the ranks have different data: {difference}. Give all the same data set, or "
+            "set data.local=true if each has data of its own"
+        )
+
+
+def _vertical_parties(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
+    """Build parties that have different features of the same samples, at most one on each rank."""
+    width, regression = sum(map(len, found.columns)), found.classes is None
+    kind = np.float32 if regression else np.int64
+    sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, kind))
+    hosted = [party for party, rank in enumerate(found.ranks) if rank == transport.rank]
+    x, y = np.zeros((0, width), np.float32), np.zeros(0, kind)
+    held_out: data.Source = sample
+    if found.own is not None:
+        x, rest, _ = found.own.x
+        y, of_rest = found.own.y
+        if transport.rank != found.judge:  # Only the label owner knows the targets.
+            y, of_rest = np.full(len(x), IGNORED, kind), np.zeros(len(rest), kind)
+        held_out = data.ArraySource(rest, of_rest, people=found.own.held_out_people)
+    samples = torch.from_numpy(x).to(device), torch.from_numpy(y[:, None] if regression else y).to(device)
+    store = data.PartyStore(*samples, hosted, [len(x)] * len(hosted), found.names)
+    return Parties(
+        dataset=data.Dataset(name, sample, sample, found.classes, columns=found.columns),
+        sizes=np.full(len(found.names), found.samples, np.int64),
+        placement=tuple(
+            tuple(party for party, at in enumerate(found.ranks) if at == rank)
+            for rank in range(transport.size)
+        ),
+        store=store,
+        judged=store,
+        test=held_out,
+        notes=found.notes,
+        linked=found,
+        people=RunPeople(of_test=known_people(held_out)),
+    )

@@ -1,0 +1,137 @@
+"""Describes a run to its user: the entries of its header, and notices about its configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+
+from hpc_fl.config.aggregators import Robust
+from hpc_fl.config.strategies import DECENTRALISED
+from hpc_fl.core.slots import running_statistics
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.models.devices import why_unsharded
+from hpc_fl.engine.assemble.models.stages import options_with_partial_norms, unsharded_warning
+from hpc_fl.gossip.topology import Schedule
+from hpc_fl.parallel.split import host_memory_warning
+from hpc_fl.training.optimizer_state import parameter_counts, state_elements_per_parameter
+
+
+def describe_run(context: RunContext) -> dict[str, str]:
+    """Return short descriptions of the run's data, model and methods, by topic."""
+    config, choice = context.config, context.executor_choice
+    why_codec = "encodes nothing on one rank" if _codec_is_idle(context) else context.why_codec
+    unpartitioned = config.data.local and context.parties.linked is None
+    return {
+        **({} if context.schedule is None else {"topology": _describe_topology(context.schedule)}),
+        "data": str(context.parties),
+        "partition": "each rank's own" if unpartitioned else config.partition.name,
+        "model": type(context.model.module).__name__ if context.own_model else config.model.name,
+        "strategy": config.strategy.name,
+        "codec": config.exchange.codec.name + (f" ({why_codec})" if why_codec else ""),
+        "executor": f"{choice.name} ({choice.reason})",
+        "transport": context.transport.name,
+        "device": ", ".join(map(str, context.model.devices)),
+        "threads": str(torch.get_num_threads()),
+    }
+
+
+def _describe_topology(schedule: Schedule) -> str:
+    rounds = schedule.rounds_to_consensus()
+    promise = "no promise of consensus" if rounds is None else f"1/1000 of the distance in {rounds} rounds"
+    return f"{schedule.name} (spectral gap {schedule.spectral_gap():.3g}, {promise})"
+
+
+def _codec_is_idle(context: RunContext) -> bool:
+    """Return whether the codec would only encode the sums between ranks, and there is a single rank."""
+    acts_on_one_rank = context.config.exchange.carrier in ("dense", "allgather", "gossip", "vote")
+    return context.transport.size == 1 and not acts_on_one_rank
+
+
+def run_notices(context: RunContext) -> Iterator[str]:
+    """Yield a sentence for each consequence of the configuration that the user may not expect."""
+    config, parties = context.config, context.parties
+    yield from parties.notes
+    if not context.model.plain:
+        dtypes = sorted({str(segment.dtype).removeprefix("torch.") for segment in context.model.segments})
+        yield (
+            f"the model's parameters are {' and '.join(dtypes)}: it computes in that precision, and is "
+            "updated and exchanged as float32"
+        )
+    yield from _on_model_parallelism(context)
+    yield from _on_optimizer(context)
+    yield from _on_exchange(context)
+    if config.evaluate.parties and not (parties.judged.whole or parties.judged.on_demand):
+        yield (
+            f"samples of {config.parties} parties are read when these train, so accuracy is not measured "
+            "on each party's own samples (evaluate.parties)"
+        )
+    if idle := sum(not ids for ids in parties.placement) - config.comm.servers:
+        yield f"{idle} of {context.transport.size} ranks host no party: they only take part in exchanges"
+
+
+def _on_model_parallelism(context: RunContext) -> Iterator[str]:
+    config = context.config
+    if context.build_fallback is not None:
+        yield f"warning: {host_memory_warning(context.build_fallback)}"
+    if reason := why_unsharded(config, context.world.local_rank):
+        yield f"warning: parallel.shards has no effect, because {reason}"
+    if context.stages is not None and (warning := unsharded_warning(context.stages.plan)):
+        yield warning
+    for option in options_with_partial_norms(config):
+        yield (
+            f"warning: with parallel.party_ranks, {option} acts on each rank's layers separately, so the "
+            "result can differ from the unsplit model's. Use parallel.stages for whole-model norms."
+        )
+    if config.parallel.total > 1 and running_statistics(context.model.module):
+        yield (
+            "BatchNorm normalises each micro-batch by itself. Lower parallel.microbatches for results that "
+            "are closer to those of the unsplit model."
+        )
+
+
+def _on_optimizer(context: RunContext) -> Iterator[str]:
+    model, optimizer = context.model, context.work.optimizer
+    if optimizer.rest is not None:
+        hidden = parameter_counts(optimizer, model)[0][1]
+        yield (
+            f"{optimizer.name} updates {sum(model.hidden)} hidden matrices, "
+            f"{hidden / model.trainable:.0%} of the parameters, and {optimizer.rest.name} the rest"
+        )
+    if context.work.keep_optimizer:
+        states = [
+            (state_elements_per_parameter(one), one.name, updated)
+            for one, updated in parameter_counts(optimizer, model)
+        ]
+        each = " and ".join(f"{n} number{'s' * (n != 1)} per parameter for {name}" for n, name, _ in states)
+        hosted = len(context.parties.store.party_ids)
+        size = 4 * hosted * sum(numbers * updated for numbers, _, updated in states)
+        yield f"training.keep_optimizer: {each}, {format_bytes(size)} for {hosted} parties of a rank"
+
+
+def _on_exchange(context: RunContext) -> Iterator[str]:
+    exchange, strategy = context.config.exchange, context.config.strategy.name
+    if _codec_is_idle(context):
+        yield (
+            f"one rank: nothing is sent, so {exchange.codec.name} encodes nothing; "
+            "exchange.collective=allgather encodes each party's update"
+        )
+    updates, rule = context.config.expected_updates, exchange.aggregator
+    if isinstance(rule, Robust) and rule.is_mean(updates):
+        yield (
+            f"warning: exchange.aggregator: {rule.name} leaves out none of {updates} updates (bucket: "
+            f"{rule.bucket}), so it is the plain mean, which a single Byzantine party can corrupt"
+        )
+    if isinstance(rule, Robust) and not rule.compares_updates and strategy in ("scaffold", "feddyn", "admm"):
+        yield (
+            f"warning: exchange.aggregator: {rule.name} bounds each round, but {strategy} accumulates a "
+            "party's updates, so a persistent attacker gains influence. The median does not allow that."
+        )
+    if context.schedule is not None and strategy not in DECENTRALISED:
+        yield f"{strategy} without a server is D-PSGD: all parties have equal weight, whatever their size"
+    if context.schedule is not None and exchange.method == "squeeze":
+        yield (
+            "exchange.gossip.method=squeeze brings the models close, but not to consensus. choco reaches "
+            "consensus on a static topology."
+        )

@@ -1,0 +1,1 @@
+"""Builders of a run's exchange: its transforms, codec, collective and aggregator."""

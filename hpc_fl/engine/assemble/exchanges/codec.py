@@ -1,0 +1,94 @@
+"""Construction of the configured codec for a model and its devices."""
+
+import warnings
+from collections.abc import Sequence
+from typing import cast
+
+import torch
+
+from hpc_fl.compression import Codec
+from hpc_fl.compression.backends import on_device
+from hpc_fl.compression.backends.choice import cuda
+from hpc_fl.compression.backends.cupy_launcher import import_cupy
+from hpc_fl.compression.host_codec import HostCodec
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.config.codecs import CodecSection
+from hpc_fl.config.section import Custom
+from hpc_fl.core.flat import FlatModel, Segment
+from hpc_fl.core.multidevice import HostFallbackWarning
+from hpc_fl.engine.assemble.parts import component
+from hpc_fl.errors import CodecError, ConfigError
+
+
+def make_codec(
+    section: CodecSection, model: FlatModel, seed: int, segments: Sequence[Segment] | None = None
+) -> Codec:
+    """Build the configured codec, and check that it can run on the model's devices.
+
+    Args:
+        section: The ``exchange.codec`` section.
+        model: The model whose updates the codec encodes.
+        seed: The seed of the codec's random streams.
+        segments: The parameters that the codec encodes. None means all shared parameters.
+
+    Returns:
+        The codec. A user's own codec runs on host copies, with a :class:`HostFallbackWarning`, if the model
+        is split across devices or is on a GPU without CuPy.
+
+    Raises:
+        ConfigError: If the codec's options do not fit the model, or its GPU kernels cannot run.
+    """
+    codec = build_codec(section, segments or model.shared_segments, seed)
+    devices, built_in = model.layout.devices, tuple(CODECS.values())
+    if type(codec) not in built_in and (reason := _why_on_host(devices)):
+        warnings.warn(
+            f"exchange.codec: {section.name} runs on host copies of the updates, because {reason}.",
+            HostFallbackWarning,
+            stacklevel=2,
+        )
+        return cast(Codec, HostCodec(codec))
+    if isinstance(codec, built_in) and codec.uses_kernels:
+        for device in devices:
+            if device.type == "cuda":
+                _require_kernels(codec, device)
+    return codec
+
+
+def build_codec(section: CodecSection, segments: Sequence[Segment], seed: int) -> Codec:
+    """Build the codec like :func:`make_codec`, without regard to devices."""
+    lengths = tuple(segment.stop - segment.start for segment in segments)
+    shapes = tuple(segment.shape for segment in segments)
+    try:
+        codec: Codec = (
+            component(section, "exchange.codec")()
+            if isinstance(section, Custom)
+            else section.make(CODECS, lengths, seed=seed, shapes=shapes)
+        )
+        codec.nbytes(sum(lengths))  # Validates the options that depend on the length.
+    except CodecError as error:
+        raise ConfigError(f"exchange.codec: {error}") from error
+    return codec
+
+
+def _why_on_host(devices: Sequence[torch.device]) -> str | None:
+    """Return why an update on these devices has no NumPy or CuPy view, or None if it has one."""
+    if len(devices) > 1:
+        return "the model is split across devices. The built-in codecs run on the devices"
+    if any(device.type == "cuda" for device in devices):
+        try:
+            import_cupy()
+        except ConfigError as error:
+            return str(error)
+    return None
+
+
+def _require_kernels(codec: Codec, device: torch.device) -> None:
+    try:
+        with on_device(device):
+            cuda(device.index)
+    except ConfigError as error:
+        others = ", ".join(name for name, kind in CODECS.items() if not kind.uses_kernels)
+        raise ConfigError(
+            f"exchange.codec: {codec.name} cannot run on {device}: {error}. "
+            f"These codecs need no CuPy: {others}."
+        ) from error

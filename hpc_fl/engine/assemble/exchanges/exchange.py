@@ -1,0 +1,215 @@
+"""Builds the exchange of a run that has a global model: its codec, error feedback, collective and rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, cast
+
+from torch import Tensor
+
+from hpc_fl import collectives, compression, exchange
+from hpc_fl.collectives.compressed_sum import MakeCollective
+from hpc_fl.collectives.dense.auto import ALGORITHMS
+from hpc_fl.collectives.reduction import REDUCTIONS
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import UPDATES
+from hpc_fl.compression import Codec
+from hpc_fl.config.exchange import ExchangeSection
+from hpc_fl.core.flat import STATISTICS, Segment
+from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
+from hpc_fl.engine.assemble.exchanges.codec import make_codec
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.exchanges.paired import (
+    damping_of,
+    paired_buffers,
+    retained_residual,
+    tracked_buffers,
+)
+from hpc_fl.engine.assemble.exchanges.secure import SumOverRanks, make_private_exchange
+from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.errors import CodecError, ConfigError
+from hpc_fl.exchange import Exchange
+from hpc_fl.exchange.personal_sparsity import LocalResidualSparsifier, PersonalSparsifier
+from hpc_fl.strategies import Strategy
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The context, strategy and parameters for which an exchange is built."""
+
+    context: ExchangeContext
+    strategy: Strategy
+    segments: Sequence[Segment]
+
+    def codec(self) -> Codec:
+        config = self.context.config
+        return make_codec(config.exchange.codec, self.context.model, config.seed, self.segments)
+
+
+def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = False) -> exchange.Encoder:
+    """Return the codec with or without error feedback, as configured.
+
+    Raises:
+        ConfigError: If the options of error feedback do not fit the codec.
+    """
+    if section.own_elements:
+        if streams:  # Streaming rounds hold the parties' models themselves.
+            return exchange.Plain(codec)
+        return PersonalSparsifier(codec) if section.codec.own_elements else LocalResidualSparsifier(codec)
+    # The configuration cannot tell whether a user's codec is unbiased.
+    keeps = not codec.unbiased if section.keeps is None else section.keeps
+    if not keeps:
+        return exchange.Plain(codec)
+    options = section.error_feedback
+    try:
+        return compression.ErrorFeedback(codec, **options.model_dump(exclude={"enabled", "local"}))
+    except CodecError as error:
+        raise ConfigError(f"exchange.error_feedback with exchange.codec: {codec.name}: {error}") from error
+
+
+def make_exchange(
+    context: ExchangeContext, strategy: Strategy, segments: Sequence[Segment] | None = None
+) -> Exchange:
+    """Build the configured exchange, with its buffers on the model's devices. Every rank must call it.
+
+    Args:
+        context: The model and the ranks that the exchange serves.
+        strategy: The strategy, which names the buffers that are sent.
+        segments: The consecutive parameters that this exchange covers. None means all shared parameters.
+
+    Raises:
+        ConfigError: If the configured components do not fit the model or need a missing package.
+    """
+    context = replace(context, transport=declare(context.transport, UPDATES))
+    model = context.model
+    parameters = segments or model.shared_segments
+    start, stop = (segments[0].start, segments[-1].stop) if segments else (0, model.shared)
+    layouts = dict.fromkeys(strategy.travels, model.layout[start:stop])
+    if model.buffer_segments:
+        layouts[STATISTICS] = model.layout[model.trainable :]
+    lengths = {name: layout.n for name, layout in layouts.items()}
+    config, attack = context.config, context.config.attack
+    options: dict[str, Any] = {
+        "lengths": lengths,
+        "layouts": layouts,
+        "device": model.device,
+        "spans": context.spans,
+        "sparse": config.exchange.codec.spec.selects,
+    }
+    if tracked := tracked_buffers(config, strategy):
+        damping = damping_of(context, parameters)
+        options["tracked"] = tracked
+        options["damping"] = dict.fromkeys(paired_buffers(config, strategy) if damping < 1 else (), damping)
+    if attack is not None and attack.name == "nan" and not model.shared:
+        options["failing"] = attack.parties
+    build = EXCHANGES["sharded" if config.comm.servers else config.exchange.carrier]
+    plain = partial(build, _Request(context, strategy, parameters))
+    if config.exchange.secure is not None or config.exchange.noise is not None:
+        float_sum = partial(_float_sum, context)
+        return make_private_exchange(context, options, parameters, plain=plain, float_sum=float_sum)
+    return plain(options | {"transforms": make_transforms(context, parameters)})
+
+
+def _dense(request: _Request, options: dict[str, Any]) -> Exchange:
+    context = request.context
+    collective = DENSE[context.config.dense_algorithm](context.transport, context.ledger)
+    made = exchange.DenseExchange(context.transport, collective, **options)
+    if isinstance(collective, collectives.AutoDense):
+        collective.choice(made.length)  # This measures now rather than in the first round.
+    return made
+
+
+def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
+    context, config, codec = request.context, request.context.config, request.codec()
+    encoders = {
+        name: exchange.Plain(compression.Identity())
+        if name == STATISTICS
+        else make_encoder(config.exchange, codec, streams=config.streams)
+        for name in options["lengths"]
+    }
+    return exchange.PayloadExchange(
+        context.transport,
+        encoders,
+        collectives.Allgather(context.transport, context.ledger),
+        aggregator=make_aggregator(config, request.strategy),
+        statistics=make_statistics_rule(config),
+        **options,
+    )
+
+
+def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
+    context, codec = request.context, request.codec()
+    # A single rank encodes nothing.
+    paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
+    retained = retained_residual(context, request.segments) if paired else 1.0
+    reductions = {
+        name: _plain_sum(context) if name == STATISTICS else _reduction(codec, context, paired=name in paired)
+        for name in options["lengths"]
+    }
+    return exchange.ReducedExchange(
+        context.transport,
+        reductions,
+        context.ledger,
+        hosted=context.hosted,
+        paired=paired,
+        retained=dict.fromkeys(paired if retained < 1 else (), retained),
+        **options,
+    )
+
+
+def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> collectives.Reduction:
+    """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
+    section, servers = context.config.exchange, context.config.comm.servers
+    options = section.sparse.model_dump() if section.carrier == "sparse" else {}
+    if servers:
+        options = {"collective": collectives.Sharded, "servers": servers}
+    elif paired and section.carrier == "halves":  # This sends as many bytes as the ring, and has a residual.
+        options = {"collective": collectives.Sharded}
+    options["decay"] = 1.0 if paired else section.error_feedback.decay
+    feedback = bool(section.keeps) or (paired and section.codec.name != "identity")
+    compressed = collectives.reduction(
+        context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
+    )
+    if not section.warmup:
+        return compressed
+    return collectives.DenseFirst(_plain_sum(context), compressed, section.warmup)
+
+
+def _plain_sum(context: ExchangeContext) -> collectives.Compressed:
+    """Build a float32 sum by the configured dense algorithm."""
+    dense = DENSE[context.config.dense_algorithm]
+    return collectives.reduction(
+        context.transport, feedback=False, mean=False, ledger=context.ledger, dense=dense
+    )
+
+
+def _float_sum(context: ExchangeContext) -> SumOverRanks:
+    """Return an in-place float32 sum over the ranks, through the servers if there are any."""
+    transport, ledger, servers = context.transport, context.ledger, context.config.comm.servers
+    if not servers:
+        return cast(SumOverRanks, DENSE[context.config.dense_algorithm](transport, ledger).allreduce)
+    sharded = collectives.reduction(
+        transport, feedback=False, mean=False, ledger=ledger, collective=collectives.Sharded, servers=servers
+    )
+
+    def add(values: Tensor) -> None:
+        sharded.allreduce(values, float(transport.rank < transport.size - servers))
+
+    return add
+
+
+DENSE: Final[dict[str, MakeCollective]] = {
+    **ALGORITHMS,
+    "auto": collectives.AutoDense,
+    "mpi": collectives.DenseAllreduce,
+}
+"""The float32 allreduce of each dense algorithm."""
+
+EXCHANGES: Final[dict[str, Callable[[_Request, dict[str, Any]], Exchange]]] = {
+    **dict.fromkeys(REDUCTIONS, _reduced),
+    "dense": _dense,
+    "allgather": _payloads,
+}
+"""The builder of the exchange for each collective."""

@@ -1,0 +1,88 @@
+"""Decides how an exchange serves strategies whose parties and server accumulate the same updates.
+
+SCAFFOLD, FedDyn, ADMM, EASGD and the cohorts that send differences are correct only if a party accumulates
+exactly what the server does. Where an update can change on its way, the exchange tracks what was applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import sqrt
+from typing import Final
+
+from hpc_fl.compression import QSGD, RandomK
+from hpc_fl.config import Config
+from hpc_fl.core.flat import Segment
+from hpc_fl.engine.assemble.exchanges.codec import build_codec
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.errors import ConfigError
+from hpc_fl.strategies import Distil, Strategy
+
+_COHORTS_OF_DIFFERENCES: Final = ("lazy", "ornstein_uhlenbeck")
+_MOST_VARIANCE: Final = 1.25
+"""The relative worst-case variance up to which a codec's error shrinks in practice when it is fed back."""
+
+
+def paired_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
+    """Return the names of the buffers that both the parties and the server accumulate."""
+    of_cohort = ("update",) if config.cohort.name in _COHORTS_OF_DIFFERENCES else ()
+    return tuple(dict.fromkeys((*strategy.paired, *of_cohort)))
+
+
+def tracked_buffers(config: Config, strategy: Strategy) -> tuple[str, ...]:
+    """Return the buffers whose applied rows are needed and can differ from the reported ones."""
+    section = config.exchange
+    altered = bool(section.transforms) or section.aggregator.name != "mean"
+    if isinstance(strategy, Distil):  # The teachers are the parties' models as the server accepted them.
+        return ("update",) if altered or config.attack is not None else ()
+    feedback, secure = section.error_feedback, section.secure
+    delivers_all = section.codec.name == "identity" or (
+        section.keeps and feedback.decay == 1 and not feedback.momentum
+    )
+    rounded = secure is not None and secure.bits < 32
+    return paired_buffers(config, strategy) if altered or rounded or not delivers_all else ()
+
+
+def damping_of(context: ExchangeContext, segments: Sequence[Segment]) -> float:
+    """Return the factor that keeps the error of an unbiased codec from growing when parties accumulate it.
+
+    The factor is 1 / (1 + variance), as in Mishchenko, Gorbunov, Takac, Richtarik: Distributed Learning with
+    Compressed Gradient Differences, 2019. It is 1 for a codec that loses little.
+    """
+    section = context.config.exchange
+    encodes = section.carrier == "allgather" or section.secure is not None or context.transport.size > 1
+    variance = _variance(context, segments) if encodes else 0.0
+    return 1 / (1 + variance) if variance > _MOST_VARIANCE or section.codec.name == "randomk" else 1.0
+
+
+def retained_residual(context: ExchangeContext, segments: Sequence[Segment]) -> float:
+    """Return the fraction of a reduction's error in a paired buffer that is sent in later rounds.
+
+    The rank's parties account for the rest. Server ranks have no parties, so with them all of it is sent.
+
+    Raises:
+        ConfigError: If the run has server ranks and the codec's error would grow when it is fed back.
+    """
+    section = context.config.exchange
+    if not context.config.comm.servers:
+        exact = section.codec.name == "identity"
+        return 1.0 if exact else section.error_feedback.decay if section.keeps else 0.0
+    if _variance(context, segments) > _MOST_VARIANCE:
+        raise ConfigError(
+            f"comm.servers: strategy {context.config.strategy.name} needs error feedback on the servers, "
+            f"under which the error of {section.codec.name} with these options grows without bound. Use qsgd "
+            "with a width of at least 4, a biased codec such as onebit, or no servers."
+        )
+    return 1.0
+
+
+def _variance(context: ExchangeContext, segments: Sequence[Segment]) -> float:
+    """Return a bound on E|Q(x) - x|^2 / |x|^2 for a built-in unbiased codec, and 0 for any other."""
+    config, n = context.config, sum(segment.stop - segment.start for segment in segments)
+    if config.exchange.codec.name not in ("qsgd", "randomk"):
+        return 0.0
+    codec = build_codec(config.exchange.codec, segments, config.seed)
+    if isinstance(codec, QSGD):
+        levels = 2 ** (codec.width - 1) - 1
+        return (sqrt(1 + min(codec.block, n) / levels**2) - 1) / 2
+    return n / codec.amount(n) - 1 if isinstance(codec, RandomK) and codec.unbiased else 0.0

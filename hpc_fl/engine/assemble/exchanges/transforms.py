@@ -1,0 +1,129 @@
+"""Builds the transforms of an exchange, such as clipping and noise, from the configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import CLIPPING_COUNTS, OPENED_SUMS
+from hpc_fl.config.modes import Mode
+from hpc_fl.config.privacy import AdaptiveClipSection
+from hpc_fl.core.flat import Segment
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.parts import component
+from hpc_fl.errors import ConfigError
+from hpc_fl.exchange import Transforms
+from hpc_fl.exchange.robust.attack import NanAttack
+from hpc_fl.exchange.secure import UPDATES_SUM
+from hpc_fl.privacy.clip import SummedClipCounts
+from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.privacy.record import Event
+from hpc_fl.privacy.sampling import SecretCohort
+
+if TYPE_CHECKING:
+    from hpc_fl.privacy.secure_sum import SecureSum
+
+
+def make_transforms(
+    context: ExchangeContext,
+    segments: Sequence[Segment],
+    secure: SecureSum | None = None,
+    *,
+    in_sum: bool = False,
+) -> Transforms:
+    """Build the configured transforms in their order.
+
+    Args:
+        context: The model and the ranks that the transforms serve.
+        segments: The parameters that the updates cover.
+        secure: Sums the numbers that no rank may see singly. None if they may be sent in the clear.
+        in_sum: Whether the exchange adds the noise itself, to an integer sum.
+
+    Raises:
+        ConfigError: If noise is configured and a part of the model would be published without it.
+    """
+    section, attack = context.config.exchange, context.config.attack
+    arguments: dict[str, Any] = {
+        "counts": context.counts,
+        "segments": [segment.stop - segment.start for segment in segments],
+        "transport": context.transport,
+        "ledger": context.ledger,
+        "expected": context.expected,
+        "add_up": partial(_add_up, context, secure),
+    }
+    if section.noise is not None:
+        require_packages()
+        _check_noise_covers_all(context)
+        arguments |= {
+            "counts": Ledger(),  # The exact number of clipped updates is not published.
+            "multiplier": section.noise.multiplier,
+            "record": context.record,
+            "sampling": _amplifying(context),
+            "in_sum": in_sum,
+        }
+    hides_counts = secure is not None and section.noise is None and bool(section.transforms)
+    if hides_counts:  # Whether a site's update was clipped would bound its norm.
+        arguments["counts"] = Ledger()
+    made: list[Any] = [NanAttack(attack.parties)] if attack is not None and attack.name == "nan" else []
+    for one in section.transforms:
+        clip = {"clip": made[-1]} if made else {}
+        made.append(component(one, "exchange.transforms", **arguments, **clip)())
+    if hides_counts:
+        published = context.counts if context.transport.rank == 0 else Ledger()
+        made.append(SummedClipCounts(arguments["counts"], published, arguments["add_up"]))
+    return Transforms(made)
+
+
+def _check_noise_covers_all(context: ExchangeContext) -> None:
+    config, model = context.config, context.model
+    if any(isinstance(one, AdaptiveClipSection) for one in config.exchange.transforms[:-2]):
+        context.record.no_bound(
+            "an adaptive_clip that is not directly before the noise also reads the updates"
+        )
+    if not model.buffer_segments and not model.local_state():
+        return
+    what = "training.personal: the final model holds the mean of the personal parameters. Remove that option"
+    if model.buffer_segments or model.shared == model.trainable:
+        what = (
+            "the model has buffers (BatchNorm) that are sent without noise. Use GroupNorm or LayerNorm, or "
+            "training.buffers: constant"
+        )
+    raise ConfigError(f"exchange.transforms: noise covers only the updates, but {what}.")
+
+
+def _amplifying(context: ExchangeContext) -> SecretCohort | None:
+    """Return the rule for cohorts if the exchange and the mode reveal nothing about its draws.
+
+    The accountant also withdraws the amplification of a cohort of fixed size if parties carry state.
+    """
+    cohort, config, noise = context.cohort, context.config, context.config.exchange.noise
+    # Local noise shows the size of the cohort, and a codec's random choices can show its members.
+    if not isinstance(cohort, SecretCohort) or noise is None or noise.where == "local":
+        return None
+    # The parties of a rank train in turn, so under a deadline one drawn party can make several others late.
+    return None if config.mode is Mode.DEADLINE else cohort
+
+
+def _add_up(context: ExchangeContext, secure: SecureSum | None, number: float, deviation: float) -> float:
+    """Sum a count of clipped updates over the ranks, where the exchange does not sum it itself."""
+    if context.opened.is_repeated(UPDATES_SUM):  # No site contributes to a round that is replayed.
+        return 0.0
+    total = torch.tensor([number], dtype=torch.float32)
+    if secure is None:
+        declare(context.transport, CLIPPING_COUNTS).allreduce(total)
+    else:
+        secure.allreduce(total)
+    if deviation:
+        if context.transport.rank == 0:
+            norm = float(context.config.parties)
+            total[:] = GaussianMechanism(norm, Event("party", deviation / norm), context.record).release_sum(
+                total
+            )
+        declare(context.transport, OPENED_SUMS).broadcast(total)
+    return total.item()

@@ -1,0 +1,64 @@
+"""Choose the devices on which a rank runs its pipeline stages."""
+
+from __future__ import annotations
+
+import torch
+
+from hpc_fl.comm.launchers import device_rank
+from hpc_fl.config import Config
+from hpc_fl.config.compatibility import check_config
+from hpc_fl.engine.assemble.parts import pick_device
+from hpc_fl.parallel.workers import Workers
+
+
+def make_workers(config: Config, local_rank: int) -> Workers | None:
+    """Return this rank's devices for a split model, or None if the model stays whole.
+
+    Raises:
+        ConfigError: If a configured GPU does not exist.
+    """
+    if config.parallel.total == 1 and (config.parallel.shards == 1 or why_unsharded(config, local_rank)):
+        return None
+    return Workers.on(_devices(config, local_rank), config.parallel.shards)
+
+
+def main_device(config: Config, local_rank: int) -> torch.device:
+    """Return the device of the whole model, or of this rank's first stage, and make it the current one."""
+    split = make_workers(config, local_rank) is not None
+    chosen = split or (config.parallel.devices and config.device == "auto" and torch.cuda.device_count())
+    name = str(_devices(config, local_rank)[0]) if chosen else config.device
+    return pick_device(name, device_rank(local_rank))
+
+
+def why_unsharded(config: Config, local_rank: int) -> str | None:
+    """Return why ``parallel.shards`` cannot act on a model of one stage, or None if it can."""
+    section, gpus = config.parallel, torch.cuda.device_count()
+    if section.total > 1 or section.shards == 1:
+        return None
+    devices = _devices(config, local_rank) if gpus else []
+    if not len(set(devices)) == len(devices) == section.shards:
+        return f"this rank does not have {section.shards} different devices"
+    # A single sharded stage runs in the pipeline, so it has the restrictions of several stages.
+    pipelined = config.model_copy(update={"parallel": section.model_copy(update={"stages": 2})})
+    problem = next(check_config(pipelined), None)
+    return problem and f"it has the restrictions of parallel.stages ({problem})"
+
+
+def _devices(config: Config, local_rank: int) -> list[torch.device]:
+    """Resolve ``parallel.devices``; GPUs without a number are dealt to the ranks of a host in order."""
+    section, gpus = config.parallel, torch.cuda.device_count()
+    stages = -(-section.total // section.party_ranks)
+    on_gpus = config.device.startswith("cuda") or (config.device == "auto" and gpus > 0)
+    groups = max(1, gpus // section.shards)
+    interleaved = on_gpus and stages % groups == 0
+    names = section.devices or ("auto",) * ((groups if interleaved else stages) * section.shards)
+    first = (
+        pick_device(config.device, 0).index if ":" in config.device else device_rank(local_rank) * len(names)
+    )
+    devices = []
+    for number, name in enumerate(names, first):
+        if name == "cuda" or (name == "auto" and on_gpus):
+            devices.append(torch.device("cuda", number % max(1, gpus)))
+        else:
+            devices.append(torch.device("cpu" if name == "auto" else name))
+    return devices

@@ -1,0 +1,89 @@
+"""Build a rank's module, and reject a model that cannot fit before it exhausts the memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from math import inf
+
+import torch
+from torch import nn
+
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.data import Dataset
+from hpc_fl.engine.assemble.models.model import BuiltModule, make_module
+from hpc_fl.errors import ModelError
+from hpc_fl.models.budget import OverBudget, parameter_budget
+from hpc_fl.models.deferred import deferred_tensors, materialize
+from hpc_fl.parallel.capacity import Demand, allocated_on, free_bytes, require_fit
+from hpc_fl.parallel.memory import Footprint, tensor_sizes
+
+
+def build_within_memory(
+    config: Config,
+    dataset: Dataset,
+    device: torch.device,
+    user: Callable[[], nn.Module] | None,
+    *,
+    deferred: bool,
+    sharded: bool = False,
+    local_ranks: int = 1,
+    unguarded: bool = False,
+) -> BuiltModule:
+    """Call :func:`make_module`, deferring a module that turns out too large so that it can be sized."""
+    free = free_bytes(torch.device("cpu"))
+    if not deferred:
+        # On the CPU, a run holds at least three copies of what it trains.
+        budget = free / local_ranks / (3 if device.type == "cpu" else 1)
+        with suppress(OverBudget), parameter_budget(budget, free):
+            try:
+                return make_module(config, dataset, device, user, unguarded=unguarded)
+            except (RuntimeError, ModelError) as error:
+                if _allocation_failure(error) is None:
+                    raise
+    with single_layers_fit(device), parameter_budget(inf, free):
+        return make_module(config, dataset, device, user, deferred=True, sharded=sharded, unguarded=unguarded)
+
+
+def materialized(built: BuiltModule) -> BuiltModule:
+    """Load the weights of an unsplit module, in case :func:`build_within_memory` had to defer them."""
+    for weight in deferred_tensors(built.module).values():
+        weight.data = materialize(weight).to(weight.device)
+    return replace(built, fallback=None)
+
+
+def require_whole_fit(
+    module: nn.Module, footprint: Footprint, device: torch.device, world: Transport
+) -> None:
+    """Raise ModelError on all ranks if a device cannot train the whole module. Every rank must call this."""
+    sizes = list(tensor_sizes(module).values())
+    demand = Demand(footprint.lower_bound(sizes), footprint.peak(sizes, 0), allocated_on(module, device))
+    require_fit({device: demand}, sum(one.nbytes for one in sizes), world)
+
+
+@contextmanager
+def single_layers_fit(device: torch.device) -> Iterator[None]:
+    """Turn running out of memory while layers are loaded one at a time into a ModelError with the sizes."""
+    free = free_bytes(device)
+    try:
+        yield
+    except (RuntimeError, ModelError) as error:
+        if (failure := _allocation_failure(error)) is None:
+            raise
+        raise ModelError(
+            f"the model does not fit: {device} has {format_bytes(free)} available, too little to run "
+            f"even one layer at a time ({failure}). Divide the layers with parallel.shards, or use a "
+            "smaller batch or a larger device."
+        ) from error
+
+
+def _allocation_failure(error: BaseException | None) -> str | None:
+    """Return the allocator's message if running out of memory caused ``error``."""
+    if error is None:
+        return None
+    if isinstance(error, torch.OutOfMemoryError) or "DefaultCPUAllocator" in str(error):
+        return str(error).partition("\n")[0]
+    return _allocation_failure(error.__cause__)

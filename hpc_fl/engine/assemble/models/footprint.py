@@ -1,0 +1,342 @@
+"""Count the model-sized float32 buffers that a configuration needs in each phase of a round.
+
+Strategies and optimisers are asked for their state on a tiny model, so that users' own are covered too.
+Temporaries follow from the implementations; tests/gpu/test_memory_plan.py compares them with measured peaks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from math import ceil, prod
+from typing import Final, NamedTuple
+
+import torch
+
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.config import Config
+from hpc_fl.engine.assemble.exchanges.paired import tracked_buffers
+from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.assemble.parts import make_decentralised, make_strategy
+from hpc_fl.errors import CodecError
+from hpc_fl.parallel.memory import Footprint
+from hpc_fl.privacy.per_sample import samples_at_once
+from hpc_fl.strategies import MODEL, Own
+from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.optimizer_state import state_elements_per_parameter
+
+_PROBE: Final = 8
+"""The number of parameters of the model on which a strategy's buffers are counted."""
+
+_STRATEGY_TEMPORARIES: Final = {
+    "scaffold": (2, 0),
+    "admm": (2, 0),
+    "easgd": (4, 1),
+    "ditto": (0.75, 1),
+    "distil": (5, 0),
+    "d2": (1, 1),
+    "ensemble": (1, 1),
+}
+"""Copies per rank and per training party while a strategy forms or applies its updates."""
+
+_COHORT_TEMPORARIES: Final = {"norm": (2, 1), "ornstein_uhlenbeck": (2, 1)}
+_AGGREGATOR_TEMPORARIES: Final = {
+    "median": (0, 4),
+    "trimmed_mean": (0, 4),
+    "multi_krum": (0, 2),
+    "krum": (0, 2),
+}
+"""Copies per rank and per update. Sorting returns the values and their int64 indices."""
+
+
+class Need(NamedTuple):
+    """A number of model-sized float32 buffers for each ``rank``, and for each ``party`` that a rank hosts."""
+
+    what: str
+    rank: float = 0
+    party: float = 0
+
+
+@dataclass(frozen=True)
+class RunBuffers:
+    """The buffers of one rank, in float32 copies of the trainable parameters.
+
+    Attributes:
+        config: The run's configuration.
+        built: The module, which may be deferred.
+        device: The rank's main device. Messages are in host memory, so they count only on the CPU.
+        hosted: The number of parties that the rank hosts.
+        ranks: The number of ranks that exchange updates.
+    """
+
+    config: Config
+    built: BuiltModule
+    device: torch.device
+    hosted: int
+    ranks: int
+
+    def needs(self) -> list[Need]:
+        """Return the buffers that exist during local training, without temporaries."""
+        state = self._optimizer_state
+        exchanged = self._gossip_needs() if self._gossip else self._global_model_needs()
+        return [
+            Need("working model and gradients", 2 + self._flat_gradient),
+            Need("local optimiser state", *((0, state) if self.config.keeps_optimizer else (state, 0))),
+            Need("consensus model" if self._gossip else "global model", 1),
+            Need("personal parameters", 1 - self._shared, 1 - self._shared),
+            *(Need(what, rank * self._shared, party * self._shared) for what, rank, party in exchanged),
+        ]
+
+    def footprint(self) -> Footprint:
+        """Return the copies in each phase, from which the peak of any device follows."""
+        config, needs = self.config, self.needs()
+        per_rank, per_party = sum(need.rank for need in needs) - 2, sum(need.party for need in needs)
+        seen = self.hosted if self._gossip else min(self.hosted, self._active * config.rounds)
+        resident = per_rank + seen * per_party + self._feature_state()
+        idle = resident - (0 if config.keeps_optimizer else self._optimizer_state)
+        late = self._late_state
+        step, scratch = self._step_temporaries()
+        return Footprint(
+            training=resident - late + self._rollback() + self._per_sample_gradients(),
+            between=idle + max(1, self._rollback() + self._round_temporaries(), self._checkpoint()),
+            least=self._least(needs),
+            step=late + step,
+            scratch=scratch,
+            gathers=self._flat_gradient,
+            master_weights=True,
+        )
+
+    def _step_temporaries(self) -> tuple[float, float]:
+        """Count an optimiser step's temporary copies of all parameters, and those of the largest one."""
+        training, options = self.config.training, self.config.training.optimizer.options()
+        name = training.optimizer.name
+        if options.get("fused"):
+            return 0, 0
+        decay = bool(options.get("weight_decay")) and name != "AdamW"
+        adaptive = name not in ("SGD", "ASGD", "Adafactor")
+        # On a GPU, torch's optimisers work on all tensors at once, and so do their temporaries.
+        if self._on_cpu or options.get("foreach") is False or training.rest is not None:
+            return 0, decay + 3 * adaptive
+        # Adam and Adagrad reuse the copy that weight decay makes.
+        copies = {"Adam": 1, "Adagrad": 2, "Adadelta": 2 + decay}
+        return copies.get(name, decay + adaptive), 0
+
+    def _least(self, needs: list[Need]) -> float:
+        """Count only the buffers that every run of this configuration allocates and writes."""
+        config = self.config
+        if not self.hosted or config.partition.name == "vertical" or config.training.solver is not None:
+            return 0
+        if (
+            config.rounds == 1
+            or config.streams
+            or config.exchange.warmup
+            or config.strategy.name == "ensemble"
+        ):
+            return 1 + self._shared
+        everybody = self._active == self.hosted and config.cohort.name == "all"
+        parties = self.hosted if everybody or self._gossip else 1
+        return (
+            sum(need.rank + parties * need.party for need in needs)
+            - 2
+            - self._late_state * self._flat_gradient
+        )
+
+    def _global_model_needs(self) -> list[Need]:
+        config, exchange, strategy = self.config, self.config.exchange, make_strategy(self.config)
+        sums = len(strategy.travels)
+        feedback = 0 if exchange.carrier in ("dense", "halves") or not exchange.keeps else sums
+        per_party = feedback * (1 + bool(exchange.error_feedback.momentum))
+        own_model = config.streams or bool(exchange.own_elements)
+        residuals = (per_party, per_party) if exchange.carrier == "allgather" else (2 * feedback, 0)
+        return [
+            Need("server state", _copies(strategy.init(_PROBE, torch.device("cpu")).values())),
+            Need("strategy state", party=config.strategy.spec.keeps + own_model),
+            Need("exchange buffers", sums),
+            Need("error-feedback residuals", *residuals),
+        ]
+
+    def _gossip_needs(self) -> list[Need]:
+        mixed, state = self._gossip_buffers
+        per_party = {"choco": 2, "squeeze": 1}.get(self.config.exchange.method, 0) * mixed
+        return [
+            Need("party models and mixed buffers", party=mixed),
+            Need("strategy state", party=state),
+            Need("compressed gossip state", *((per_party, 0) if self._grouped else (0, per_party))),
+        ]
+
+    def _feature_state(self) -> float:
+        """Count further buffers that last from round to round, whose number or use is not certain."""
+        config, exchange = self.config, self.config.exchange
+        copies = 0.0
+        if self._gossip:
+            encodes = exchange.method == "squeeze" or (exchange.method == "choco" and not self._on_cpu)
+            copies += self._gossip_buffers[0] * (encodes + self.hosted * make_decentralised(config).overlap)
+            copies += self._grouped  # The mean of the group.
+        elif exchange.carrier in ("sharded", "vote") and self.ranks > 1:
+            copies += (1 if self._on_cpu else 2) / self.ranks
+        if config.keeps_pace != "synchronous" or exchange.overlap or config.cohort.late == "next":
+            copies += min(3, config.parties)  # The global models that parties have started from.
+        if exchange.overlap:
+            copies += 2 * self._active  # The updates that are being sent, and those of the next round.
+        if max(config.sends_apart.values()) > 1:
+            copies += 1 + self.hosted  # Each party continues from its own model.
+        if self._secure_sparse:
+            copies += self.hosted  # Residuals are kept per party.
+        if config.cohort.name in ("lazy", "ornstein_uhlenbeck"):
+            copies += 1 + self.hosted
+        if config.strategy.name == "scaffold" and getattr(make_strategy(config), "option", None) == 1:
+            copies += self._active
+        if config.training.prune is not None:
+            copies += 0.25 + (config.training.prune.name == "lottery")
+        return copies
+
+    def _rollback(self) -> float:
+        """Count the earlier party state that is kept until the round's updates have been accepted."""
+        config = self.config
+        if config.rounds == 1 or config.strategy.name == "ensemble":
+            return 0
+        optimizer = self._optimizer_state * config.keeps_optimizer + 1 - self._shared
+        if self._gossip:  # Each party is accepted as soon as it has trained.
+            hooked = config.strategy.spec.corrects or config.strategy.name == "quasi_global"
+            return optimizer + self._gossip_buffers[1] * hooked
+        return self._active * (optimizer + config.strategy.spec.keeps)
+
+    def _per_sample_gradients(self) -> float:
+        """Count the gradients that DP-SGD computes together, and their clipped sum."""
+        training, together = self.config.training, samples_at_once(self._elements)
+        return 0 if training.dp is None else 1 + min(together, training.batch_size or together)
+
+    def _round_temporaries(self) -> float:
+        config, exchange = self.config, self.config.exchange
+        tables = (_STRATEGY_TEMPORARIES, config.strategy.name), (_COHORT_TEMPORARIES, config.cohort.name)
+        pairs = (table.get(name, (0, 0)) for table, name in tables)
+        local = sum(per_rank + self._active * per_party for per_rank, per_party in pairs)
+        prune = config.training.prune
+        pruning = 4 if prune is not None and prune.name != "structured" else 0
+        if self._gossip and exchange.gossip.radius is not None:
+            return max(local, 2 * self.hosted + 3)  # The payloads, the rows before mixing, and differences.
+        if self._gossip:
+            return max(local, 0 if exchange.method == "dense" else self._payload * (self.hosted + 2))
+        updates, exchanging = config.expected_updates, 0.0
+        if self._secure_sparse:
+            exchanging = self._active  # New residuals wait until the sum has succeeded.
+        elif exchange.own_elements:
+            exchanging = 3.25 * updates  # The decoded updates, their masks, and the weighted products.
+        elif exchange.aggregator.name != "mean":
+            per_rank, per_update = _AGGREGATOR_TEMPORARIES.get(exchange.aggregator.name, (5, 1))
+            exchanging = per_rank + updates * per_update
+        if exchange.carrier == "allgather" and self._on_cpu:
+            exchanging = self._payload * updates + max(exchanging, self._payload * self._active)
+        if exchange.noise is not None and exchange.noise.where != "local":
+            exchanging += 3  # The int64 sum, and its noisy float32 result.
+        # The reported and the applied row of each party are held until its state has been reconciled.
+        tracked = 2 * self._active * self._shared * len(tracked_buffers(config, make_strategy(config)))
+        return max(local, pruning, exchanging) + tracked
+
+    def _checkpoint(self) -> float:
+        """Count what a checkpoint computes on the host: the consensus model, and CHOCO's stored state."""
+        if not self._gossip or self.config.exchange.method != "choco" or not self._on_cpu:
+            return 0
+        state = self._gossip_needs()[-1]
+        return 1 + state.rank + self.hosted * state.party
+
+    @property
+    def _late_state(self) -> float:
+        """The optimiser state that no backward pass sees, because each optimiser takes a single step."""
+        training = self.config.training
+        single = training.steps == 1 and not self.config.keeps_optimizer
+        return self._optimizer_state if single and training.optimizer.name != "Adagrad" else 0
+
+    @property
+    def _flat_gradient(self) -> bool:
+        """Whether the gradients are moved into a flat buffer before each optimiser step."""
+        return (
+            self.config.training.clip_norm is not None
+            or self.config.strategy.spec.corrects
+            or self.config.strategy.name in ("fedsgd", "quasi_global", "distil")
+            or any(one.dtype != torch.float32 for one in self._trained.values())
+        )
+
+    @property
+    def _gossip(self) -> bool:
+        return self.config.exchange.topology is not None
+
+    @property
+    def _secure_sparse(self) -> bool:
+        return self.config.exchange.secure is not None and self.config.exchange.codec.name == "randomk"
+
+    @property
+    def _grouped(self) -> bool:
+        return getattr(self.config.exchange.topology, "name", None) == "hierarchical"
+
+    @property
+    def _on_cpu(self) -> bool:
+        return self.device.type == "cpu"
+
+    @property
+    def _active(self) -> int:
+        """The number of hosted parties that train in a typical round."""
+        config = self.config
+        if config.keeps_pace != "synchronous":
+            return min(1, self.hosted)
+        if config.cohort.name in _COHORT_TEMPORARIES:  # All candidates train before some are chosen.
+            return ceil(
+                self.hosted * (config.cohort.options().get("candidates") or config.parties) / config.parties
+            )
+        return ceil(self.hosted * config.expected_updates / config.parties)
+
+    @cached_property
+    def _trained(self) -> dict[str, torch.Tensor]:
+        return {name: one for name, one in self.built.module.named_parameters() if one.requires_grad}
+
+    @cached_property
+    def _elements(self) -> int:
+        return max(1, sum(one.numel() for one in self._trained.values()))
+
+    @cached_property
+    def _shared(self) -> float:
+        """The fraction of the trainable parameters that parties exchange."""
+        return sum(map(prod, self.built.shared_shapes)) / self._elements
+
+    @cached_property
+    def _optimizer_state(self) -> float:
+        training = self.config.training
+        hidden = sum(self._trained[name].numel() for name in self.built.matrices) / self._elements
+        shares = [(training.optimizer, 1.0)]
+        if training.rest is not None:
+            shares = [(training.optimizer, hidden), (training.rest, 1 - hidden)]
+        specs = ((OptimizerSpec(section.name, section.options()), share) for section, share in shares)
+        return sum(_state_per_parameter(spec) * share for spec, share in specs)
+
+    @cached_property
+    def _gossip_buffers(self) -> tuple[int, int]:
+        """The numbers of buffers that a party mixes, and that it keeps to itself."""
+        strategy = make_decentralised(self.config)
+        lengths = {MODEL: _PROBE, **strategy.travels(_PROBE)}
+        own = Own({name: torch.zeros(length) for name, length in lengths.items()}, {})
+        strategy.init(own)
+        return _copies(own.mixed.values()), _copies(own.kept.values())
+
+    @cached_property
+    def _payload(self) -> float:
+        """The size of one payload, or 0 if the configuration does not determine it."""
+        section, shapes = self.config.exchange.codec, self.built.shared_shapes
+        if section.name not in CODECS or section.name == "threshold":
+            return 0
+        lengths = tuple(map(prod, shapes))
+        try:
+            nbytes: int = section.make(CODECS, lengths, seed=0, shapes=shapes).nbytes(sum(lengths))
+        except CodecError:  # Building the exchange reports this with the configuration key.
+            return 0
+        return nbytes / (4 * self._elements)
+
+
+def _state_per_parameter(optimizer: OptimizerSpec) -> int:
+    if optimizer.name == "SparseAdam":  # It rejects the dense gradient of a trial step.
+        return 2
+    return 0 if optimizer.searches else state_elements_per_parameter(optimizer)
+
+
+def _copies(tensors: Iterable[torch.Tensor]) -> int:
+    return sum(one.numel() // _PROBE for one in tensors if one.numel() % _PROBE == 0)

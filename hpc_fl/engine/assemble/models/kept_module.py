@@ -1,0 +1,28 @@
+"""Keeps an unsplit module from one session of an elastic run to the next, since building it can take long."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+
+from hpc_fl.checkpoint.split.original_parameters import InitialValues
+from hpc_fl.engine.assemble.models.model import BuiltModule
+
+
+class KeptModule:
+    """The module of a worker's last session, and a host copy of its initial values."""
+
+    def __init__(self) -> None:
+        self._kept: tuple[Hashable, BuiltModule, InitialValues] | None = None
+
+    def get(self, key: Hashable, build: Callable[[], BuiltModule]) -> BuiltModule:
+        """Return the kept module with its initial values, or build one if ``key`` has changed."""
+        if self._kept is not None:
+            kept_key, built, initial = self._kept
+            initial.restore(built.module)  # The model function may return the same module again.
+            if kept_key == key:
+                return built
+            del built, initial
+            self._kept = None
+        built = build()
+        self._kept = key, built, InitialValues(built.module)
+        return built

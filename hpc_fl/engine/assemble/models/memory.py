@@ -1,0 +1,270 @@
+"""Predict the peak memory of a run in one process, without holding the whole model."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+import torch
+from rich.table import Table
+from torch import Tensor
+
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.config import Config
+from hpc_fl.core.flat import buffers_by_rule, personal_names
+from hpc_fl.core.telemetry.units import format_bytes, plain_table
+from hpc_fl.data.loading.loader import LoadedSource
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.party_data import make_parties
+from hpc_fl.engine.assemble.models.devices import main_device, make_workers
+from hpc_fl.engine.assemble.models.fit import build_within_memory, require_whole_fit, single_layers_fit
+from hpc_fl.engine.assemble.models.footprint import Need, RunBuffers
+from hpc_fl.engine.assemble.models.stages import example_batch, plan_split, require_party_size
+from hpc_fl.engine.assemble.parts import personal_patterns, read_data
+from hpc_fl.engine.assemble.training.loss import make_loss
+from hpc_fl.models.activations import evaluation_memory, step_memory
+from hpc_fl.models.deferred.heap import trim_heap
+from hpc_fl.parallel.capacity import free_bytes, read_counters
+from hpc_fl.parallel.memory import tensor_sizes
+from hpc_fl.parallel.plan import Plan
+from hpc_fl.parallel.profile import measure_layers
+from hpc_fl.parallel.workers import Workers
+from hpc_fl.training.evaluation.measure import BATCH_BYTES
+from hpc_fl.training.objectives.objective import mean_loss
+
+_CPU: Final = torch.device("cpu")
+
+
+@dataclass(frozen=True)
+class Peak:
+    """The predicted peak on one device of one rank of a party, in bytes.
+
+    Attributes:
+        rank: The rank within the party.
+        device: The device.
+        model: Weights, gradients, all state and buffers, and activations.
+        other: The samples and, on the CPU, the libraries that a run loads beyond an idle process.
+    """
+
+    rank: int
+    device: torch.device
+    model: int
+    other: int
+
+    @property
+    def total(self) -> int:
+        """The whole peak in bytes."""
+        return self.model + self.other
+
+
+class MemoryPlan:
+    """The memory that a configuration needs on its busiest ranks.
+
+    Args:
+        config: The run's configuration.
+        ranks: The number of ranks of the run; by default the fewest possible.
+
+    Raises:
+        ConfigError: If the ranks cannot be divided into parties.
+        ModelError: If the model cannot take the data, or not even one layer fits.
+
+    Example:
+        ``max(peak.total for peak in MemoryPlan(config, ranks=4).peaks)``
+    """
+
+    def __init__(self, config: Config, ranks: int | None = None) -> None:
+        self._idle = _resident()
+        self.ranks = ranks or config.parallel.party_ranks * max(1, 2 * config.comm.servers)
+        require_party_size(config, self.ranks)
+        self._device, self._workers = main_device(config, 0), make_workers(config, 0)
+        alone = config.model_copy(update={"comm": config.comm.model_copy(update={"servers": 0})})
+        self._parties = make_parties(alone, read_data(config), solo(), _CPU)
+        self._config = config.model_copy(update={"parties": len(self._parties.sizes)})
+        sharded = self._workers is not None and self._workers.sharded
+        self._built = build_within_memory(
+            config, self._parties.dataset, self._device, None, deferred=True, sharded=sharded
+        )
+        self.fallback = self._built.fallback
+        peers = self.ranks // config.parallel.party_ranks
+        hosts = 1 if config.data.local else max(1, peers - config.comm.servers)
+        self.buffers = RunBuffers(
+            self._config, self._built, self._device, -(-self._config.parties // hosts), peers
+        )
+
+    @property
+    def is_split(self) -> bool:
+        """Whether the model runs in pipeline stages or shards."""
+        return self._workers is not None
+
+    @property
+    def elements(self) -> int:
+        """The number of trainable parameters and averaged buffers."""
+        module = self._built.module
+        rules, personal = (
+            self._config.training.buffers,
+            personal_names(personal_patterns(self._config), module),
+        )
+        buffers = dict(module.named_buffers())
+        averaged = buffers_by_rule(buffers, rules, self._built.trial.changing, personal)["mean"]
+        trained = (one for one in module.parameters() if one.requires_grad)
+        return sum(one.numel() for one in (*trained, *averaged.values()))
+
+    @cached_property
+    def stages(self) -> Plan:
+        """The division of the model into stages."""
+        workers = self._workers or Workers.on([self._device])
+        return plan_split(
+            self._config, self._built, self._parties, workers, self.buffers.footprint(), world=solo()
+        )
+
+    def unsplit_seconds(self) -> float:
+        """Return the time that a batch would take on one device: the sum over the layers."""
+        module, layers = self._built.module, [cost.layer for cost in self.stages.costs]
+        example = example_batch(self._config, self._built, self._parties)
+        with single_layers_fit(self._device):
+            costs = measure_layers(self.stages.capture, layers, module, example, self.stages.capture.device)
+        return sum(cost.forward + cost.backward for cost in costs)
+
+    @cached_property
+    def peaks(self) -> list[Peak]:
+        """The peak of each device of each rank of a party, over training, evaluation and checkpoints."""
+        model = self._split_peaks() if self.is_split else {(0, self._device): self._unsplit_peak()}
+        store = self._parties.store
+        loaded = 0 if store.on_demand else store.x.nbytes + store.y.nbytes
+        data = loaded * self.buffers.hosted // self._config.parties + self._other_data_bytes()
+        # Planning has loaded the libraries and the data source that a rank loads, so their size is measured.
+        weights = sum(one.nbytes for one in self._built.module.parameters()) if self.fallback else 0
+        libraries = max(0, _resident() - self._idle - loaded - weights)
+        return [
+            Peak(rank, device, nbytes, data * (device == self._device) + libraries * (device == _CPU))
+            for (rank, device), nbytes in model.items()
+        ]
+
+    def _other_data_bytes(self) -> int:
+        """Return the bytes of a rank's share of the test set, and of the batches that are read ahead."""
+        parties, test = self._parties, self._parties.test
+        sample = sum(tensor.nbytes for tensor in example_of(parties.dataset.train, 1, _CPU).tensors())
+        held_out = 0 if test is None or isinstance(test, LoadedSource) else len(test) // self.buffers.ranks
+        if not parties.store.on_demand or parties.stores is None:
+            return held_out * sample
+        options = parties.stores.loader.options
+        batch = self._config.training.batch_size or int(parties.sizes.max())
+        return (held_out + batch * (1 + options.workers * options.prefetch)) * sample
+
+    def require_fit(self) -> None:
+        """Raise ModelError if a rank would not fit even with this machine's devices to itself."""
+        if not self.is_split:
+            require_whole_fit(self._built.module, self.buffers.footprint(), self._device, solo())
+            return
+        for rank in range(self._config.parallel.party_ranks):
+            self.stages.require_fit(self._built.module, rank, solo())
+
+    def buffer_table(self) -> Table:
+        """Return the model-sized buffers by purpose. A split model divides them among its devices."""
+        n = self.elements
+        table = Table("memory", title=f"{n} parameters and averaged buffers", title_justify="left")
+        for column in ("a rank", "each of its parties"):
+            table.add_column(column, justify="right")
+        needs = [need for need in self.buffers.needs() if need.rank or need.party]
+        total = Need("in all", sum(need.rank for need in needs), sum(need.party for need in needs))
+        for need in (*needs, total):
+            cells = (format_bytes(4 * n * count) if count else "" for count in (need.rank, need.party))
+            table.add_row(need.what, *cells, end_section=need is needs[-1])
+        return table
+
+    def peak_table(self) -> Table:
+        """Return the predicted peaks next to the memory that is free on this machine."""
+        table = plain_table("rank", "device", "model and state", "data, libraries", "peak", "free", words=2)
+        for peak in self.peaks:
+            sizes = peak.model, peak.other, peak.total, free_bytes(peak.device)
+            table.add_row(str(peak.rank), str(peak.device), *map(format_bytes, sizes))
+        return table
+
+    @property
+    def _batch_size(self) -> int:
+        largest = int(self._parties.sizes.max())
+        return min(self._config.training.batch_size or largest, largest)
+
+    def _forward(self, count: int) -> tuple[object, Tensor | None]:
+        """Return what the module returns for ``count`` training samples, and their targets."""
+        module, cast = self._built.module, self._config.training.autocast
+        device = next(module.parameters()).device
+        batch = example_of(self._parties.dataset.train, count, device)
+        with nullcontext() if cast is None else torch.autocast(device.type, getattr(torch, cast)):
+            returned = self._built.trial.call(module, batch.inputs, batch.targets)
+        return returned.float() if isinstance(returned, Tensor) else returned, batch.targets
+
+    def _evaluation(self, stages: Sequence[frozenset[str]]) -> list[float]:
+        """Return the bytes of activations in an evaluation for stages that use the named tensors."""
+        with single_layers_fit(self._device):
+            per_sample = evaluation_memory(self._built.module.eval(), self._forward, stages)
+        self._built.module.train()
+        test, own = self._parties.test, int(self._parties.sizes.sum())
+        samples = own if test is None else max(len(test), own * self._config.evaluate.parties)
+        most = max(self._batch_size, BATCH_BYTES // max(1, per_sample.widest))
+        return [peak * min(most, samples / self.buffers.ranks) for peak in per_sample.peaks]
+
+    def _split_peaks(self) -> dict[tuple[int, torch.device], int]:
+        return self.stages.device_memory(self._evaluation(self.stages.tensors))
+
+    def _unsplit_peak(self) -> int:
+        module, dataset = self._built.module.train(), self._parties.dataset
+        loss = make_loss(self._config, dataset, self._built.trial)
+
+        def batch_loss(count: int) -> Tensor:
+            return mean_loss(self._built.trial.call, loss, *self._forward(count))
+
+        with single_layers_fit(self._device):
+            step = step_memory(module, batch_loss, self._batch_size, self._config.training.accumulate > 1)
+        sizes = tensor_sizes(module)
+        return self.buffers.footprint().peak(
+            list(sizes.values()), step, *self._evaluation([frozenset(sizes)])
+        )
+
+
+def plan_memory(config: Config) -> tuple[int, list[Need]]:
+    """List the model-sized buffers of a rank whose parties train one after the other.
+
+    Args:
+        config: The run's configuration.
+
+    Returns:
+        The number of trainable parameters and averaged buffers, and the buffers of that size.
+        :class:`MemoryPlan` adds temporaries, activations, frozen weights and data.
+    """
+    plan = MemoryPlan(config)
+    return plan.elements, plan.buffers.needs()
+
+
+def memory_table(config: Config) -> Table:
+    """Return the buffers of :func:`plan_memory` as a table of bytes."""
+    return MemoryPlan(config).buffer_table()
+
+
+def plan_stages(config: Config) -> tuple[Plan, float]:
+    """Plan the configured split in this process alone, loading one layer at a time.
+
+    Args:
+        config: The run's configuration.
+
+    Returns:
+        The plan, and the seconds that a batch would take on one device.
+
+    Raises:
+        ModelError: If the module cannot be traced or does not fit.
+    """
+    plan = MemoryPlan(config)
+    plan.require_fit()
+    return plan.stages, plan.unsplit_seconds()
+
+
+def _resident() -> int:
+    """Return this process's resident bytes, without the freed memory that the C library retains."""
+    gc.collect()
+    trim_heap()
+    return read_counters(Path("/proc/self/status")).get("VmRSS", 0)

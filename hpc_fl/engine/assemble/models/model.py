@@ -1,0 +1,273 @@
+"""Build, check and flatten the configured model, with the same initial values on every rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from hashlib import sha256
+from inspect import signature
+from math import prod
+from typing import Final
+
+import torch
+from torch import nn
+
+from hpc_fl import data, models
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import INITIAL_MODEL
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.section import Custom
+from hpc_fl.core.flat import FlatModel, personal_names
+from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.rng import GLOBAL_GENERATORS, key
+from hpc_fl.core.slots import ModelShare, as_bytes, named_tensors
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.parts import component, empty_batch, personal_patterns
+from hpc_fl.errors import ConfigError, ModelError
+from hpc_fl.models import hidden_matrices
+from hpc_fl.models.checks import TrialResult, trial_forward
+from hpc_fl.models.deferred import build_deferred, host_memory_reason, materialize
+from hpc_fl.models.preserve import ModuleState
+from hpc_fl.parallel.profile import planning_device
+from hpc_fl.privacy.trials import TrialFindings, private_trials, unguarded_trials
+from hpc_fl.training.objectives.probe import find_call
+from hpc_fl.training.seeding import Stream
+
+CASTS: Final[dict[str | None, Callable[[nn.Module], nn.Module]]] = {
+    None: lambda module: module,
+    "float32": nn.Module.float,
+    "bfloat16": nn.Module.bfloat16,
+    "float16": nn.Module.half,
+}
+"""The cast for each ``training.dtype``. None of them changes complex or integer tensors."""
+
+_BEFORE_PLACEMENT: Final[dict[nn.Module, Callable[[], None]]] = {}
+"""For each module within :func:`undone_before_placement`, the function that undoes its trial passes."""
+
+
+@dataclass(frozen=True)
+class BuiltModule:
+    """A seeded module that has passed a trial forward pass.
+
+    Attributes:
+        module: The module.
+        trial: The results of the trial.
+        matrices: The names of the hidden matrices, if Muon is to update them.
+        shared_shapes: The shapes of the parameters that parties exchange.
+        fallback: Why a module that was to be deferred was built in host memory instead, or None.
+        findings: What the module wrote to itself in the trial of a run with noise.
+    """
+
+    module: nn.Module
+    trial: TrialResult
+    matrices: frozenset[str]
+    shared_shapes: tuple[tuple[int, ...], ...]
+    fallback: str | None
+    findings: TrialFindings = field(default_factory=TrialFindings)
+
+    def flatten(self, config: Config, share: ModelShare | None = None) -> FlatModel:
+        """Lay out the module, or this rank's ``share`` of it, in a flat buffer."""
+        section, personal = config.training, personal_patterns(config)
+        cast = None if section.autocast is None else getattr(torch, section.autocast)
+        changing, call = self.trial.changing, self.trial.call
+        return FlatModel(self.module, section.buffers, changing, share, personal, cast, self.matrices, call)
+
+
+def make_model(
+    config: Config,
+    dataset: data.Dataset,
+    transport: Transport,
+    device: torch.device,
+    user: Callable[[], nn.Module] | None,
+) -> tuple[FlatModel, TrialResult]:
+    """Build the whole model on ``device`` with rank 0's initial values. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        dataset: The data, which give the input shape and the number of classes.
+        transport: The ranks that start from the same values.
+        device: The device of the model.
+        user: A model factory to use instead of ``config.model``.
+
+    Returns:
+        The flat model, and the results of a trial forward pass with two samples.
+
+    Raises:
+        ModelError: If the module cannot take the data.
+    """
+    built = make_module(config, dataset, device, user)
+    return flatten_whole(config, built, transport), built.trial
+
+
+def make_module(
+    config: Config,
+    dataset: data.Dataset,
+    device: torch.device,
+    user: Callable[[], nn.Module] | None,
+    *,
+    deferred: bool = False,
+    sharded: bool = False,
+    unguarded: bool = False,
+) -> BuiltModule:
+    """Build this rank's module from the seed, and check it with a trial forward pass.
+
+    Args:
+        config: The run's configuration.
+        dataset: The data, which give the input shape and the number of classes.
+        device: The device of the module.
+        user: A model factory to use instead of ``config.model``.
+        deferred: Whether the weights take no memory until they are placed on their devices.
+        sharded: Whether deferred weights are for tensor parallelism. The module is then on its
+            :func:`planning_device`.
+        unguarded: Whether the run began in a release whose trials could leave private rows in the model.
+
+    Raises:
+        ModelError: If the module cannot take the data, or has nothing to train or to share.
+    """
+    if isinstance(user, nn.Module):
+        raise ModelError(
+            f"model: got a {type(user).__name__} itself; expected a function that makes one, for "
+            "every rank to call: model=lambda: MyModel(...)"
+        )
+    with GLOBAL_GENERATORS:
+        torch.manual_seed(key(config.seed, Stream.MODEL))
+        factory, dtype = partial(_call_factory, config, dataset, user), config.training.dtype
+        if deferred:
+            module, fallback = build_deferred(factory, device, dtype and getattr(torch, dtype))
+            module.to(device := planning_device(module, device, sharded))
+        else:
+            module, fallback = CASTS[dtype](factory().to(device)), None
+        batch, single = (example_of(dataset.train, count, device) for count in (2, 1))
+        trials = unguarded_trials if unguarded else private_trials
+        with trials(module, batch) if guards_model(config) else nullcontext(TrialFindings()) as findings:
+            call = find_call(module, batch)
+            trial = trial_forward(module, batch.inputs, batch.targets, call, (single.inputs, single.targets))
+            matrices = (
+                frozenset[str]()
+                if config.training.rest is None
+                else _muon_parameters(config, module, batch, call)
+            )
+        fallback = fallback or host_memory_reason(module)  # Lazy layers get their weights in the trial.
+    if config.training.rest is not None and not matrices:
+        raise ModelError(
+            f"training.optimizer: {config.training.optimizer.name} updates hidden matrices, and the model "
+            "has none between its inputs and its last layer. Use another optimiser, such as AdamW."
+        )
+    patterns = personal_patterns(config)
+    personal = personal_names(patterns, module)
+    trained = {name: tuple(p.shape) for name, p in module.named_parameters() if p.requires_grad}
+    shapes = tuple(shape for name, shape in trained.items() if name not in personal)
+    if not trained:
+        raise ModelError("the model has no trainable parameter: give it at least one with requires_grad=True")
+    if not shapes and patterns == config.training.personal:
+        raise ModelError(
+            f"training.personal: {list(config.training.personal)} matches every parameter, and parties would "
+            "learn nothing from each other. Leave at least one parameter shared."
+        )
+    return BuiltModule(module, trial, matrices, shapes, fallback, findings)
+
+
+@contextmanager
+def undone_before_placement(built: BuiltModule) -> Iterator[None]:
+    """Undo what the block writes to the module's tensors before it hands out rank 0's values.
+
+    A split is traced and timed on private rows, and its tensors then move to their devices.
+    :func:`flatten_whole` and :func:`initial_values` come between the two, and restore the values.
+    """
+
+    def undo() -> None:
+        state.restore_values()
+        built.findings.leaking |= state.changed().keys()
+
+    state = ModuleState(built.module)
+    _BEFORE_PLACEMENT[built.module] = undo
+    try:
+        yield
+        assert built.module not in _BEFORE_PLACEMENT, "a split takes its values from one of those functions"
+    finally:
+        _BEFORE_PLACEMENT.pop(built.module, None)
+
+
+def _undo_trials(module: nn.Module) -> None:
+    if (undo := _BEFORE_PLACEMENT.pop(module, None)) is not None:
+        undo()
+
+
+def flatten_whole(config: Config, built: BuiltModule, transport: Transport) -> FlatModel:
+    """Flatten a module on one device and give it rank 0's values. Every rank must call this."""
+    _undo_trials(built.module)
+    flat = built.flatten(config)
+    tensors = [flat.values, *flat.frozen().values()]
+    for tensor, value in zip(tensors, _values_of_rank_zero(tensors, transport), strict=True):
+        if value is not tensor and tensor is flat.values:
+            tensor.copy_(value)
+        elif value is not tensor:
+            tensor.data = value.to(tensor.device)
+    flat.keep_constants()
+    flat.publish()
+    return flat
+
+
+def initial_values(module: nn.Module, transport: Transport) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield rank 0's parameters and buffers by name, one at a time. Every rank must exhaust the iterator."""
+    _undo_trials(module)
+    tensors = named_tensors(module)
+    return zip(tensors, _values_of_rank_zero(list(tensors.values()), transport), strict=True)
+
+
+def _values_of_rank_zero(tensors: Sequence[torch.Tensor], transport: Transport) -> Iterator[torch.Tensor]:
+    """Yield rank 0's value of each tensor. One that all ranks have, as in a pretrained model, is not sent."""
+    if transport.size == 1:
+        yield from tensors
+        return
+    transport = declare(transport, INITIAL_MODEL)
+    digests = [sha256(as_bytes(materialize(one)).cpu().numpy().data).digest() for one in tensors]
+    notes = handshake(transport, {"tensors of the model": len(tensors)}, note=b"".join(digests)).notes
+    for place, (tensor, digest) in enumerate(zip(tensors, digests, strict=True)):
+        if all(note[32 * place :][:32] == digest for note in notes):
+            yield tensor
+            continue
+        received = as_bytes(materialize(tensor)).cpu()
+        transport.broadcast(received)
+        yield received.view(tensor.dtype).view(tensor.shape) if transport.rank else tensor
+
+
+def _muon_parameters(config: Config, module: nn.Module, batch: Batch, call: ModelCall) -> frozenset[str]:
+    """Return the names of the parameters that Muon updates.
+
+    These are the hidden matrices, or all parameters if all are matrices and no second optimiser is named.
+    """
+    trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
+    alone = config.training.optimizer_rest is None and all(p.dim() == 2 for p in trained.values())
+    return frozenset(trained) if alone else hidden_matrices(module, batch.inputs, batch.targets, call)
+
+
+def _call_factory(config: Config, dataset: data.Dataset, user: Callable[[], nn.Module] | None) -> nn.Module:
+    if user is not None:
+        module = user()
+    elif isinstance(config.model, Custom):
+        make = component(config.model, "model", columns=dataset.columns)
+        try:
+            signature(make).bind()
+        except TypeError as error:
+            raise ConfigError(
+                f"model: {config.model.name} cannot be called ({error}): it gets no arguments "
+                "but those of model.args. Pass the input shape and the number of classes there."
+            ) from error
+        module = make()
+    else:
+        outputs = dataset.classes or prod(empty_batch(dataset)[1].shape[1:])
+        make = component(config.model, "model", models, columns=dataset.columns)
+        module = make(dataset.train.shape, outputs)
+    if not isinstance(module, nn.Module):
+        raise ModelError(
+            f"the model function returned a {type(module).__name__}, expected a torch.nn.Module: does it end "
+            "with return?"
+        )
+    return module

@@ -1,0 +1,310 @@
+"""Split a party's model over devices and ranks as the configuration says."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields, replace
+from functools import partial
+from hashlib import sha256
+from itertools import chain
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.comm.control import allgather_bytes, allgather_json
+from hpc_fl.comm.gate import declare, gate_of
+from hpc_fl.comm.gate.kinds.control import MACHINE
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import Arguments, read_output
+from hpc_fl.core.slots import as_bytes, cast_input
+from hpc_fl.data import Dataset
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.models.fit import materialized, single_layers_fit
+from hpc_fl.engine.assemble.models.model import BuiltModule, flatten_whole, initial_values
+from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.parallel import Split
+from hpc_fl.parallel.memory import Footprint
+from hpc_fl.parallel.plan import PipelineOptions, Plan
+from hpc_fl.parallel.planner import free_per_group, make_plan
+from hpc_fl.parallel.workers import Workers
+from hpc_fl.sites.data.site_checks import can_compare
+from hpc_fl.training.executor import LocalWork
+from hpc_fl.training.executors.loop import Backward
+from hpc_fl.training.objectives.losses import Loss, batch_weight
+from hpc_fl.training.objectives.objective import OwnLoss, loss_shares, mean_loss
+
+_MOST_UNSHARDED: Final = 0.2
+"""Beyond this share, the first of two devices stores more than 0.6 of the model."""
+
+
+def divide_ranks(config: Config, world: Transport) -> tuple[Transport, Transport | None]:
+    """Split the ranks for pipeline parallelism across ranks. Every rank must call this.
+
+    Returns:
+        The ranks that hold the same stages as this one, and the ranks of its party, or None if it is alone.
+    """
+    size = config.parallel.party_ranks
+    if size == 1:
+        return world, None
+    if getattr(world, "apart", False):
+        raise ConfigError(
+            f"parallel.party_ranks: got {size}, but each site of a lead is one rank, and a party's "
+            "activations must not leave its site. Set it to 1, and split the model with parallel.stages."
+        )
+    require_party_size(config, world.size)
+    party, place = divmod(world.rank, size)
+    return world.split(place, party), world.split(party, place)
+
+
+def require_party_size(config: Config, ranks: int) -> None:
+    """Raise ConfigError unless ``ranks`` is a multiple of ``parallel.party_ranks``."""
+    if ranks % (size := config.parallel.party_ranks):
+        raise ConfigError(
+            f"parallel.party_ranks: {ranks} ranks cannot be divided into parties of {size}: start a "
+            f"multiple of {size}"
+        )
+
+
+def is_distributed(config: Config, workers: Workers | None) -> bool:
+    """Return whether the model's tensors are stored on more than one device or rank."""
+    devices = set() if workers is None else {device for group in workers.groups for device in group}
+    return config.parallel.party_ranks > 1 or len(devices) > 1
+
+
+def options_with_partial_norms(config: Config) -> list[str]:
+    """Return the chosen options that use an update's norm, of which each rank of a party sees only a part."""
+    exchange = config.exchange
+    by_element = exchange.aggregator.name in ("mean", "median", "trimmed_mean")
+    chosen = {
+        f"exchange.aggregator={exchange.aggregator.name}": not by_element,
+        f"cohort={config.cohort.name}": config.cohort.name in ("norm", "lazy", "ornstein_uhlenbeck"),
+        "exchange.gossip.radius": exchange.gossip.radius is not None,
+    }
+    return [option for option, partial_ in chosen.items() if partial_ and config.parallel.party_ranks > 1]
+
+
+def unsharded_warning(plan: Plan) -> str | None:
+    """Return a warning if tensor parallelism over several devices leaves much of the model undivided."""
+    if len(set(plan.groups[0])) == 1 or plan.unsharded_share <= _MOST_UNSHARDED:
+        return None
+    return (
+        f"warning: parallel.shards leaves {plan.unsharded_share:.0%} of the weights on the first device, "
+        "because it divides only the linear layers, embeddings and experts. Use parallel.stages to "
+        "spread other layers."
+    )
+
+
+def make_stages(
+    config: Config,
+    built: BuiltModule,
+    parties: Parties,
+    workers: Workers,
+    footprint: Footprint,
+    *,
+    world: Transport,
+    peers: Transport,
+    party: Transport | None,
+) -> tuple[FlatModel, Split]:
+    """Split the module, load this rank's layers on their devices, and flatten them. Every rank must call it.
+
+    Raises:
+        ModelError: If the module cannot be traced or does not fit.
+        ConfigError: If the model has fewer trainable tensors than a party has ranks.
+    """
+    module, groups = built.module, [declare(group, MACHINE) for group in (peers, party) if group is not None]
+    plan = plan_split(config, built, parties, workers, footprint, world=world, groups=groups)
+    plan.require_fit(module, 0 if party is None else party.rank, world)
+    stages = Split(module, plan, workers, party)
+    if not is_distributed(config, workers):
+        return flatten_whole(config, materialized(built), world), stages
+    trained = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
+    if len(trained) < config.parallel.party_ranks:
+        raise ConfigError(
+            f"parallel.party_ranks: each of a party's {config.parallel.party_ranks} ranks needs a trainable "
+            f"tensor, but the model has only {len(trained)}. Use fewer ranks, or parallel.stages."
+        )
+    lent = stages.pipeline.ownership.lend_to_idle_ranks(trained)
+    for stage in stages.pipeline.stages:
+        stage.shared |= lent
+    if party is not None:
+        require_same_rows(parties, party)
+    stages.place(initial_values(module, world))
+    return built.flatten(config, None if party is None else stages), stages
+
+
+def data_on(parties: Parties, device: torch.device) -> Parties:
+    """Return ``parties`` with their samples on ``device``."""
+    if parties.store.device == device:
+        return parties
+    store = parties.store.to(device)
+    judged = store if parties.judged is parties.store else parties.judged.to(device)
+    return replace(parties, store=store, judged=judged)
+
+
+def plan_split(
+    config: Config,
+    built: BuiltModule,
+    parties: Parties,
+    workers: Workers,
+    footprint: Footprint,
+    *,
+    world: Transport,
+    groups: Sequence[Transport] = (),
+) -> Plan:
+    """Choose cuts that suit the free memory of every party's devices. Every rank must call this."""
+    module, collated = built.module, parties.store.collated or not built.trial.call.plain
+    options = replace(_options(config, workers), footprint=footprint, collated=collated)
+    by_rank = allgather_json(world, free_per_group(module, workers, world))
+    if world.size == 1:  # A process that plans alone stands for every rank of a party.
+        by_rank *= config.parallel.party_ranks
+    size = config.parallel.party_ranks
+    by_party = [list(chain(*by_rank[first : first + size])) for first in range(0, len(by_rank), size)]
+    free = [min(theirs[place % len(theirs)] for theirs in by_party) for place in range(len(options.devices))]
+    with single_layers_fit(workers.devices[0]):
+        example = example_batch(config, built, parties)
+        return make_plan(module.train(), example, options, workers, groups, free=free)
+
+
+def example_batch(config: Config, built: BuiltModule, parties: Parties) -> Arguments:
+    """Return the module's arguments for a batch of the size that a party trains on, on its device."""
+    count = max(config.training.batch_size or int(parties.sizes.max()), config.parallel.microbatches)
+    first = next(built.module.parameters())
+    # Copies, because a trace would treat labels that are the inputs' own tensor as the same argument.
+    batch = example_of(parties.dataset.train, count, first.device).map(torch.clone)
+    return built.trial.call.arguments(batch.inputs, batch.targets, first.dtype)
+
+
+def _options(config: Config, workers: Workers) -> PipelineOptions:
+    section = config.parallel
+    names = {field.name for field in fields(PipelineOptions)} & type(section).model_fields.keys()
+    given = {name: getattr(section, name) for name in names - {"stages", "devices"}}
+    if section.total == 1:  # a single stage never waits for another
+        given["microbatches"] = 1
+    return PipelineOptions(section.total, workers.devices * section.party_ranks, **given)
+
+
+def require_independent_samples(config: Config, model: FlatModel, loss: Loss, dataset: Dataset) -> None:
+    """Check that micro-batches give the same outputs and losses as a whole batch.
+
+    Args:
+        config: The run's configuration. Nothing is checked without pipeline micro-batches.
+        model: The model, which is tried on two samples in evaluation mode.
+        loss: The training loss.
+        dataset: The data.
+
+    Raises:
+        ConfigError: If a sample's outputs or loss depend on the other samples of its batch.
+    """
+    if config.parallel.total == 1 or config.parallel.microbatches == 1:
+        return
+    batch, training = example_of(dataset.train, 2, model.device), model.module.training
+    model.module.eval()
+    with torch.no_grad():
+        together, *each = (_per_sample(model, loss, part) for part in (batch, *batch.split(2)))
+    model.module.train(training)
+    apart = (
+        torch.allclose(both, torch.cat(alone), 1e-3, 1e-4, equal_nan=True)
+        for both, *alone in zip(together, *each, strict=True)
+    )
+    logits_apart, losses_apart = apart
+    own_apart = model.call.additive or not isinstance(loss, OwnLoss)
+    for what, independent in (("the model", logits_apart and own_apart), ("training.loss", losses_apart)):
+        if not independent:
+            raise ConfigError(
+                f"parallel.microbatches: {what} compares the samples of a batch with each other, and would "
+                "not see all of them: set it to 1"
+            )
+
+
+def _per_sample(model: FlatModel, loss: Loss, batch: Batch) -> tuple[Tensor, Tensor]:
+    """Return a batch's logits and its samples' losses. Either is empty if the model does not give it."""
+    logits, empty = read_output(model.run(batch.inputs, batch.targets)).logits, torch.zeros(0)
+    if logits is None or batch.targets is None or isinstance(loss, OwnLoss):
+        return empty if logits is None else logits.float(), empty
+    return logits.float(), loss.per_sample(*model.call.align(logits, batch.targets))
+
+
+def pipeline_backward(model: FlatModel, stages: Split, work: LocalWork, *, batched: bool = False) -> Backward:
+    """Return the function that runs a batch forward and backward through the pipeline stages.
+
+    With ``batched``, it takes a list of batches instead of (x, y).
+    """
+    return partial(_backward_batches if batched else _backward, model, stages, work.loss, work.steps.smallest)
+
+
+def _backward_batches(
+    model: FlatModel, stages: Split, loss: Loss, smallest: int, batches: Sequence[Batch]
+) -> Tensor:
+    """Like :func:`_backward`, for batches of any form and for a model's own loss."""
+    options = stages.plan.options
+    parts = [part for one in batches for part in one.split(min(options.microbatches, len(one) // smallest))]
+    shares = loss_shares(model.call, loss, parts)
+    counted = [(part, share) for part, share in zip(parts, shares, strict=True) if share]
+    if not counted:
+        return torch.zeros((), device=model.device)
+    calls = [model.arguments(part.inputs, part.targets) for part, _ in counted]
+    targets = [None if part.targets is None else part.targets.to(stages.loss_device) for part, _ in counted]
+    with model.casting():
+        total = stages.step(
+            calls,
+            lambda returned, number: (
+                mean_loss(model.call, loss, returned, targets[number]) * counted[number][1]
+            ),
+        )
+    return total if total.is_cpu else total.to(model.device)
+
+
+def _backward(model: FlatModel, stages: Split, loss: Loss, smallest: int, x: Tensor, y: Tensor) -> Tensor:
+    """Accumulate the gradients of a batch over its micro-batches, and return the loss of the whole batch."""
+    count = max(1, min(stages.plan.options.microbatches, len(y) // smallest))
+    y = y.to(stages.loss_device)
+    targets, weight = torch.tensor_split(y, count), batch_weight(loss, y)
+    with model.casting():
+        total = stages.accumulate(
+            cast_input(model.module, x),
+            count,
+            lambda outputs, number: loss.per_sample(outputs.float(), targets[number]).sum() / weight,
+        )
+    return total if total.is_cpu else total.to(model.device)  # a scalar on the host works with any device
+
+
+def require_same_rows(parties: Parties, party: Transport) -> None:
+    """Raise DataError if the ranks of one party have different data. All of them must call this."""
+    store = parties.store
+    if store.on_demand:
+        example = store.example()
+        tensors = [] if example is None else list(example.tensors())
+    else:
+        tensors = [store.x, store.y]
+    numbers = [*store.party_ids, store.counts.sum()]
+    if not (_close_sums if gate_of(party) is None else _equal_in_private)(numbers, tensors, party):
+        raise DataError(
+            "the ranks of one party (parallel.party_ranks) have different data: give them the same"
+        )
+
+
+def _close_sums(numbers: Sequence[int], tensors: Sequence[Tensor], party: Transport) -> bool:
+    checksums = np.array([*numbers, *(float(t.double().sum()) for t in tensors)], float)
+    low, high = checksums.copy(), checksums
+    party.allreduce(low, "min")
+    party.allreduce(high, "max")
+    return bool(np.allclose(low, high, rtol=1e-6, equal_nan=True))
+
+
+def _equal_in_private(numbers: Sequence[int], tensors: Sequence[Tensor], party: Transport) -> bool:
+    """Compare hashes of all rows, since ranks of different sites must not learn each other's sums."""
+    digest = sha256(np.array(numbers, np.int64).data)
+    for tensor in tensors:
+        digest.update(as_bytes(tensor).cpu().numpy().data)
+    if not all(allgather_json(party, can_compare())):
+        return len(set(allgather_bytes(party, digest.digest()))) == 1
+    from hpc_fl.privacy.equality import first_equal
+
+    places = first_equal(party, [digest.digest()])
+    return all(place == places[0] for place in places)

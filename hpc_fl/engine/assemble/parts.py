@@ -1,0 +1,253 @@
+"""Build the data, strategy, cohort and topology that a configuration names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from inspect import signature
+from pkgutil import resolve_name
+from types import ModuleType
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from hpc_fl import data, strategies
+from hpc_fl.collectives.intranode import host_names
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
+from hpc_fl.config.section import Custom, Named
+from hpc_fl.config.strategies import DECENTRALISED
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble.data.data_privacy import split_rule
+from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo
+from hpc_fl.errors import ConfigError, TopologyError
+from hpc_fl.gossip import Placement, topology
+from hpc_fl.tables.file_reader import FirstReading
+from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
+
+COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {
+    **dict.fromkeys(
+        ("all", "lazy", "ornstein_uhlenbeck"), lambda _, config, __: FixedCohort([range(config.parties)])
+    ),
+    "uniform": lambda section, config, _: RandomCohort(config.parties, section.size, config.seed),
+    "poisson": lambda section, config, _: Poisson(config.parties, section.rate, config.seed),
+    "weighted": lambda section, config, sizes: _by_size(config, section.size, sizes),
+    "clustered": lambda section, config, sizes: Clustered(section.size, config.seed, sizes),
+    "power_of_choice": lambda section, config, sizes: _by_size(config, section.candidates, sizes),
+    "norm": lambda section, config, _: RandomCohort(
+        config.parties, section.candidates or config.parties, config.seed
+    ),
+    "fixed": lambda section, _, __: FixedCohort(section.rounds),
+}
+"""The builder of each cohort rule, which takes its section, the configuration and the parties' sizes."""
+_RUN_ARGUMENTS: Final = ("round_", "columns")
+"""The arguments that a user's function may ask for: the finished rounds, and each party's feature columns."""
+
+
+def has_parameter(function: Callable[..., Any], name: str) -> bool:
+    """Return whether ``function`` has a parameter called ``name``."""
+    try:
+        return name in signature(function).parameters
+    except ValueError:  # A function written in C may have no signature.
+        return False
+
+
+def component(section: Named, key_path: str, home: ModuleType | None = None, **run: Any) -> partial[Any]:
+    """Return the factory of the component that a configuration section names, with its options bound.
+
+    Args:
+        section: Names the user's own function, a class of this package, or a function of ``home``.
+        key_path: The section's configuration key, for error messages.
+        home: The module of the built-in functions, if the section names no class.
+        **run: Values of the run, each passed only to a factory that has a parameter of that name. A user's
+            function can get only ``round_`` and ``columns``.
+    """
+    if isinstance(section, Custom):
+        function = import_function(section.name, f"{key_path}.name")
+        passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and has_parameter(function, name)}
+        return partial(function, **passed | section.args)
+    made_by = resolve_name(f"hpc_fl.{section.made_by}") if section.made_by else getattr(home, section.name)
+    known = signature(made_by).parameters
+    return partial(made_by, **{name: run[name] for name in run.keys() & known.keys()} | section.options())
+
+
+def read_data(
+    config: Config, round_: int = 0, *, before: ResumeInfo = NEW_RUN
+) -> data.Dataset | data.LocalData:
+    """Open the configured data on this rank. Rows are read only when they are needed.
+
+    Args:
+        config: The run's configuration.
+        round_: The number of finished rounds, for data that change under ``data.online``.
+        before: A resumed run keeps the split, the features and the reading of cells with which it began.
+
+    Returns:
+        One data set for all parties, or this rank's own parties.
+    """
+    made = component(
+        config.data,
+        "data",
+        data,
+        seed=config.seed,
+        round_=round_,
+        grows=bool(config.data.online),
+        split=split_rule(config, legacy=before.legacy_split),
+        began=FirstReading(before.recipe, before.legacy_split) if before.resumed else None,
+    )
+    return data.function(made.func, made.keywords)
+
+
+def empty_batch(dataset: data.Dataset) -> tuple[data.source.Array, data.source.Array]:
+    """Return empty inputs (0, *shape) and targets (0, *target), which show the data's shapes and dtypes."""
+    return dataset.train.rows(np.empty(0, np.int64))
+
+
+def make_dataset(config: Config) -> data.Dataset:
+    """Return the configured data as one data set that can be partitioned over the parties."""
+    return data.as_dataset(read_data(config))
+
+
+def make_strategy(config: Config) -> strategies.Strategy:
+    """Build the configured strategy of a run with a global model.
+
+    Raises:
+        ConfigError: If the user's own strategy is not a :class:`Strategy`.
+    """
+    optimizer = config.training.optimizer.name
+    strategy: strategies.Strategy = component(config.strategy, "strategy", optimizer=optimizer)()
+    _require_strategy_type(
+        strategy, strategies.Strategy, config.strategy, "exchange.topology, which it is for"
+    )
+    return strategy
+
+
+def personal_patterns(config: Config) -> tuple[str, ...]:
+    """Return the name patterns of the personal parameters, which each party keeps for itself."""
+    of_strategy = () if config.exchange.topology is not None else make_strategy(config).personal
+    return of_strategy or config.training.personal
+
+
+def make_decentralised(config: Config) -> strategies.Decentralised:
+    """Build the configured strategy of a gossip run. ``fedavg`` becomes D-PSGD.
+
+    Raises:
+        ConfigError: If the user's own strategy is not a :class:`Decentralised`.
+    """
+    if config.strategy.name not in DECENTRALISED and not isinstance(config.strategy, Custom):
+        return strategies.DPSGD()  # The configuration allows only plain fedavg here.
+    strategy: strategies.Decentralised = component(config.strategy, "strategy")()
+    _require_strategy_type(strategy, strategies.Decentralised, config.strategy, "no exchange.topology")
+    return strategy
+
+
+def _require_strategy_type(strategy: object, kind: type, section: Named, instead: str) -> None:
+    if isinstance(section, Custom) and not isinstance(strategy, kind):
+        other = isinstance(strategy, strategies.Strategy | strategies.Decentralised)
+        raise ConfigError(
+            f"strategy.name: {section.name} makes a {type(strategy).__name__}; expected "
+            + (instead if other else f"a subclass of hpc_fl.strategies.{kind.__name__}")
+        )
+
+
+def _by_size(config: Config, size: int, sizes: Int64Array) -> RandomCohort:
+    """Draw parties in proportion to their samples, without also weighting them by their samples.
+
+    Strategies whose server state is a weighted sum of party states keep the plain weights, and so does CoCoA.
+    Their fixed point does not depend on who is drawn.
+    """
+    strategy, solver = config.strategy, config.training.solver
+    paired = (strategy.spec.by_share and strategy.name != "fednova") or (solver and solver.name == "cocoa")
+    by_samples = strategy.options().get("weighting", "samples") != "equal"
+    return RandomCohort(config.parties, size, config.seed, sizes, unbiased=by_samples and not paired)
+
+
+def make_cohort(config: Config, sizes: Int64Array) -> Cohort:
+    """Build the configured rule that draws each round's parties, given every party's number of samples."""
+    return COHORTS[config.cohort.name](config.cohort, config, sizes)
+
+
+def pick_device(name: str, local_rank: int) -> torch.device:
+    """Resolve a device name for this rank, and make a GPU the current device.
+
+    Args:
+        name: ``cpu``, ``cuda``, ``cuda:N`` or ``auto``, which takes a GPU if there is one.
+        local_rank: The rank within its host. Modulo the number of GPUs, it selects a GPU that has no number.
+
+    Returns:
+        The device.
+
+    Raises:
+        ConfigError: If the named GPU does not exist.
+    """
+    gpus = torch.cuda.device_count()
+    if name == "cpu" or (name == "auto" and not gpus):
+        return torch.device("cpu")
+    if not gpus:
+        raise ConfigError(
+            f"device: got {name!r}, but torch finds no GPU; expected cpu or auto (see hpc-fl doctor)"
+        )
+    device = torch.device(name if ":" in name else f"cuda:{local_rank % gpus}")
+    if device.index >= gpus:
+        raise ConfigError(f"device: got {name!r}, but there are {gpus} GPUs, numbered from 0")
+    torch.cuda.set_device(device)
+    return device
+
+
+def make_schedule(config: Config, transport: Transport, placement: Placement) -> topology.Schedule | None:
+    """Build the gossip mixing matrices, or return None without a topology. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        transport: The ranks that host parties.
+        placement: Each rank's party ids.
+
+    Raises:
+        ConfigError: If the topology does not suit the parties or the strategy.
+    """
+    if config.exchange.topology is None:
+        return None
+    strategy = make_decentralised(config)
+    try:
+        found = _topology(config.exchange.topology, config, transport, placement)
+        if found.size != config.parties:
+            raise TopologyError(f"{found.name} has {found.size} nodes, parties are {config.parties}")
+        weights = config.exchange.gossip.weights
+        rule = None if weights == "auto" else getattr(topology, weights)
+        schedule = strategies.schedule_of(strategy, found, rule)
+        if strategy.pairwise and (schedule.directed or not schedule.static):
+            raise TopologyError(f"{found.name}: strategy adpsgd needs an undirected one that does not change")
+        return schedule
+    except TopologyError as error:
+        raise ConfigError(f"exchange.topology: {error}") from error
+
+
+def _topology(
+    section: Named, config: Config, transport: Transport, placement: Placement
+) -> topology.Topology:
+    options = section.options()
+    if "path" in options:
+        return topology.from_file(options["path"])
+    if "group" in options:
+        groups = GROUPS[options["group"]](transport, placement)
+        between = getattr(topology, options["between"])
+        return topology.hierarchical([group for group in groups if group], between)
+    make = component(section, "exchange.topology", topology, seed=config.seed)
+    made: topology.Topology = make(config.parties)
+    return made
+
+
+def _by_machine(transport: Transport, placement: Placement) -> list[list[int]]:
+    names = host_names(transport)
+    found: dict[str, list[int]] = {name: [] for name in names}
+    for name, parties in zip(names, placement, strict=True):
+        found[name] += parties
+    return list(found.values())
+
+
+GROUPS: Final[dict[str, Callable[[Transport, Placement], Sequence[Sequence[int]]]]] = {
+    "machine": _by_machine,
+    "rank": lambda _, placement: placement,
+}
+"""The ways to group parties in a hierarchical topology. Every rank must call the chosen function."""

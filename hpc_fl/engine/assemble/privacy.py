@@ -1,0 +1,203 @@
+"""Builds a run's privacy accountant, its model's guard, and the secret cohorts that amplification needs."""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+from hpc_fl.checkpoint.agreement import on_root
+from hpc_fl.comm.control import broadcast_bytes
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import PRIVACY_ACCOUNT, SHARED_SETTINGS
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.engine.assemble.data.data_privacy import guards_model
+from hpc_fl.engine.assemble.models.model import BuiltModule
+from hpc_fl.engine.callbacks.privacy import PrivacyCallback
+from hpc_fl.engine.callbacks.privacy_store import AccountStore
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.errors import CheckpointError, ConfigError, few
+from hpc_fl.privacy.account import Account, scale_calls, without_sampling
+from hpc_fl.privacy.model_guard import EARLIER_EPSILONS, ModelGuard, OnLeak
+from hpc_fl.privacy.record import Calls, PrivacyRecord
+from hpc_fl.privacy.sampling import SecretCohort
+
+if TYPE_CHECKING:
+    from hpc_fl.checkpoint import Snapshot
+
+
+def make_secret_cohort(config: Config, transport: Transport) -> SecretCohort | None:
+    """Return a secret rule for cohorts if the run samples parties under noise. Every rank must call this.
+
+    Raises:
+        ConfigError: If the cohort is larger than the number of parties.
+    """
+    name, options = config.cohort.name, config.cohort.options()
+    if config.exchange.noise is None or name not in ("poisson", "uniform"):
+        return None
+    if name == "uniform" and options["size"] > config.parties:
+        raise ConfigError(f"cohort.size: got {options['size']}, but there are only {config.parties} parties")
+    if options.get("size") == config.parties or options.get("rate") == 1:
+        return None
+    key = broadcast_bytes(declare(transport, SHARED_SETTINGS), secrets.token_bytes(32))
+    return SecretCohort(key, config.parties, options.get("rate"), options.get("size", 0))
+
+
+def make_model_guard(
+    config: Config, built: BuiltModule, model: FlatModel, record: PrivacyRecord, *, unguarded: bool
+) -> ModelGuard | None:
+    """Build the guard of a run with noise, and give it the findings of the trial passes.
+
+    Args:
+        config: The resolved configuration.
+        built: The module and its findings.
+        model: The flat model of that module.
+        record: This rank's record.
+        unguarded: Whether the run began in a release without a guard. Such a run always resumes.
+
+    Raises:
+        ModelError: If a new run with DP-SGD or a budget has a model that writes private rows into itself.
+    """
+    if not guards_model(config):
+        return None
+    strict = config.training.dp is not None or config.privacy.epsilon is not None
+    on_leak: OnLeak = "withdraw_earlier" if unguarded else "raise" if strict else "withdraw"
+    guard = ModelGuard(model, record, on_leak, built.findings.constants)
+    built.findings.constants = guard.constants
+    guard.report(built.findings.leaking)
+    return guard
+
+
+def as_trial(guard: ModelGuard | None) -> AbstractContextManager[None]:
+    """Return :meth:`ModelGuard.trial`, or a context that does nothing for a run without noise."""
+    return nullcontext() if guard is None else guard.trial()
+
+
+def first_call_notices(built: BuiltModule) -> Iterator[str]:
+    """Yield a warning if the model initialises itself from a batch, which a run with noise makes up."""
+    if names := built.findings.first_call:
+        yield (
+            f"warning: the model sets {few(sorted(names))} in its first call, which must not see private "
+            "rows. Existing tensors keep their initial values, and new ones come from made-up samples. To "
+            "initialise them from data, call the model on public data in the function that builds it."
+        )
+
+
+def make_privacy_callback(
+    config: Config,
+    record: PrivacyRecord,
+    transport: Transport,
+    *,
+    folder: RunDir,
+    keeps_files: bool,
+    resume: bool,
+    snapshot: Snapshot | None,
+    scores_are_private: bool,
+    warn: Callable[[str], None],
+    names: Sequence[str] = (),
+    worker: str | None = None,
+    recovering: bool = False,
+) -> PrivacyCallback | None:
+    """Build the accountant, continued from earlier sessions, or return None for a run without noise.
+
+    Every rank must call this, after all users of the mechanism have declared their forecasts.
+
+    Args:
+        config: The resolved configuration.
+        record: This rank's record of the mechanism's calls.
+        transport: All ranks of the run.
+        folder: This rank's run folder.
+        keeps_files: Whether this is the first of the ranks that see ``folder``.
+        resume: Whether the folder may hold earlier sessions.
+        snapshot: The checkpoint that the run resumes from, if any.
+        scores_are_private: Whether the model is evaluated on the parties' own data.
+        warn: Receives a sentence about a guarantee that is lost or was reconstructed.
+        names: The names of the parties by id, if sites can be absent.
+        worker: This worker's name in an elastic run.
+        recovering: Whether the session follows a change of an elastic run's group.
+
+    Raises:
+        ConfigError: If a new run has a budget that it cannot keep.
+        CheckpointError: If every copy of a stored run's account is lost.
+    """
+    if config.exchange.noise is None and config.training.dp is None:
+        return None
+    if scores_are_private and config.stop is not None and config.stop.model_dump(exclude_none=True):
+        record.no_bound("stop ends the run by scores on the parties' own data, which have no noise")
+    transport = declare(transport, PRIVACY_ACCOUNT)
+    callback = PrivacyCallback(
+        record,
+        transport,
+        AccountStore(folder, transport, keeps_files, worker, recovering),
+        delta=config.privacy.delta,
+        budget=config.privacy.epsilon,
+        warn=warn,
+        local_rounds=config.sends_apart["push"],
+        background=config.in_real_time,
+        per_party=config.training.dp is not None,
+        samples_move=config.data.online is not None,
+    )
+    callback.account.names = list(names)
+    callback.open(_earlier_account(config, callback, folder, snapshot) if resume else None)
+    return callback
+
+
+def _earlier_account(
+    config: Config, callback: PrivacyCallback, folder: RunDir, snapshot: Snapshot | None
+) -> Account | None:
+    """Return the account of earlier sessions, or None if the run has not begun."""
+    store = callback.store
+    stored = store.read(
+        None if snapshot is None else snapshot.meta.get("privacy"), snapshot.round if snapshot else 0
+    )
+    older, missing_noise = on_root(
+        store.transport, lambda: (folder.predates_account(), folder.missing_noise())
+    )
+    account, rounds, cost = stored.account, stored.missing_rounds, callback.round_cost
+    if account is None and not older:
+        if not rounds:
+            return None
+        raise CheckpointError(
+            f"{folder.privacy} is missing or damaged, and no checkpoint has a copy of it, so the privacy "
+            "budget that this run has spent is unknown. Restore the file, or start a new run."
+        )
+    if account is None:
+        account, cost = Account(), _cost_in_older_release(config, cost)
+        if rounds and missing_noise is None:
+            callback.warn(
+                f"this run began with a release that did not record its noise. Its {rounds} earlier rounds "
+                "are charged at the most that they can have cost, which replaces their recorded epsilons. "
+                "The last bits of the weights from those rounds are not covered."
+            )
+    elif not stored.intact:
+        callback.warn(
+            f"{folder.privacy} is missing or damaged. The privacy account continues from the checkpoint, "
+            f"and {rounds} later rounds are charged at the most that they can have cost."
+        )
+    if names := callback.account.names:
+        account.renumber(names)
+    account.calls += scale_calls(cost, rounds + (rounds > 0 and callback.background))
+    account.releases += rounds
+    account.no_bound(one for one in callback.account.unbounded if one.startswith(EARLIER_EPSILONS))
+    if missing_noise is not None:
+        account.no_bound([f"in earlier rounds, {missing_noise}"])
+        callback.warn(
+            f"this run began with a release in which {missing_noise}. Noise is added from now on, but the "
+            "epsilons recorded so far are invalid. Start a new run for a privacy guarantee."
+        )
+    return account
+
+
+def _cost_in_older_release(config: Config, cost: Calls) -> Calls:
+    """Return what a round cost when cohorts could be public, or showed in the level of the noise."""
+    noise = config.exchange.noise
+    if noise is None:
+        return cost
+    size_showed = noise.where == "distributed" and config.cohort.name == "poisson"
+    if config.data.online is None and not size_showed:
+        return cost
+    return Counter({(group, without_sampling(event)): count for (group, event), count in cost.items()})

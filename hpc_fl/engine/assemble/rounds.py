@@ -1,0 +1,238 @@
+"""Builds the rounds of a run's mode. This is where the run's context is taken apart for the builders."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from math import prod
+from typing import Any
+
+from hpc_fl import data
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.updates import PARTY_MODELS, SELECTION_SCORES
+from hpc_fl.config.modes import Mode
+from hpc_fl.engine.assemble.callbacks import make_distillation, make_pruning
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.data.resume import allows_absent_sites
+from hpc_fl.engine.assemble.exchanges.aggregation import is_robust
+from hpc_fl.engine.assemble.exchanges.exchange import make_exchange
+from hpc_fl.engine.assemble.exchanges.gossip import make_gossip_exchange
+from hpc_fl.engine.assemble.exchanges.opened import make_opened_sums, present_parties, warn_of_few_sites
+from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.assemble.parts import empty_batch, make_decentralised, make_strategy
+from hpc_fl.engine.assemble.privacy import as_trial
+from hpc_fl.engine.assemble.scheduler import make_scheduler
+from hpc_fl.engine.assemble.selection import make_selection
+from hpc_fl.engine.assemble.training.evaluation import (
+    evaluation_batch,
+    make_evaluator,
+    make_global_evaluator,
+    make_metrics,
+)
+from hpc_fl.engine.assemble.training.executor import make_executor
+from hpc_fl.engine.assemble.vertical import make_vertical
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.duality_gap import DualityGap
+from hpc_fl.engine.callbacks.group import CallbackGroup
+from hpc_fl.engine.callbacks.model_checks import ModelChecks
+from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
+from hpc_fl.engine.callbacks.state_restart import StateRestart
+from hpc_fl.engine.rounds import GlobalModelRounds, GossipRounds, RoundDeadline, Rounds, StreamingRounds
+from hpc_fl.errors import ConfigError
+from hpc_fl.exchange import PayloadExchange
+from hpc_fl.exchange.personal_sparsity import PersonalSparsifier
+from hpc_fl.exchange.robust.consensus import RobustConsensusEvaluator
+from hpc_fl.privacy.opened import OpenedSums
+from hpc_fl.privacy.sampling import SecretCohort
+from hpc_fl.strategies import DiLoCo, Distil, Strategy
+from hpc_fl.strategies.dual import Dual
+from hpc_fl.strategies.scaffold import Scaffold
+from hpc_fl.strategies.streams import Fragment, Streams, split_into_fragments
+from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Evaluator
+from hpc_fl.training.evaluation.measure import Measure
+from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics
+from hpc_fl.training.executor import LocalBuffers
+from hpc_fl.training.executors.cocoa import Cocoa
+from hpc_fl.training.executors.whole_gradient import WholeGradients, frozen_epoch
+from hpc_fl.training.objectives.objective import reads_batches
+
+
+def make_rounds(site: RunContext, metrics: Mapping[str, Metric] | None = None) -> Rounds:
+    """Build the rounds of the configured mode. Every rank must call this.
+
+    Args:
+        site: The run's context on this rank, from :func:`make_context`.
+        metrics: Evaluation metrics by name, besides those of ``evaluate.metrics``.
+
+    Returns:
+        The rounds of a global model, or of a gossip, streaming or vertical run.
+
+    Raises:
+        ConfigError: If the configuration does not fit the model, the data or the ranks.
+    """
+    rounds = _of_mode(site, make_metrics(site, metrics))
+    site.parties.register_state(rounds.registry)
+    exchange = site.config.exchange
+    if site.config.keeps_optimizer:
+        rounds.registry.expect_party_state("optimizer")
+    if exchange.codec.name != "identity" and exchange.keeps is not False:
+        rounds.registry.expect_party_state("exchange")
+    if isinstance(site.drawn, SecretCohort) and site.drawn.rate is None:
+        site.record.party_state = rounds.registry.party_components
+    if (guard := site.executors.guard) is not None:
+        reset = rounds.reset_params if isinstance(rounds, GossipRounds) else lambda: None
+        checks = ModelChecks(guard, checks_updates=site.config.training.dp is None, reset_params=reset)
+        rounds.callbacks = CallbackGroup([checks, *rounds.callbacks.members])
+    return rounds
+
+
+def _of_mode(site: RunContext, measured: UserMetrics | None) -> Rounds:
+    if site.config.mode is Mode.VERTICAL:
+        return make_vertical(site, _common_arguments(site, measured))
+    if site.config.mode is Mode.GOSSIP:
+        return _gossip(site, measured)
+    strategy = make_strategy(site.config)
+    # A user's subclass of DiLoCo can stream too, which the configuration cannot know.
+    if isinstance(strategy, DiLoCo) and (strategy.fragments > 1 or strategy.delay):
+        return _streaming(site, strategy, measured)
+    return _global_model(site, strategy, measured)
+
+
+def _common_arguments(context: RunContext, metrics: UserMetrics | None) -> dict[str, Any]:
+    """Return the arguments of :class:`Rounds`."""
+    return {
+        "model": context.model,
+        "hosted": context.parties.store.party_ids,
+        "cohort": context.cohort,
+        "executor": context.executor,
+        "buffers": context.buffers,
+        "spans": context.spans,
+        "metrics": metrics,
+    }
+
+
+def _global_model(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> GlobalModelRounds:
+    config, model, parties = context.config, context.model, context.parties
+    opened = make_opened_sums(context)
+    warn_of_few_sites(context)
+    exchange = make_exchange(replace(context.exchange_context(), opened=opened), strategy)
+    scheduler, cohort, executor = make_scheduler(
+        context.executors, context.cohort, context.executor, model, context.work, context.buffers
+    )
+    arguments = _common_arguments(context, metrics) | {"cohort": cohort, "executor": executor}
+    if isinstance(exchange, PayloadExchange) and isinstance(exchange.encoders["update"], PersonalSparsifier):
+        arguments["local_models"] = exchange.encoders["update"]
+    if strategy.whole_gradient:
+        work = frozen_epoch(context.work)
+        # Separate buffers, so that the extra pass does not change those of the parties.
+        extra_pass = make_executor(context.executors, model, work, LocalBuffers(model))
+        arguments["full_gradients"] = WholeGradients(extra_pass, work, parties.sizes)
+    first, within = (
+        (config.cohort.first, config.cohort.within) if config.mode is Mode.DEADLINE else (None, None)
+    )
+    fits = evaluation_batch(context) if reads_batches(model, parties.store) else 1
+    measure = Measure(
+        model, context.work.loss, declare(context.transport, SELECTION_SCORES), context.ledger, fits
+    )
+    with as_trial(context.executors.guard):  # An evaluator tries its metrics.
+        evaluator = make_global_evaluator(context, strategy, metrics)
+    return GlobalModelRounds(
+        samples=parties.sizes,
+        work=context.work,
+        deadline=RoundDeadline(context.transport, first=first, within=within, seed=config.seed),
+        strategy=strategy,
+        exchange=exchange,
+        evaluator=evaluator,
+        scheduler=scheduler,
+        selection=make_selection(config, strategy, parties, model, context.buffers, measure),
+        callbacks=CallbackGroup(_model_callbacks(context, strategy, opened)),
+        # The dual methods scale by the cohort's share themselves.
+        additive=isinstance(context.executor, Cocoa)
+        or (scheduler.additive and not isinstance(strategy, Dual)),
+        tokens=_tokens_per_sample(strategy, parties.dataset),
+        **arguments,
+    )
+
+
+def _model_callbacks(context: RunContext, strategy: Strategy, opened: OpenedSums) -> Iterator[Callback]:
+    """Yield the callbacks that act on the global model, in the order in which they act."""
+    config, model = context.config, context.model
+    if config.exchange.secure is not None and config.data.local:
+        every, keep = config.checkpoint.every, config.checkpoint.keep
+        yield OpenedRounds(opened, present_parties(context), None if every is None else every * keep)
+    if isinstance(strategy, Scaffold | Dual) and allows_absent_sites(config):
+        lossless = config.exchange.codec.name == "identity"
+        yield StateRestart(context.parties.sizes.tolist(), lossless, prints=context.transport.rank == 0)
+    if isinstance(strategy, Distil):
+        yield make_distillation(
+            strategy, model, context.work, context.parties, context.transport, context.ledger, context.spans
+        )
+    if config.training.prune is not None:
+        yield make_pruning(config.training.prune, model, stale_starts=config.mode.trains_in_background)
+    if isinstance(context.executor, Cocoa):
+        yield DualityGap(context.executor, opened, present_parties(context))
+
+
+def _gossip(context: RunContext, metrics: UserMetrics | None) -> GossipRounds:
+    assert context.schedule is not None
+    strategy, models = make_decentralised(context.config), declare(context.transport, PARTY_MODELS)
+    exchange_context = replace(context.exchange_context(), transport=models)
+    consensus = RobustConsensusEvaluator if is_robust(context.config) else ConsensusEvaluator
+    with as_trial(context.executors.guard):
+        evaluator = make_evaluator(consensus, context, metrics, parties=context.config.parties)
+    return GossipRounds(
+        samples=context.parties.sizes,
+        work=context.work,
+        strategy=strategy,
+        exchange=make_gossip_exchange(exchange_context, strategy, context.schedule),
+        evaluator=evaluator,
+        transforms=make_transforms(exchange_context, context.model.shared_segments),
+        **_common_arguments(context, metrics),
+    )
+
+
+def _streaming(context: RunContext, strategy: DiLoCo, metrics: UserMetrics | None) -> StreamingRounds:
+    model, steps = context.model, context.work.steps.steps
+    if context.config.exchange.secure is not None and context.config.data.local:  # a subclass of DiLoCo
+        raise ConfigError(
+            "exchange.secure: given with a strategy that streams fragments, whose rounds send each site's "
+            "loss unmasked. Use fragments: 1 and delay: 0."
+        )
+    if model.n != model.shared:
+        raise ConfigError(
+            "strategy.fragments, strategy.delay: the model has averaged buffers (BatchNorm) or personal "
+            "parameters, which belong to no fragment: use 1 and 0, or GroupNorm"
+        )
+    assert steps is not None
+    fragments = [
+        Fragment(
+            slice(part[0].start, part[-1].stop), make_exchange(context.exchange_context(), strategy, part)
+        )
+        for part in split_into_fragments(model.shared_segments, strategy.fragments)
+    ]
+    local = context.config.exchange.error_feedback.local
+    with as_trial(context.executors.guard):
+        evaluator = make_evaluator(Evaluator, context, metrics)
+    return StreamingRounds(
+        transport=context.transport,
+        samples=context.parties.sizes,
+        work=context.work,
+        streams=Streams(strategy, steps, model.values.clone(), fragments, local=local),
+        evaluator=evaluator,
+        ledger=context.ledger,
+        last=context.config.rounds,
+        tokens=_tokens_per_sample(strategy, context.parties.dataset),
+        **_common_arguments(context, metrics),
+    )
+
+
+def _tokens_per_sample(strategy: Strategy, dataset: data.Dataset) -> int:
+    """Return the number of tokens in a sample if the strategy weights parties by tokens, and 1 otherwise."""
+    if getattr(strategy, "weighting", None) != "tokens":
+        return 1
+    shape = empty_batch(dataset)[1].shape[1:]
+    if dataset.classes is None or not shape:
+        raise ConfigError(
+            f"strategy.weighting: got 'tokens', which {dataset.name} does not have; expected samples or equal"
+        )
+    return prod(shape)

@@ -1,0 +1,1 @@
+"""Builders of a party's local training: its loss, optimiser, executor and evaluation."""

@@ -1,0 +1,269 @@
+"""Builds a run's evaluator and its users' metrics, and says what the scores leave out."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from inspect import signature
+from typing import Any, Final, TypeVar
+
+import torch
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.scores import METRIC_STATES, SAMPLE_SIZE
+from hpc_fl.comm.measurement_cache import max_over_ranks
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import ModelCall
+from hpc_fl.core.telemetry.units import format_bytes
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.parts import import_function
+from hpc_fl.engine.assemble.training.work import targets_of
+from hpc_fl.errors import ConfigError, few
+from hpc_fl.sites.scores.masked_sums import masked_sum, masks_scores
+from hpc_fl.sites.scores.site_scores import make_masking
+from hpc_fl.strategies import Ensemble, Strategy
+from hpc_fl.training.evaluation.ensemble import EnsembleEvaluator
+from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
+from hpc_fl.training.evaluation.targets import Target
+from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics, is_stateful
+from hpc_fl.training.executor import LocalBuffers
+from hpc_fl.training.objectives.losses import LOSSES, CustomLoss, Loss
+from hpc_fl.training.objectives.objective import OwnLoss, reads_batches, standard_loss
+
+E = TypeVar("E", bound=Evaluator)
+
+_log = logging.getLogger(__name__)
+_FULL_BATCH_PART: Final = 256
+"""The size of an evaluation batch that is read on demand, if training has no batch size."""
+_LARGE_BYTES: Final = 256 << 20
+"""Parties are not scored on more training data than this if a round reads less than half of them."""
+
+
+def make_metrics(context: RunContext, given: Mapping[str, Metric] | None) -> UserMetrics | None:
+    """Return the metrics of ``evaluate.metrics`` and the ``given`` ones, or None if there are none.
+
+    Raises:
+        ConfigError: If a metric cannot be loaded or used, or would send predictions that must stay private.
+    """
+    config, named = context.config, context.config.evaluate.metrics
+    if not isinstance(given, Mapping | None) or not all(isinstance(name, str) for name in given or ()):
+        raise ConfigError(f"metrics: got {given!r:.60}; expected a dictionary such as {{'f1': function}}")
+    found = {name: _load_metric(name, path) for name, path in named.items()} | dict(given or {})
+    if config.mode is Mode.VERTICAL:
+        _require_auroc(config, found, targets_of(context.parties.recipe, context.work.loss))
+    if not found:
+        return None
+    if config.mode is Mode.VERTICAL:  # The label owner has all predictions, and computes the scores alone.
+        return UserMetrics(found, solo(), context.ledger)
+    masked = masked_sum(context.transport, context.ledger, METRIC_STATES) if masks_scores(config) else None
+    metrics = UserMetrics(found, context.transport, context.ledger, masked)
+    private = "data.local" if config.data.local else "exchange.secure" if config.exchange.secure else None
+    if private and metrics.unsummable and context.transport.size > 1:
+        if context.parties.test is None:
+            raise ConfigError(
+                f"metrics {few(metrics.unsummable)}: under {private} no prediction or label may leave its "
+                "rank, but these metrics need all of them in one place. Use metrics whose state is a sum, "
+                "such as torchmetrics' F1Score or AUROC(thresholds=...), or give all ranks a shared test set."
+            )
+        metrics.replicated = True
+    return metrics
+
+
+def _load_metric(name: str, path: str) -> Metric:
+    """Import a metric. A class, or a function without required arguments, is called to make it."""
+    found = import_function(path, f"evaluate.metrics.{name}")
+    if is_stateful(found):
+        return found
+    try:
+        signature(found).bind()
+    except (TypeError, ValueError):
+        return found
+    return found()
+
+
+def evaluation_loss(loss: Loss) -> Loss:
+    """Return the loss that scores report, which is not weighted by class frequency."""
+    return getattr(loss, "plain", loss)
+
+
+def evaluation_batch(context: RunContext) -> int:
+    """Return a batch size that is known to fit into memory."""
+    batched = any(
+        reads_batches(context.model, store) for store in (context.parties.store, context.parties.judged)
+    )
+    return context.config.training.batch_size or (_FULL_BATCH_PART if batched else 1)
+
+
+def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | None, **options: Any) -> E:
+    """Build an evaluator, and try its metrics on the initial model. Every rank must call this.
+
+    Raises:
+        ConfigError: If the run watches a score that it does not have.
+        HpcFlError: If a metric fails.
+    """
+    parties = context.parties
+    evaluator = kind(
+        context.model,
+        evaluation_loss(context.work.loss),
+        parties.test,
+        parties.judged,
+        context.buffers,
+        context.transport,
+        context.ledger,
+        spread=_scores_parties(context),
+        fits=evaluation_batch(context),
+        metrics=metrics,
+        people=parties.people,
+        local=context.config.data.local,
+        masking=make_masking(context),
+        **options,
+    )
+    _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
+    if evaluator.pooling.withheld is not None:
+        _require_watched_score(context.config, evaluator)
+        if context.world.rank == 0:
+            _log.warning(f"warning: the run withholds {evaluator.pooling.withheld}")
+    evaluator.try_metrics()
+    return evaluator
+
+
+def _require_auroc(config: Config, metrics: Collection[str], targets: Sequence[Target]) -> None:
+    """Raise :class:`ConfigError` if ``evaluate.monitor`` names the built-in AUROC and the run has none."""
+    binary = len(targets) == 1 and targets[0].positive
+    if config.evaluate.monitor == "auroc" and "auroc" not in metrics and not binary:
+        raise ConfigError(
+            "evaluate.monitor: got 'auroc', which is built in only for one global model on a preprocessed "
+            "table (data.prepare) with one target of two classes. Add it to evaluate.metrics, or monitor "
+            "the loss."
+        )
+
+
+def _require_watched_score(config: Config, evaluator: Evaluator) -> None:
+    """Raise :class:`ConfigError` if early stopping or the monitor depends on a score that is withheld."""
+    monitor, own = config.evaluate.monitor, () if evaluator.metrics is None else evaluator.metrics.names
+    by_class = monitor in own or monitor not in (None, "accuracy", "loss")
+    if by_class or (evaluator.pooling.withholds_all and (monitor or config.stop)):
+        raise ConfigError(
+            f"{'evaluate.monitor' if monitor else 'stop'}: it needs a score that the run does not have. "
+            f"Secure aggregation withholds {evaluator.pooling.withheld}. Hold out more rows "
+            "(data.holdout), or remove the setting."
+        )
+
+
+def score_model(context: RunContext, model: FlatModel, loss: Loss) -> Scores:
+    """Score another model, such as a student, on the run's test samples. Every rank must call this."""
+    parties = context.parties
+    return Evaluator(
+        model,
+        loss,
+        parties.test,
+        parties.judged,
+        LocalBuffers(model),
+        context.transport,
+        context.ledger,
+        spread=False,
+        fits=evaluation_batch(context),
+        people=parties.people,
+        masking=make_masking(context),
+    )()
+
+
+def make_global_evaluator(context: RunContext, strategy: Strategy, metrics: UserMetrics | None) -> Evaluator:
+    """Build the evaluator of a global model, or of an ensemble. Every rank must call this."""
+    targets = targets_of(context.parties.recipe, context.work.loss) if context.model.call.plain else ()
+    if not isinstance(strategy, Ensemble):
+        return make_evaluator(Evaluator, context, metrics, targets=targets)
+    if context.parties.test is None:
+        raise ConfigError(
+            "strategy: ensemble is measured on held-out samples that all ranks have: set data.test"
+        )
+    loss = standard_loss(evaluation_loss(context.work.loss))
+    if strategy.combine == "vote" and loss is not LOSSES["cross_entropy"]:
+        raise ConfigError(
+            "strategy.combine: got 'vote', which needs cross-entropy over classes in the logits' last "
+            "dimension; expected mean"
+        )
+    ranks, memory = context.world.local_size, os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    needed = 4 * context.model.n * context.config.parties * ranks
+    if needed > memory:
+        raise ConfigError(
+            f"strategy: ensemble has {context.config.parties} models on each rank, {format_bytes(needed)} "
+            f"for {ranks} ranks on a machine with {format_bytes(memory)}: take fewer parties, or strategy: "
+            "distil"
+        )
+    options = {"placement": context.parties.placement, "combine": strategy.combine}
+    return make_evaluator(EnsembleEvaluator, context, metrics, **options)
+
+
+def _scores_parties(context: RunContext) -> bool:
+    """Return whether each party is scored on its own samples. Every rank must call this."""
+    config, parties, judged = context.config, context.parties, context.parties.judged
+    if not config.evaluate.parties or not judged.on_demand:
+        return config.evaluate.parties and judged.whole
+    if judged.held_out or parties.store.sequential:
+        return judged.held_out
+    steps, total = context.work.steps, int(parties.sizes.sum())
+    read = total if steps.steps is None else steps.steps * (steps.batch_size or total) * config.parties
+    if 2 * min(read, total) * context.drawn.expected() >= total * config.parties:
+        return True
+    sample = example_of(parties.dataset.train, 1, torch.device("cpu"))
+    nbytes = sum(one.nbytes for one in sample.tensors())
+    return total * max_over_ranks(declare(context.transport, SAMPLE_SIZE), nbytes) <= _LARGE_BYTES
+
+
+def evaluation_notices(context: RunContext) -> Iterator[str]:
+    """Yield a sentence for each way of calling or scoring the model that the user may not expect.
+
+    Every rank must exhaust the iterator.
+    """
+    config, call, loss, judged = context.config, context.model.call, context.work.loss, context.parties.judged
+    if call.dropped:
+        yield f"the model does not take the batch entries {few(sorted(call.dropped))}, which are left out"
+    if call.unused_loss:
+        yield (
+            "warning: the model returns a loss that does not depend on the targets. Training ignores that "
+            "loss. To use it, give forward() an argument 'labels', and return the whole loss."
+        )
+    if call.unused_labels and config.training.loss == "auto":
+        yield (
+            f"warning: training uses a built-in loss and does not pass the targets, because "
+            f"{call.unused_labels}. If that is intended, name the loss in training.loss."
+        )
+    if isinstance(loss, CustomLoss) and loss.notice:
+        yield loss.notice
+    if call.own_loss and config.training.balance_classes:
+        yield "warning: training.balance_classes replaces the model's own loss by a weighted cross-entropy"
+    if isinstance(loss, OwnLoss):
+        yield from _own_loss_notices(call)
+    elif call.shifted:
+        yield "the model shifts its labels, so training.loss gets logits and labels that are already aligned"
+    if config.evaluate.parties and judged.on_demand:
+        if not _scores_parties(context):
+            yield "parties are not scored on their training samples (evaluate.parties): rounds read few"
+        elif not judged.held_out and (loss.classifies or judged.names):
+            yield (
+                "each evaluation also reads all training samples to score every party: set "
+                "evaluate.parties=false to save that time"
+            )
+
+
+def _own_loss_notices(call: ModelCall) -> Iterator[str]:
+    shift = ", in which each position predicts the next label" if call.shifted else ""
+    yield f"training uses the model's own loss{shift}"
+    if call.trains_for_loss:
+        yield (
+            "the model returns its loss only in training mode, so evaluation uses that mode too, except "
+            "in single layers such as BatchNorm and dropout"
+        )
+    if not call.additive:
+        yield (
+            "warning: the model's loss is not a plain mean over samples or labels, so the reported loss "
+            "and training.accumulate weight its batch means, and depend a little on the batches"
+        )
+    if call.task is None:
+        yield "no accuracy is measured, because the model's logits are not class scores for its targets"

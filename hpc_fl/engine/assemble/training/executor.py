@@ -1,0 +1,188 @@
+"""The one factory for executors, whatever the mode or the thread that runs them."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+
+from hpc_fl import data
+from hpc_fl.comm.gate.kinds.scores import DUALITY_GAP
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
+from hpc_fl.config.training import Training
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.engine.assemble.models.stages import pipeline_backward
+from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
+from hpc_fl.errors import ConfigError
+from hpc_fl.models.checks import linear_layer
+from hpc_fl.parallel import Split
+from hpc_fl.privacy.dp_sgd import PrivateExecutor
+from hpc_fl.privacy.model_guard import ModelGuard
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.privacy.record import PrivacyRecord
+from hpc_fl.sites.scores.masked_sums import masked_sum, masks_scores
+from hpc_fl.training.evaluation.measure import Measure
+from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
+from hpc_fl.training.executors import auto
+from hpc_fl.training.executors.batched import VmapExecutor
+from hpc_fl.training.executors.cocoa import Cocoa
+from hpc_fl.training.executors.hogwild import HogwildExecutor
+from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.objectives.losses import LOSSES
+from hpc_fl.training.objectives.objective import reads_batches
+
+_LOOP: Final = LoopExecutor.name
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExecutorContext:
+    """The inputs that all executors of a run share on this rank.
+
+    Attributes:
+        config: The configuration, in which the executor is chosen and the noise is calibrated.
+        store: The samples of the hosted parties.
+        sizes: The number of samples of every party.
+        stages: The split of the model over devices, or None.
+        transport: The ranks among which updates are sent.
+        ledger: Counts the bytes that are sent.
+        record: Counts the noisy gradients of DP-SGD.
+        guard: Checks the main thread's model in a run with noise, and is None otherwise.
+    """
+
+    config: Config
+    store: data.PartyStore
+    sizes: data.source.Int64Array
+    stages: Split | None
+    transport: Transport
+    ledger: Ledger
+    record: PrivacyRecord
+    guard: ModelGuard | None = None
+
+    def forecast(self, work: LocalWork) -> None:
+        """Declare the privacy cost of one round of ``work``. Call it again when ``sizes`` has changed."""
+        forecast_local_work(self.config, work, self.sizes, self.store.party_ids, self.record)
+
+
+def choose_executor(
+    config: Config,
+    model: FlatModel,
+    store: data.PartyStore,
+    work: LocalWork,
+    transport: Transport,
+    *,
+    sizes: data.source.Int64Array,
+    expected: int,
+    split: bool,
+) -> auto.ExecutorChoice:
+    """Resolve ``training.executor``. Every rank must call this.
+
+    Limits torch to one thread if the measurement, or the resumed run, found that to be enough.
+
+    Args:
+        config: The configuration.
+        model: The model, whose values are the same afterwards.
+        store: The samples of the hosted parties.
+        work: The local work of a round.
+        transport: The ranks that train.
+        sizes: The number of samples of every party.
+        expected: The expected number of parties in a round.
+        split: Whether the model is split over devices or ranks.
+
+    Returns:
+        The executor's name, and the reason for it.
+
+    Raises:
+        ConfigError: If the configuration names an executor that cannot run it.
+    """
+    name, needs_loop = config.training.executor, _needs_loop(config, sizes, split)
+    if name == "auto" and needs_loop is None and reads_batches(model, store):
+        needs_loop = "samples are read on demand" if store.on_demand else "the model takes its targets"
+    if needs_loop is not None and name not in ("auto", _LOOP):
+        raise ConfigError(f"training.executor: got {name!r}, but {needs_loop}. Use loop or auto.")
+    if needs_loop is not None or name != "auto":
+        reason = needs_loop if needs_loop is not None and name == "auto" else "as configured"
+        choice = auto.ExecutorChoice(_LOOP if name == "auto" else name, reason, config.comm.threads)
+    else:
+        choice = auto.measure_fastest_executor(
+            model,
+            store,
+            work,
+            transport,
+            cohort=max(1, -(-expected // transport.size)),
+            rounds=config.rounds,
+            sparing=config.comm.threads is None and "OMP_NUM_THREADS" not in os.environ,
+            progress=config.telemetry.progress,
+        )
+    if choice.threads is not None:
+        torch.set_num_threads(choice.threads)
+    return choice
+
+
+def _needs_loop(config: Config, sizes: data.source.Int64Array, split: bool) -> str | None:
+    """Return why parties must be trained one at a time by the loop executor, or None."""
+    repeats = max(arrivals_per_round(config, sizes), *config.sends_apart.values())
+    reasons = {
+        "cocoa solves each party's dual problem exactly": _uses_cocoa(config.training),
+        f"batches pass through {config.parallel.total} stages": split,
+        "DP-SGD computes per-sample gradients": config.training.dp is not None,
+        "the parties of a vertical run take each step together": config.mode is Mode.VERTICAL,
+        "a background thread trains one party at a time": config.in_real_time,
+        "a round is trained in parts": config.streams,
+        "a party trains several times for one exchange": repeats > 1,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), None)
+
+
+def _uses_cocoa(training: Training) -> bool:
+    return training.solver is not None and training.solver.name == "cocoa"
+
+
+def make_executor(
+    context: ExecutorContext, model: FlatModel, work: LocalWork, buffers: LocalBuffers
+) -> Executor:
+    """Build the executor that :func:`choose_executor` has named in the configuration.
+
+    Every executor whose results are used comes from here, so none can miss DP-SGD or the model's split.
+
+    Args:
+        context: The inputs that all executors share.
+        model: The model that the executor trains in: the rank's model, or a twin for another thread.
+        work: The local work of a round.
+        buffers: The parties' personal parameters and buffers, in ``model``.
+
+    Raises:
+        ConfigError: If the solver does not suit the loss.
+        ModelError: If the executor or the solver cannot train this model.
+    """
+    training, store = context.config.training, context.store
+    assert training.executor != "auto", "choose_executor resolves auto"
+    context.forecast(work)
+    if training.solver is not None:
+        linear_layer(model.module, f"training.solver: {training.solver.name}")
+    if training.solver is not None and _uses_cocoa(training):
+        if work.loss is not LOSSES["mse"]:
+            raise ConfigError("training.solver: cocoa solves ridge regression only. Use training.loss: mse.")
+        measure = Measure(model, work.loss, context.transport, context.ledger)
+        secure = masks_scores(context.config)
+        masked = masked_sum(context.transport, context.ledger, DUALITY_GAP) if secure else None
+        return Cocoa(model, store, context.sizes, training.solver.options()["l2"], measure, masked)
+    if training.dp is not None:
+        require_packages()
+        settings = dp_sgd_of(context.config, context.sizes)
+        guard = None if context.guard is None else context.guard.for_model(model)
+        return PrivateExecutor(model, store, work, buffers, settings, context.record, guard)
+    if training.executor == VmapExecutor.name:
+        return VmapExecutor(model, store, work)
+    if training.executor == HogwildExecutor.name:
+        return HogwildExecutor(model, store, work, buffers)
+    backward = (
+        None
+        if context.stages is None
+        else pipeline_backward(model, context.stages, work, batched=reads_batches(model, store))
+    )
+    return LoopExecutor(model, store, work, buffers, backward)

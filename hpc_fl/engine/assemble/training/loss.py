@@ -1,0 +1,236 @@
+"""Chooses a run's loss, and checks that the model's outputs and the data's targets suit it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.gate import declare, gate_of
+from hpc_fl.comm.gate.kinds.updates import CLASS_COUNTS, LABELS_KNOWN
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.forward import ModelCall
+from hpc_fl.data.source import has_flat_targets
+from hpc_fl.data.stores.on_demand import store_of
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.parts import empty_batch, import_function
+from hpc_fl.errors import ConfigError, DataError, ModelError
+from hpc_fl.models.checks import TrialResult
+from hpc_fl.privacy.opened import OpenedSums
+from hpc_fl.privacy.statistics import statistics_sum
+from hpc_fl.training.evaluation.measure import rank_sample_indices
+from hpc_fl.training.objectives.losses import (
+    CLASSES_FIRST,
+    IGNORED,
+    LOSSES,
+    ONE_CLASS,
+    BalancedCrossEntropy,
+    CrossEntropy,
+    CustomLoss,
+    Hinge,
+    Loss,
+    one_output_each,
+    scores_classes,
+)
+from hpc_fl.training.objectives.objective import OwnLoss, standard_loss
+from hpc_fl.training.objectives.probe import labels_repeat_inputs
+from hpc_fl.training.objectives.target_shapes import with_target_shape
+
+_CHECKED_PARTIES: Final = 100
+"""The number of parties whose targets are checked before the start, if rows are read lazily."""
+_CHECKED_SAMPLES: Final = 64
+"""The number of samples on which the alignment of a causal model's labels is checked."""
+_NO_LABELS: Final = "For a regression, set training.loss=mse. Classes are one integer per sample or position."
+
+
+def make_loss(config: Config, dataset: data.Dataset, trial: TrialResult | None = None) -> Loss:
+    """Return the configured loss.
+
+    ``auto`` is the model's own loss if it has one. Otherwise it is cross-entropy for classes, binary
+    cross-entropy for multi-label data, and the mean squared error for regression.
+
+    Args:
+        config: The configuration.
+        dataset: The data.
+        trial: The model's trial forward pass, on which the loss is tried. Without it, only the data decide.
+
+    Raises:
+        ConfigError: If the named loss does not suit the data set's targets.
+        ModelError: If the model's outputs cannot enter the loss.
+    """
+    name = config.training.loss
+    if trial is None:
+        return _named_loss(name, dataset, _task(dataset, torch.from_numpy(empty_batch(dataset)[1])))
+    own = name == "auto" and trial.call.own_loss
+    loss = (
+        OwnLoss(trial.call.task, trial.call.classes_first) if own else _loss_of_logits(name, dataset, trial)
+    )
+    check_outputs(trial, loss, dataset)
+    return loss
+
+
+def _task(dataset: data.Dataset, targets: Tensor) -> str:
+    """Return the name of the usual loss for such targets."""
+    if targets.is_floating_point():
+        return "mse"
+    return "cross_entropy" if dataset.classes is not None or targets.dim() == 1 else "bce"
+
+
+def _loss_of_logits(name: str, dataset: data.Dataset, trial: TrialResult) -> Loss:
+    outputs, targets = trial.outputs, trial.targets
+    if targets is None:
+        raise ModelError(
+            f"training.loss: {name} has nothing to compare the model's outputs with, because the batches of "
+            f"{dataset.name} have no targets in one tensor. Put that last in a tuple or under 'labels' in a "
+            "dictionary, or let forward() take the targets and return a loss, with training.loss at auto."
+        )
+    if outputs.shape == (0,):
+        raise ModelError(f"training.loss: {name} needs logits, but the model returns only a loss. Use auto.")
+    if not outputs.dim():
+        raise ModelError("the model gives one number for a whole batch; expected outputs for each sample")
+    last, first = (scores_classes(outputs, targets, dim) for dim in (-1, 1))
+    first = first and (trial.call.classes_first or not last)
+    usual = trial.call.task or ("cross_entropy" if first or last else _task(dataset, targets))
+    if name in ("mse", "bce") and one_output_each(outputs, targets):
+        usual = name
+    binary = outputs.shape == targets.shape and (dataset.classes or 2) <= 2
+    loss = _named_loss(name, dataset, usual, predicts=first or last or binary)
+    if loss is LOSSES["bce"] and not targets.is_floating_point() and len(odd := targets[targets // 2 != 0]):
+        raise DataError(
+            f"{dataset.name}: label {odd[0]} in the first samples; expected 0 to 1 for bce. {_NO_LABELS}"
+        )
+    if not isinstance(loss, CustomLoss):
+        return CLASSES_FIRST if first and loss is LOSSES["cross_entropy"] else loss
+    loss.classes_first = first
+    if first or last:  # The shapes are as they should be, and logits are too large to try again.
+        return loss
+    aligned = trial.call.align(outputs, targets)
+    return with_target_shape(loss, *aligned, flat=has_flat_targets(dataset.train))
+
+
+def _named_loss(name: str, dataset: data.Dataset, usual: str, *, predicts: bool = True) -> Loss:
+    """Return the loss ``name``. ``predicts`` says whether the outputs' shape allows an accuracy."""
+    if ":" in name:
+        return CustomLoss(import_function(name, "training.loss"), classifies=usual != "mse" and predicts)
+    if name != "auto" and (name in ONE_CLASS) != (usual in ONE_CLASS):
+        what = "has one class a sample" if usual == "cross_entropy" else "has no classes"
+        other = f", or your own model with one output for each target for {name}" * (name not in ONE_CLASS)
+        raise ConfigError(
+            f"training.loss: got {name!r}, but {dataset.name} {what}; expected {usual} or auto{other}"
+        )
+    return LOSSES[usual if name == "auto" else name]
+
+
+def check_outputs(trial: TrialResult, loss: Loss, dataset: data.Dataset) -> None:
+    """Check that the outputs of a trial forward pass can enter the loss.
+
+    Raises:
+        ModelError: If the shapes do not match, or the loss changes its targets in place.
+    """
+    classes, given = dataset.classes, f"the model gives outputs of shape {tuple(trial.outputs.shape[1:])}"
+    single = trial.targets is not None and one_output_each(trial.outputs, trial.targets)
+    by_class = loss.classifies and (not single or isinstance(standard_loss(loss), CrossEntropy | Hinge))
+    if by_class and classes is not None and (1 if single else _width(trial.outputs, loss)) < classes:
+        raise ModelError(
+            f"{given} for a sample, but the data have {classes} classes: its last layer needs {classes} "
+            f"outputs{', unless training.loss is bce or mse' * single}"
+        )
+    if isinstance(loss, OwnLoss) or trial.targets is None:
+        return
+    outputs, targets = trial.call.align(trial.outputs, trial.targets.clone())
+    try:
+        before = targets._version
+        loss.per_sample(outputs, targets)
+        if targets._version != before:
+            raise ValueError("it changes them in place: let it begin with targets = targets.clone()")
+    except (RuntimeError, IndexError, ValueError) as error:
+        advice = ""
+        if targets.shape[1:2] == (1,) and scores_classes(outputs, targets.squeeze(1), 1):
+            advice = ". If the targets are classes, remove their dimension of size 1."
+        raise ModelError(
+            f"{given} for a sample, which the loss cannot compare with targets of shape "
+            f"{tuple(targets.shape[1:])}: {str(error).partition(chr(10))[0]}{advice}"
+        ) from error
+
+
+def _width(outputs: Tensor, loss: Loss) -> int:
+    """Return the number of classes that the outputs score."""
+    return outputs.shape[1 if loss.classes_first else -1]
+
+
+def check_shift(call: ModelCall, store: PartyStore) -> None:
+    """Raise DataError if this rank's samples contradict how a causal model's labels were taken to align.
+
+    The convention was chosen from two samples, which may have no labels, or be zeros under ``data.local``.
+    """
+    if not (call.shifted or call.preshifted) or (batch := store.example(_CHECKED_SAMPLES)) is None:
+        return
+    if labels_repeat_inputs(batch) is call.preshifted:
+        found = "repeat the inputs" if call.preshifted else "are the next tokens"
+        raise DataError(
+            f"the targets of the samples (x, y) {found}, which the first two samples do not show, or cannot "
+            "show under data.local. The model would be trained to predict the wrong position. Give all "
+            "samples the next tokens as targets, or use dictionaries with 'input_ids' and unshifted 'labels'."
+        )
+
+
+def balanced(loss: Loss, parties: Parties, transport: Transport) -> Loss:
+    """Return the class-balanced loss, from the exact class counts of all ranks. Every rank must call this."""
+    store, classes = parties.store, parties.dataset.classes
+    if store.on_demand:
+        labels = [store.labels(party) for party in store.party_ids]
+    else:
+        labels = [store.y.cpu().numpy() if store.whole and store.y.dim() == 1 else None]
+    known = [one for one in labels if one is not None]
+    unknown = allgather_integers(declare(transport, LABELS_KNOWN), len(labels) > len(known)).any()
+    if standard_loss(loss) is not LOSSES["cross_entropy"] or classes is None or unknown:
+        raise ConfigError(
+            "training.balance_classes: needs one class a sample, and data that fit into memory or whose "
+            "labels are known without reading the samples"
+        )
+    every = torch.from_numpy(np.concatenate([np.empty(0, np.int64), *known]))
+    counts = torch.bincount(every[every != IGNORED], minlength=classes)
+    gate, values = gate_of(transport), counts.numpy()
+    add = statistics_sum(declare(transport, CLASS_COUNTS), secure=gate is not None and gate.secure)
+    # A run that resumes with other sites keeps its first counts: the difference would be one site's.
+    present = [party for party in store.party_ids if parties.sizes[party]]
+    OpenedSums(transport, store.names).sum(
+        "class counts", present, values, lambda: np.copyto(values, add(values))
+    )
+    return BalancedCrossEntropy(counts)
+
+
+def check_targets(loss: Loss, parties: Parties, transport: Transport, outputs: Tensor | None = None) -> None:
+    """Raise :class:`DataError` if the loss cannot take a training or held-out target.
+
+    Of samples that are read on demand, only the labels that are known without reading them are checked.
+    ``outputs`` are those of a trial, and give the number of classes if the data do not.
+    """
+    dataset, store, binary = parties.dataset, parties.store, loss is LOSSES["bce"]
+    classes = dataset.classes
+    if classes is None and outputs is not None and isinstance(loss, CrossEntropy):
+        classes = _width(outputs, loss)
+    if not binary and (dataset.train.labels is not None or not classes or loss is LOSSES["mse"]):
+        return  # the data set itself has looked at labels (n,); a regression takes any number
+    top, ignored = (1, 0) if binary or classes is None else (classes - 1, IGNORED)
+    checked = store.party_ids[:_CHECKED_PARTIES]
+    if store.on_demand:
+        known = [labels for party in checked if binary and (labels := store.labels(party)) is not None]
+        parts = {"training": torch.from_numpy(np.concatenate([np.zeros(0, np.int64), *known]))}
+    else:
+        held_out = store_of(dataset.test, rank_sample_indices(dataset.test, transport), torch.device("cpu"))
+        # of() gives all parties, where they are in memory.
+        parts = {"training": store.of(checked).y} | ({} if held_out.on_demand else {"held-out": held_out.y})
+    for part, y in parts.items():
+        wrong = y[~((y >= 0) & (y <= top) | (y == ignored))]
+        if len(wrong):
+            also = f", or {IGNORED} for positions that do not count" if ignored else f" for bce. {_NO_LABELS}"
+            raise DataError(
+                f"{dataset.name}: label {wrong[0]:g} among the {part} samples; expected 0 to {top}{also}"
+            )

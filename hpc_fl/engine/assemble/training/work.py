@@ -1,0 +1,186 @@
+"""Builds a party's local work from the configuration: the loss, the batches and the optimiser."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import torch
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import MODEL_CALL, SPEED
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.torch_names import WARMUP_COSINE
+from hpc_fl.config.training import Training
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import ModelCall
+from hpc_fl.data.fingerprint import disagreement
+from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.parts import make_strategy
+from hpc_fl.engine.assemble.training.loss import balanced, check_shift, check_targets, make_loss
+from hpc_fl.errors import ConfigError, DataError, ModelError, few
+from hpc_fl.models.checks import TrialResult
+from hpc_fl.training.batching.batches import LocalSteps
+from hpc_fl.training.evaluation.targets import Target
+from hpc_fl.training.executor import LocalWork
+from hpc_fl.training.executors import auto
+from hpc_fl.training.objectives.losses import CLASSES_FIRST, LOSSES, Loss
+from hpc_fl.training.objectives.objective import standard_loss
+from hpc_fl.training.optim import OptimizerSpec
+from hpc_fl.training.optimizer_state import state_elements_per_parameter
+
+
+def make_work(config: Config, trial: TrialResult, parties: Parties, transport: Transport) -> LocalWork:
+    """Build the local work of a round. Every rank must call this.
+
+    Args:
+        config: The configuration.
+        trial: The result of a trial forward pass of the model.
+        parties: The parties and their samples.
+        transport: The ranks that train.
+
+    Raises:
+        ConfigError: If the loss, the batch size or the schedule does not suit the run.
+        DataError: If a party has too few samples, or a target that the loss cannot take.
+        ModelError: If the model's outputs cannot enter the loss.
+    """
+    _require_same_call(trial.call, transport)
+    example = example_of(parties.dataset.train, 1, torch.device("cpu"))
+    loss = make_loss(config, parties.dataset, trial)
+    if parties.recipe is not None and parties.recipe.classes and config.training.loss in ("mse", "bce"):
+        raise ConfigError(
+            f"training.loss: got {config.training.loss!r}, but the table's target has classes, each of which "
+            "gets an output. Use auto, or set data.task=regression."
+        )
+    first = standard_loss(loss) is CLASSES_FIRST
+    require_supported_batches(
+        config, example, trial.call, collated=parties.store.collated, classes_first=first
+    )
+    check_targets(loss, parties, transport, trial.outputs)
+    check_shift(trial.call, parties.store)
+    section = config.training
+    if section.balance_classes:
+        loss = balanced(loss, parties, transport)
+    schedule, run = section.schedule, config.rounds * section.rates
+    optimizer = optimizer_of(section)
+    if schedule is not None:
+        whole = {"total_steps": run} if schedule.name == WARMUP_COSINE else {}
+        options = {**whole, **schedule.options()}
+        optimizer = replace(optimizer, schedule=schedule.name, schedule_options=options, steps=section.rates)
+        if optimizer.longest < run:
+            raise ConfigError(
+                f"training.schedule: {schedule.name} ends after total_steps={optimizer.longest} "
+                f"{schedule.per}s, and the run has {run} {schedule.per}s: set "
+                f"training.schedule.total_steps={run}"
+            )
+    # Over a topology there is no server that could step.
+    gradient_only = config.exchange.topology is None and make_strategy(config).gradient_only
+    smallest = _smallest_batch(config, trial.smallest_batch, parties)
+    each = steps_per_party(section)
+    steps = LocalSteps(
+        section.step_size,
+        section.epochs,
+        section.steps,
+        section.drop_last,
+        smallest,
+        each,
+        section.stragglers,
+    )
+    keep = config.keeps_optimizer and state_elements_per_parameter(optimizer) > 0
+    reduced = section.solver is not None and section.solver.name == "svrg"
+    return LocalWork(
+        steps,
+        optimizer,
+        loss,
+        config.seed,
+        section.clip_norm,
+        gradient_only,
+        keep,
+        reduced,
+        section.accumulate,
+    )
+
+
+def _require_same_call(call: ModelCall, transport: Transport) -> None:
+    """Raise DataError if the model's loss means different things for the ranks' own data (collective)."""
+    names = "own_loss", "task", "shifted", "per_label"
+    found = allgather_json(declare(transport, MODEL_CALL), {name: getattr(call, name) for name in names})
+    if difference := disagreement({f"rank {rank}": theirs for rank, theirs in enumerate(found)}):
+        raise DataError(
+            f"the model computes another loss for the batches of different ranks: {difference}. Give all "
+            "ranks the same model and batches of the same form."
+        )
+
+
+def targets_of(recipe: data.Preprocessor | None, loss: Loss) -> tuple[Target, ...]:
+    """Return the table's targets that get further metrics: binary ones, and those of an MSE regression."""
+    if (
+        recipe is None
+        or (recipe.classes or 2) > 2
+        or (recipe.task == "regression" and loss is not LOSSES["mse"])
+    ):
+        return ()
+    return tuple(Target(one.name, "".join(one.words[1:]), one.deviation) for one in recipe.targets)
+
+
+def optimizer_of(section: Training) -> OptimizerSpec:
+    """Return the local optimiser, without its schedule."""
+    rest = None if section.rest is None else OptimizerSpec(section.rest.name, section.rest.options())
+    return OptimizerSpec(section.optimizer.name, section.optimizer.options(), rest=rest)
+
+
+def steps_per_party(section: Training) -> tuple[int, ...] | None:
+    """Return each party's number of local steps in proportion to its speed, or None without known speeds."""
+    if section.speeds is None or section.steps is None:
+        return None
+    fastest = max(section.speeds)
+    return tuple(max(1, int(section.steps * speed / fastest)) for speed in section.speeds)
+
+
+def with_speeds(
+    config: Config, model: FlatModel, parties: Parties, work: LocalWork, transport: Transport
+) -> Config:
+    """Measure each rank's speed and store it for the rank's parties. Every rank must call this.
+
+    Args:
+        config: The configuration.
+        model: The model, whose values are the same afterwards.
+        parties: The parties and their placement.
+        work: The local work of a round.
+        transport: The ranks that train.
+
+    Returns:
+        The configuration with ``training.speeds``, relative to the fastest party.
+    """
+    mine = np.array([auto.measure_steps_per_second(model, parties.store, work)])
+    by_rank = np.zeros(transport.size)
+    declare(transport, SPEED).allgather(mine, by_rank)
+    found = np.ones(config.parties)
+    for speed, hosted in zip(by_rank.tolist(), parties.placement, strict=True):
+        found[list(hosted)] = speed
+    speeds = tuple(round(speed, 3) for speed in (found / found.max()).tolist())
+    return config.model_copy(update={"training": config.training.model_copy(update={"speeds": speeds})})
+
+
+def _smallest_batch(config: Config, smallest: int, parties: Parties) -> int:
+    """Return ``smallest``, the fewest samples that the model trains on, unless a batch would have fewer."""
+    if smallest > 1 and config.training.dp is not None:
+        raise ModelError(
+            "training.dp: the model cannot train on a single sample, which per-sample gradients need. "
+            "Replace BatchNorm with LayerNorm, or with a GroupNorm that has several values in each group."
+        )
+    if smallest > 1 and config.training.batch_size == 1:
+        raise ConfigError("training.batch_size: got 1, but the model's BatchNorm needs 2 or more samples")
+    small = np.flatnonzero((parties.sizes > 0) & (parties.sizes < smallest)).tolist()
+    if small:
+        raise DataError(
+            f"{len(small)} of {config.parties} parties have 1 sample (party {few(small)}), and the model's "
+            "BatchNorm needs 2 or more: use partition.min_samples=2 (dirichlet, quantity), fewer parties, or "
+            "GroupNorm"
+        )
+    return smallest

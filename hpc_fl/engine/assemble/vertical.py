@@ -1,0 +1,96 @@
+"""Builds the rounds of a vertical run, whose parties have different features of the same samples."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.compression.registry import CODECS
+from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
+from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
+from hpc_fl.engine.assemble.training.work import targets_of
+from hpc_fl.engine.rounds import VerticalRounds
+from hpc_fl.engine.rounds.vertical import LocalColumns
+from hpc_fl.exchange import Transforms
+from hpc_fl.privacy.mechanism import GaussianMechanism
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.privacy.record import Event
+from hpc_fl.sites.data.alignment import AlignedTables
+from hpc_fl.sites.export.apply import to_predictions, write_scores
+from hpc_fl.tables.vertical_table import ASKED
+
+SCORES = "scores.csv"
+"""The file in the label owner's run folder with the model's scores for the rows without a target."""
+_NO_BOUND: Final = (
+    "a vertical run trains every party's layers on its raw features, so one person also changes the "
+    "activations of all others, and the labels and the label owner's own features get no noise (the noise "
+    "still masks single activations; for a guarantee, partition by samples and use training.dp)"
+)
+
+
+def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds:
+    """Build the rounds of a vertical run. ``shared`` holds the arguments of :class:`Rounds`."""
+    parties, section = context.parties, context.config.exchange
+    columns, linked = parties.dataset.columns, parties.linked
+    assert columns is not None
+    assert parties.test is not None
+    first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
+    recipe = None if linked is None or linked.own is None else linked.own.recipe
+    dense = section.codec.name == "identity"
+    transforms, mechanism = _protection(context.exchange_context())
+    return VerticalRounds(
+        parties=context.config.parties,
+        columns=[columns[party] for party in parties.store.party_ids],
+        store=parties.store,
+        work=context.work,
+        transport=context.transport,
+        ledger=context.ledger,
+        test=parties.test,
+        judge=first if linked is None else linked.judge,
+        codec=None if dense else section.codec.make(CODECS, (1,), seed=context.config.seed),
+        transforms=transforms,
+        mechanism=mechanism,
+        targets=targets_of(recipe, context.work.loss),
+        measured_by=getattr(context.work.loss, "plain", None),
+        apart=None if linked is None else _local_columns(context, linked),
+        **shared,
+    )
+
+
+def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMechanism | None]:
+    """Return the transforms of activations, and the mechanism that replaces a final clip and its noise."""
+    config, segments = context.config, context.model.shared_segments
+    if (noise := config.exchange.noise) is None:
+        return make_transforms(context, segments) if config.exchange.transforms else None, None
+    require_packages()
+    context.record.no_bound(_NO_BOUND)
+    *earlier, clip, _ = config.exchange.transforms
+    exchange = config.exchange.model_copy(update={"transforms": tuple(earlier)})
+    without_noise = replace(context, config=config.model_copy(update={"exchange": exchange}))
+    event = Event("sample", noise.multiplier, "replace_one")
+    return make_transforms(without_noise, segments), GaussianMechanism(
+        clip.options()["norm"], event, context.record
+    )
+
+
+def _local_columns(context: RunContext, linked: AlignedTables) -> LocalColumns:
+    """Return this site's features of the rows without a target, and the function that writes their scores."""
+    asked = torch.zeros(0, 0) if linked.own is None else torch.from_numpy(linked.own.x[ASKED])
+    return LocalColumns(
+        asked.to(context.model.device),
+        partial(_write_unlabelled_scores, linked, context.config.data.options()["id"]),
+    )
+
+
+def _write_unlabelled_scores(linked: AlignedTables, id_: str, outputs: Tensor, folder: Path) -> str:
+    """Write the scores of the rows without a target into ``folder``, and return a line that says so."""
+    assert linked.own is not None
+    found = replace(to_predictions(outputs.cpu(), linked.own.recipe), ids=tuple(linked.asked))
+    write_scores(found, folder / SCORES, id_)
+    return f"{folder / SCORES}: {len(outputs)} rows without a target"

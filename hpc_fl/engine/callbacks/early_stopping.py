@@ -1,0 +1,90 @@
+"""Early stopping, when a target score is reached or the scores no longer improve."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import inf, isfinite
+from typing import Any
+
+from hpc_fl.config.schema import Stop
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.rounds.monitor import Monitor
+from hpc_fl.errors import CheckpointError, ConfigError
+from hpc_fl.training.evaluation.evaluate import Scores
+
+
+@dataclass(eq=False)
+class EarlyStopping(Callback):
+    """Ends a run according to its evaluations. All ranks see the same scores and so stop together.
+
+    Patience watches the monitored score. By default that is the accuracy, or the loss for regression and
+    where ``stop`` names only a loss.
+
+    Attributes:
+        stop: The targets and the patience.
+        classifies: Whether the task has an accuracy.
+        monitor: The score that ``evaluate.monitor`` names, if any.
+        last: The finite scores of the last evaluation.
+        best: The best scores so far.
+        idle: The number of consecutive evaluations without an improvement.
+
+    Raises:
+        ConfigError: If ``stop`` names an accuracy for a task that has none, or a score without a monitor.
+    """
+
+    stop: Stop
+    classifies: bool
+    monitor: Monitor | None = None
+    last: dict[str, float] = field(default_factory=dict)
+    best: dict[str, float] = field(default_factory=dict)
+    idle: int = 0
+
+    def __post_init__(self) -> None:
+        if self.stop.accuracy is not None and not self.classifies:
+            raise ConfigError(
+                f"stop.accuracy: got {self.stop.accuracy} for a task without accuracy; expected stop.loss"
+            )
+        if self.stop.score is not None and self.monitor is None:
+            raise ConfigError(f"stop.score: got {self.stop.score} without evaluate.monitor. Name the score.")
+        by_loss = self.stop.loss is not None and self.stop.accuracy is None
+        accuracy, loss = map(Monitor.built_in, ("accuracy", "loss"))
+        self._watched = self.monitor or (accuracy if self.classifies and not by_loss else loss)
+        self._targets = [
+            (accuracy, self.stop.accuracy),
+            (loss, self.stop.loss),
+            (self._watched, self.stop.score),
+        ]
+
+    def after_evaluation(self, scores: Scores) -> None:
+        found = {monitor: monitor.value(scores) for monitor, _ in self._targets}
+        finite = {monitor: value for monitor, value in found.items() if value is not None and isfinite(value)}
+        better = {
+            monitor.key: value
+            for monitor, value in finite.items()
+            if monitor.sign * value > monitor.sign * self.best.get(monitor.key, -inf * monitor.sign)
+        }
+        self.last = {monitor.key: value for monitor, value in finite.items()}
+        self.idle = 0 if self._watched.key in better else self.idle + 1
+        self.best |= better
+
+    def stop_reason(self) -> str | None:
+        for monitor, target in self._targets:
+            value = self.last.get(monitor.key)
+            if target is not None and value is not None and monitor.sign * value >= monitor.sign * target:
+                return f"{monitor.name} {value:.4f} reached"
+        if self.stop.patience is not None and self.idle >= self.stop.patience:
+            return f"evaluations without a better {self._watched.name}: {self.idle}"
+        return None
+
+    def checkpoint_meta(self) -> Mapping[str, Any]:
+        return {"goal": {"last": self.last, "best": self.best, "idle": self.idle}}
+
+    def restore_meta(self, meta: Mapping[str, Any]) -> None:
+        state = meta.get("goal", {"last": {}, "best": {}, "idle": 0})
+        types = {"last": dict, "best": dict, "idle": int}
+        if not isinstance(state, dict) or not all(isinstance(state.get(k), v) for k, v in types.items()):
+            raise CheckpointError(
+                f"the checkpoint is damaged: it has goal={state!r}. Remove it to resume from the one before."
+            )
+        self.last, self.best, self.idle = state["last"], state["best"], state["idle"]
+        if self.monitor is not None and self.monitor.key not in self.best:  # It was not watched before.
+            self.idle = 0

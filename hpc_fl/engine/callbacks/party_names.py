@@ -1,0 +1,44 @@
+"""Ties a checkpoint to the named parties that wrote it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.errors import CheckpointError
+
+
+@dataclass(frozen=True)
+class PartyNames(Callback):
+    """Saves the parties' names, and refuses to resume with other parties.
+
+    Attributes:
+        names: The name of each party. Empty if the parties have none.
+        classes: The number of classes in the data.
+        sizes: The current number of samples of each party.
+        may_join: Whether further parties may follow those of the checkpoint.
+    """
+
+    names: Sequence[str]
+    classes: int | None
+    sizes: NDArray[np.int64]
+    may_join: bool
+
+    def checkpoint_meta(self) -> Mapping[str, Any]:
+        if not self.names:
+            return {}
+        return {"names": list(self.names), "classes": self.classes, "samples": self.sizes.tolist()}
+
+    def restore_meta(self, meta: Mapping[str, Any]) -> None:
+        stored = meta.get("names", [])
+        if stored != list(self.names[: len(stored)] if self.may_join else self.names):
+            raise CheckpointError(
+                f"the run was begun by {', '.join(stored) or 'parties without names'}, and now there are "
+                f"{', '.join(self.names) or 'none with names'}. Resume with the same parties, or start a "
+                "new run."
+            )

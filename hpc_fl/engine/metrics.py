@@ -1,0 +1,198 @@
+"""The per-round records of metrics.jsonl, which rank 0 gathers from all ranks' measurements."""
+
+import resource
+import time
+from collections.abc import Sequence
+from itertools import compress
+from math import log
+from typing import Any, Final
+
+import numpy as np
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.scores import ROUND_COSTS
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.core.telemetry.spans import PHASES, Spans
+from hpc_fl.exchange import ExchangeResult
+from hpc_fl.training.evaluation.evaluate import Scores
+
+KINDS: Final = (
+    "allreduce", "shared_memory", "allgather", "gossip", "activations", "broadcast", "headers", "measuring",
+    "control",
+)  # fmt: skip
+"""The categories of bytes sent.
+
+``allreduce`` and ``shared_memory`` are sums between and within machines. ``allgather`` and ``gossip`` are
+payloads to all ranks and to neighbours. ``activations`` belong to vertical runs, ``broadcast`` to results
+that one rank distributes, and ``headers`` to the framing of payloads. ``measuring`` covers algorithm tuning
+and the averaging of models for evaluation, and ``control`` the scores and these records.
+"""
+COUNTS: Final = ("clipped",)
+"""The events that transforms count. Each appears in the records from its first occurrence on."""
+_SIZES: Final = 3
+"""The number of size entries: the encoded, float32 and dense-exchange bytes of a round's updates."""
+_EXCHANGED: Final = 7
+"""The number of leading entries of ``KINDS`` that belong to the exchange."""
+
+
+class RoundRecords:
+    """Builds the records of metrics.jsonl. Every rank must call :meth:`make` after every round.
+
+    Args:
+        transport: All ranks of the run.
+        ledger: This rank's bytes by kind.
+        spans: This rank's seconds by phase.
+        counts: This rank's events of ``COUNTS``. Under secure aggregation, rank 0 has the totals.
+        peers: The number of ranks in each exchange, which has one rank of each party. None means all ranks.
+        servers: The number of last ranks that only sum updates.
+        tokens_per_byte: The tokens per byte of the test text, to report the loss in bits per byte.
+        further_kinds: The categories of bytes that this run has besides ``KINDS``.
+
+    Attributes:
+        sent: On rank 0, the bytes that all ranks have sent. A resumed run sets it to the earlier total.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        ledger: Ledger,
+        spans: Spans,
+        counts: Ledger,
+        peers: int | None = None,
+        servers: int = 0,
+        tokens_per_byte: float | None = None,
+        further_kinds: tuple[str, ...] = (),
+    ) -> None:
+        self._kinds = KINDS + further_kinds
+        self._transport = declare(transport, ROUND_COSTS)
+        self._ledger, self._spans, self._counts = ledger, spans, counts
+        self._peers = peers or transport.size
+        self._servers, self._worked = servers, time.process_time()
+        self._bits = None if tokens_per_byte is None else tokens_per_byte / log(2)
+        self._mine = np.zeros(len(PHASES) + len(self._kinds) + len(COUNTS) + _SIZES + 1)
+        self._all = np.zeros((transport.size, len(self._mine)))
+        self._began = self._round_began = time.perf_counter()
+        self._before = 0.0
+        self.sent = 0
+        self.of_round: dict[str, int] = {}
+        """Bytes by kind that this rank has sent in the last round."""
+        self.trained = 0.0
+        """Seconds in which parties of this rank have trained, in this session."""
+        self._cost = np.zeros(2)
+        self._used = {"control"}
+        self._updates, self._plain, self._exchanged, self._dense = 0, 0, 0, 0
+
+    def begin(self, elapsed: float) -> None:
+        """Start the timers. ``elapsed`` is the number of seconds that the run took before it was resumed."""
+        self._before = elapsed
+        self._cost[:] = elapsed, self.sent
+        self._began = self._round_began = time.perf_counter()
+        self._spans.take()
+        self._ledger.take()
+
+    @property
+    def elapsed(self) -> float:
+        """The run's wall time so far in seconds, including the time before a resume."""
+        return self._before + time.perf_counter() - self._began
+
+    def cost(self) -> tuple[float, int]:
+        """Return the run's wall seconds and total bytes up to the last record. Every rank must call this."""
+        self._transport.broadcast(self._cost)
+        return float(self._cost[0]), int(self._cost[1])
+
+    def make(
+        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None
+    ) -> dict[str, Any] | None:
+        """Gather a round's measurements. Return its record on rank 0, and None elsewhere."""
+        seconds, sent = self._spans.take(), self._ledger.take()
+        if unknown := sent.keys() - set(self._kinds):
+            raise ValueError(
+                f"bytes of kinds {sorted(unknown)} would be missing from the record: add them to KINDS"
+            )
+        self._used |= sent.keys()
+        self.of_round = sent
+        self.trained += seconds["train"]
+        counted = self._counts.take()
+        worked, self._worked = self._worked, time.process_time()
+        self._mine[:] = [
+            *[seconds[phase] for phase in PHASES],
+            *[sent.get(kind, 0) for kind in self._kinds],
+            *[counted.get(name, 0) for name in COUNTS],
+            *(mixed.payload_bytes, mixed.plain_bytes, mixed.dense_bytes),
+            self._worked - worked,
+        ]
+        if self._transport.size > 1:
+            # Charged to the round after: this round's sum is already in the message.
+            self._ledger.add("control", self._mine.nbytes if self._transport.rank else 0)
+            self._transport.gather(self._mine, self._all if self._transport.rank == 0 else None)
+        else:
+            self._all[0] = self._mine
+        now = time.perf_counter()
+        wall, self._round_began = now - self._round_began, now
+        return self._record(round_, cohort, mixed, scores, wall) if self._transport.rank == 0 else None
+
+    def _record(
+        self, round_: int, cohort: Sequence[int], mixed: ExchangeResult, scores: Scores | None, wall: float
+    ) -> dict[str, Any]:
+        # The table has few numbers, for which lists are faster than NumPy's reductions.
+        seconds: list[list[float]] = self._all.T[: len(PHASES)].tolist()
+        whole: list[list[int]] = self._all.T[len(PHASES) : -1].astype(np.int64).tolist()  # by kind and rank
+        communicate, sums = seconds[PHASES.index("communicate")], list(map(sum, whole))
+        sent, totals, exchanging = whole[: len(self._kinds)], sums[: len(self._kinds)], min(communicate)
+        counted = dict(zip(COUNTS, sums[len(self._kinds) : -_SIZES], strict=True))
+        self._used.update(compress(self._kinds + COUNTS, sums))
+        payload, plain, dense = sums[-_SIZES:]
+        payload, plain = payload // self._peers, plain // self._peers
+        self._updates += payload
+        self._plain += plain
+        self._exchanged += sum(totals[:_EXCHANGED])
+        self._dense += dense
+        self.sent += sum(totals)
+        self._cost[:] = self.elapsed, self.sent
+        return {
+            "round": round_,
+            "world_size": self._transport.size,
+            "cohort": list(cohort),
+            "counted": list(mixed.counted),
+            "weight": mixed.weight,
+            "train_loss": mixed.loss,
+            "left_out": list(mixed.left_out),
+            **{name: number for name, number in counted.items() if name in self._used},
+            **({} if scores is None else scores.record() | scores.party_labels()),
+            **({} if scores is None or self._bits is None else {"bits_per_byte": scores.loss * self._bits}),
+            "bytes_sent": {
+                kind: by_rank for kind, by_rank in zip(self._kinds, sent, strict=True) if kind in self._used
+            },
+            **({"server_load": float(self._all[-self._servers :, -1].max()) / wall} if self._servers else {}),
+            "bytes_total": sum(totals),
+            "bytes_dense": dense,
+            "payload_bytes": payload,
+            "payload_ratio": payload / plain if plain else None,
+            "seconds": dict(zip(PHASES, map(max, seconds), strict=True)),
+            # The last rank to arrive does not wait, so the others' extra time is waiting.
+            "exchange_seconds": exchanging,
+            "wait_seconds": sum([one - exchanging for one in communicate]) / len(communicate),
+            "round_seconds": wall,
+            "elapsed": float(self._cost[0]),
+            "bytes_so_far": self.sent,
+            "time": time.time(),
+        }
+
+    def savings(self) -> dict[str, str]:
+        """Return the rows of the final table on what compression and gossip saved. Only rank 0 has them."""
+        found = {}
+        if self._updates != self._plain:
+            found["encoded updates"] = f"{100 * self._updates / self._plain:.3g} % of float32"
+        times = self._exchanged / self._dense if self._dense else 1.0
+        if f"{100 * times:.3g}" != "100":
+            share = f"{100 * times:.3g} % of" if times < 10 else f"{times:.3g} times"
+            found["exchange sent"] = f"{share} what a dense allreduce sends, headers included"
+        return found
+
+
+def peak_megabytes(transport: Transport) -> float:
+    """Peak resident memory of the rank that needed most; every rank must call it."""
+    peak = np.array([resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024])
+    declare(transport, ROUND_COSTS).allreduce(peak, "max")
+    return float(peak[0])

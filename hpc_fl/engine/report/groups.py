@@ -1,0 +1,217 @@
+"""Grouping of runs for comparison. Runs whose configurations differ only by the seed form one group."""
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from math import isfinite, nan
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any, Final
+
+from hpc_fl.checkpoint.migrations import infer_format, migrate_config
+from hpc_fl.config.load import parse_yaml
+from hpc_fl.engine.report.folder import RunRecords, read_run
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.errors import ConfigError
+
+_IGNORED_KEYS: Final = ("seed", "name", "runs", "telemetry", "trace", "checkpoint", "max_failed_rounds")
+"""Keys that are ignored when grouping, because they concern only a run's seed, name or outputs."""
+AUTOMATIC_KEYS: Final = ("comm.threads", "training.executor")
+"""Keys that hpc_fl may choose automatically, differently from run to run. By default they split no group."""
+
+
+def _last(key: str, run: RunRecords) -> float:
+    """Return the last recorded value of ``key``, or NaN if it is null or was never recorded."""
+    values = [record[key] for record in run.records if key in record]
+    return nan if not values or values[-1] is None else float(values[-1])
+
+
+MEASURES: Final[Mapping[str, Callable[[RunRecords], float]]] = {
+    **{key: partial(_last, key) for key in ("accuracy", "loss", "bits_per_byte", "auroc")},
+    "rounds_done": lambda run: run.rounds[-1],
+    "bytes": lambda run: run.sent[-1],
+    "seconds": lambda run: run.elapsed[-1],
+}
+"""Functions that summarise a run: its final test scores (NaN if missing), rounds, total bytes and time."""
+
+
+def first_reaching(run: RunRecords, accuracy: float) -> int | None:
+    """Return the index of the first record with at least this accuracy, or None."""
+    found = (index for index, record in enumerate(run.records) if (record.get("accuracy") or 0.0) >= accuracy)
+    return next(found, None)
+
+
+@dataclass(frozen=True)
+class RunGroup:
+    """Runs with the same configuration.
+
+    Attributes:
+        settings: The keys and values that distinguish this group from the others.
+        runs: The runs.
+        mixed: The keys of :data:`AUTOMATIC_KEYS` whose values differ among these runs.
+    """
+
+    settings: Mapping[str, str]
+    runs: Sequence[RunRecords]
+    mixed: Sequence[str] = ()
+
+    @property
+    def name(self) -> str:
+        """The group's distinguishing settings as a label, for legends and messages."""
+        named = (f"{short_key(key, self.settings)}={value}" for key, value in self.settings.items())
+        return ", ".join(named) or "all runs"
+
+    def values(self, measure: str) -> list[float]:
+        """Return each run's value of ``measure``, a key of :data:`MEASURES`."""
+        return [MEASURES[measure](run) for run in self.runs]
+
+    @cached_property
+    def curve(self) -> list[tuple[float, list[float], float, float]]:
+        """(round, each run's accuracy, mean bytes, mean seconds) for each round that all runs evaluated."""
+        by_round = [
+            {
+                record["round"]: (record["accuracy"], sent, seconds)
+                for record, sent, seconds in zip(run.records, run.sent, run.elapsed, strict=True)
+                if record.get("accuracy") is not None
+            }
+            for run in self.runs
+        ]
+        common = sorted(set.intersection(*map(set, by_round)))
+        columns = (zip(*(run[round_] for run in by_round), strict=True) for round_ in common)
+        return [
+            (float(round_), list(accuracy), fmean(sent), fmean(seconds))
+            for round_, (accuracy, sent, seconds) in zip(common, columns, strict=True)
+        ]
+
+
+def short_key(key: str, keys: Iterable[str]) -> str:
+    """Return the last part of a dotted key, or the whole key if that part is ambiguous among ``keys``."""
+    last = key.rpartition(".")[2]
+    return last if sum(other.rpartition(".")[2] == last for other in keys) == 1 else key
+
+
+def mean_and_spread(values: Sequence[float]) -> tuple[float, float]:
+    """Return the mean and the sample standard deviation (0 for one value); NaN unless all are finite."""
+    if not all(map(isfinite, values)):
+        return nan, nan
+    return fmean(values), stdev(values) if len(values) > 1 else 0.0
+
+
+def read_groups(folders: Sequence[Path], by: Sequence[str] = ()) -> list[RunGroup]:
+    """Read runs and group them by configuration.
+
+    Args:
+        folders: Run folders, or sweep folders that contain run folders.
+        by: Keys of :data:`AUTOMATIC_KEYS` that also split groups.
+
+    Raises:
+        ConfigError: If a folder contains no run, or ``by`` has another key.
+        HpcFlError: If a run cannot be read.
+    """
+    if unknown := [key for key in by if key not in AUTOMATIC_KEYS]:
+        raise ConfigError(
+            f"--by: got {unknown[0]!r}, expected {' or '.join(AUTOMATIC_KEYS)}; rows differ by all others"
+        )
+    by_settings: dict[str, list[tuple[RunRecords, dict[str, str]]]] = {}
+    for path in dict.fromkeys(path for folder in folders for path in _runs_in(folder)):
+        run = read_run(path)
+        settings = _settings(run)
+        grouping_settings = {
+            key: value for key, value in settings.items() if key not in AUTOMATIC_KEYS or key in by
+        }
+        by_settings.setdefault(json.dumps(grouping_settings, sort_keys=True), []).append((run, settings))
+    groups = [([run for run, _ in members], [one for _, one in members]) for members in by_settings.values()]
+    # An option is not listed if all groups that have it agree: the component's name already differs.
+    keys = _varying_keys([settings[0] for _, settings in groups])
+    return [
+        RunGroup(
+            {
+                key: settings[0][key]
+                for key in keys
+                if key in settings[0] and key not in _varying_keys(settings)
+            },
+            runs,
+            _varying_keys(settings),
+        )
+        for runs, settings in groups
+    ]
+
+
+def _varying_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
+    """Return the keys that have more than one value among ``settings``."""
+    keys = dict.fromkeys(key for one in settings for key in one)
+    return [key for key in keys if len({one[key] for one in settings if key in one}) > 1]
+
+
+def without_rounds(folders: Sequence[Path]) -> list[Path]:
+    """Return the runs in sweep folders that have not finished a round, and so belong to no group."""
+    return [path for folder in folders for path in _sweep_members(folder) if not _has_rounds(path)]
+
+
+def unfinished(groups: Sequence[RunGroup]) -> list[str]:
+    """Return a message for each run that has not finished."""
+    runs = (run for group in groups for run in group.runs if not run.finished)
+    return [f"not finished: {run.path}, round {run.rounds[-1]:.0f}, {run.state}" for run in runs]
+
+
+def _runs_in(folder: Path) -> list[Path]:
+    """Return the runs in a run or sweep folder that finished a round, or raise :class:`ConfigError`."""
+    if not folder.is_dir():
+        raise ConfigError(f"{folder}: expected the folder of a run or of a sweep, there is none")
+    found = [path for path in (folder, *_sweep_members(folder)) if _has_rounds(path)]
+    if not found:
+        raise ConfigError(f"{folder}: expected a run or a sweep, it holds no run that has finished a round")
+    return found
+
+
+def _sweep_members(folder: Path) -> list[Path]:
+    """Return the run folders inside a sweep folder, or an empty list if ``folder`` is itself a run."""
+    if _has_rounds(folder):
+        return []
+    return sorted(path for path in folder.iterdir() if path.is_dir() and RunDir(path).holds_run())
+
+
+def _has_rounds(path: Path) -> bool:
+    metrics = RunDir(path).metrics
+    return metrics.is_file() and metrics.stat().st_size > 0
+
+
+def _settings(run: RunRecords) -> dict[str, str]:
+    """Return a run's configuration by dotted key, plus ``ranks``, the number of ranks that it began with.
+
+    An unfinished run gets ``rounds`` such as "3 of 8", so that it is not averaged with finished runs.
+    """
+    try:
+        tree = parse_yaml(run.config or "", run.path)
+    except ConfigError:
+        tree = {}
+    if not tree:
+        raise ConfigError(f"{run.path}: its config.yaml is missing or damaged, by which runs are compared")
+    tree = migrate_config(tree, run.path, infer_format(run.facts))
+    flat = {**dict(_flatten(tree)), "ranks": str(run.records[0].get("world_size", ""))}
+    if not run.finished:
+        flat["rounds"] = f"{run.rounds[-1]:.0f} of {flat.get('rounds')}"
+    for key in run.given:  # the configuration does not say what these were
+        description = f"{run.started.get('facts', {}).get(key)} from Python"
+        if key == "model":
+            description += f", {run.started.get('parameters', 0):,} parameters"
+        flat = {name: value for name, value in flat.items() if name.partition(".")[0] != key} | {
+            key: description
+        }
+    codec = str(run.started.get("facts", {}).get("codec"))
+    if "encodes nothing" in codec:  # else the table would say that compression costs no accuracy
+        flat["exchange.codec"] = codec
+    if flat.get("training.dtype") == "float32" and ":" not in flat.get("model", ":"):
+        flat["training.dtype"] = "null"  # hpc_fl's own models are made so
+    return {key: value for key, value in flat.items() if key.partition(".")[0] not in _IGNORED_KEYS}
+
+
+def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in tree.items():
+        if isinstance(value, dict):
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            # A component is identified by its name: exchange.codec=topk, as on the command line.
+            named = prefix.removesuffix(".") if key == "name" and prefix else f"{prefix}{key}"
+            yield named, value if isinstance(value, str) else json.dumps(value, default=str)

@@ -1,0 +1,132 @@
+"""Rendering of report.html, a self-contained page about one run or site, and of curves.png."""
+
+import json
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from threading import Lock
+from typing import Final, TypeAlias
+
+from jinja2 import Environment, PackageLoader
+
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+from hpc_fl.engine.report import SITE_FILE, drawing, figures, membership, roofline, staleness
+from hpc_fl.engine.report.canvas import Figure, plotting, svg, write_png
+from hpc_fl.engine.report.folder import RunRecords, read_run
+from hpc_fl.engine.rundir import DATA, RunDir
+from hpc_fl.errors import HpcFlError, listed
+from hpc_fl.sites.report.site_page import own_scores, read_site
+
+REPORT_FILE: Final = "report.html"
+CURVES_FILE: Final = "curves.png"
+_DRAWING: Final = Lock()
+"""matplotlib's style and fonts belong to the process, whose threads may be several sites."""
+
+_Plot: TypeAlias = tuple[Callable[[RunRecords], Figure | None], str | Callable[[RunRecords], str]]
+_PLOTS: Final[dict[str, _Plot]] = {
+    "Accuracy and loss against rounds, bytes and time": (
+        figures.quality_against_cost,
+        "The same values against three costs. Long runs: means over several rounds, here and below.",
+    ),
+    "Membership": (membership.timeline, membership.CAPTION),
+    "Evaluation metrics": (figures.user_metrics, "The metrics that the run was given, on the test samples."),
+    "Differences between parties": (
+        figures.party_spread,
+        "Spread of the accuracies measured party by party.",
+    ),
+    "Consensus of the parties' own models": (
+        figures.consensus,
+        "Distance: root of the mean squared distance of a party's parameters to the mean of all. "
+        "The consensus model is that mean.",
+    ),
+    "Topology": (drawing.topology, drawing.caption),
+    "Training timeline and staleness": (staleness.training_timeline, staleness.advice),
+    "Bottleneck": (roofline.roofline, roofline.advice),
+    "Where the time went": (
+        figures.time_by_phase,
+        "Each phase is its maximum over the ranks, so that phases may add up to more than the whole round.",
+    ),
+    "Pipeline-parallel step": (
+        figures.stages,
+        "Each device's work on the micro-batches of the last batch, as planned and as measured.",
+    ),
+    "What each rank sent": (
+        figures.bytes_by_rank,
+        "Ranks are numbered as in the world of each round.",
+    ),
+}
+"""The plotting function and the caption of each section, by its title."""
+
+
+def write(run_dir: Path) -> Path:
+    """Write the report's files and return the page's path. See :func:`hpc_fl.engine.report.write_report`."""
+    folder = RunDir(run_dir)
+    of_site = (run_dir / SITE_FILE).is_file() and not folder.metrics.exists()
+    run = read_site(run_dir) if of_site else read_run(run_dir)
+    target = folder.output(REPORT_FILE)
+    with _DRAWING, plotting():
+        page = _render_site(run) if of_site else render(run)
+        figure = None if of_site else figures.curves(run)
+        try:
+            if figure is not None:
+                write_png(figure, folder.output(CURVES_FILE))
+            target.write_text(page, encoding="utf-8")
+        except OSError as error:
+            raise HpcFlError(f"{target}: {error.strerror or error}; the report is written there") from error
+    return target
+
+
+def render(run: RunRecords) -> str:
+    """Render the run as HTML from the template page.html. Call this inside :func:`plotting`."""
+    plots = []
+    for place, (title, (draw, note)) in enumerate(_PLOTS.items()):
+        figure = draw(run)
+        if figure is not None:
+            plots.append((title, note if isinstance(note, str) else note(run), svg(figure, f"plot{place}")))
+    return _fill(
+        "page.html",
+        run=run,
+        plots=plots,
+        versions=_version_rows(run.versions),
+        changes=membership.changes(run),
+    )
+
+
+def _render_site(site: RunRecords) -> str:
+    figure = own_scores(site)
+    return _fill("site.html", run=site, drawing=None if figure is None else svg(figure, "scores"))
+
+
+def _fill(template: str, **values: object) -> str:
+    pages = Environment(
+        loader=PackageLoader("hpc_fl.engine.report", "."),
+        autoescape=True,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    pages.filters |= {
+        "number": "{:,}".format, "bytes": format_bytes, "seconds": format_seconds, "listed": listed
+    }  # fmt: skip
+    return pages.get_template(template).render(values)
+
+
+def _version_rows(text: str | None) -> list[tuple[str, str]] | None:
+    """Convert the text of versions.json to table rows, or return None if it is not a JSON object."""
+    try:
+        found = json.loads(text or "null")
+    except ValueError:
+        return None
+    if not isinstance(found, dict):
+        return None
+    return _metadata_rows("", {key: fact for key, fact in found.items() if key != DATA})
+
+
+def _metadata_rows(key: str, value: object) -> list[tuple[str, str]]:
+    """Flatten one metadata entry to (label, text) rows, such as one per package or per resume."""
+    if isinstance(value, dict):
+        return [row for inner, fact in value.items() for row in _metadata_rows(inner, fact)]
+    if key == "resumed" and isinstance(value, list):
+        return [(key, f"{one.get('started')}, on {one.get('ranks')} ranks") for one in value]
+    if isinstance(value, list):
+        return [(key, shlex.join(map(str, value)))]
+    return [(key, "none" if value is None else str(value))]

@@ -1,0 +1,97 @@
+"""The workers that took part in each round of an elastic run, and its recoveries."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby, pairwise
+from typing import Any, Final, NamedTuple
+
+from hpc_fl.engine.report import canvas
+from hpc_fl.engine.report.canvas import BLUE, GREY, INK, VERMILION, Figure, grid, integer_ticks
+from hpc_fl.engine.report.folder import RunRecords
+
+CAPTION: Final = (
+    "Each row is one worker, which is a process. A worker that is started again has a new name. Without "
+    "data.local, the other workers host a missing worker's parties."
+)
+_MOST_ROWS: Final = 40
+_STATES: Final[dict[str, dict[str, Any]]] = {
+    "took part": {"color": BLUE},
+    "missing": {"facecolor": "white", "edgecolor": VERMILION, "hatch": "////"},
+    "not yet joined": {"color": GREY, "alpha": 0.25},
+}
+
+
+class Change(NamedTuple):
+    """A recovery, which is recorded in the first round after it.
+
+    Attributes:
+        round: That round.
+        lost: The workers of the round before that are missing in it.
+        joined: The workers that are new in it, or back.
+        ranks: Its number of ranks.
+        source: "memory" or "disk".
+        lost_rounds: The number of committed rounds that were repeated.
+        dropped: The workers whose error-feedback residuals were dropped.
+    """
+
+    round: int
+    lost: list[str]
+    joined: list[str]
+    ranks: int
+    source: str
+    lost_rounds: int
+    dropped: list[str]
+
+
+def changes(run: RunRecords) -> list[Change]:
+    """Return the run's recoveries in the order of their rounds."""
+    found = []
+    for before, record in pairwise([{}, *run.records]):
+        if recovery := record.get("recovery"):
+            now = record.get("members", [])
+            earlier = before.get("members", now)
+            lost, joined = (
+                [one for one in earlier if one not in now],
+                [one for one in now if one not in earlier],
+            )
+            facts = recovery["source"], recovery["lost_rounds"], recovery["dropped_residuals"]
+            found.append(Change(record["round"], lost, joined, len(now), *facts))
+    return found
+
+
+def intervals(records: Sequence[Mapping[str, Any]], worker: str) -> Iterator[tuple[str, int, int]]:
+    """Yield a worker's state with the first and the last round of each stretch of the records."""
+    has_joined = False
+    for present, stretch in groupby(records, lambda record: worker in record["members"]):
+        rounds, has_joined = [record["round"] for record in stretch], has_joined or present
+        state = "took part" if present else "missing" if has_joined else "not yet joined"
+        yield state, rounds[0], rounds[-1]
+
+
+def timeline(run: RunRecords) -> Figure | None:
+    """Plot the rounds in which each worker took part. Return None if the group has never changed."""
+    records = [record for record in run.records if record.get("members")]
+    recoveries = [change.round - 0.5 for change in changes(run)]
+    groups = [members for members, _ in groupby(records, lambda record: record["members"])]
+    if not groups or (len(groups) == 1 and not recoveries):
+        return None
+    workers = list(dict.fromkeys(worker for group in groups for worker in group))
+    steady = set(groups[0]).intersection(*groups) if len(workers) > _MOST_ROWS else set()
+    rows = {f"{len(steady):,} other workers": next(iter(steady))} if steady else {}
+    rows = {worker: worker for worker in workers if worker not in steady} | rows
+    bars = [(row, *one) for row, worker in enumerate(rows.values()) for one in intervals(records, worker)]
+    figure, [[axis]] = grid(1, 1, height=1.2 + 0.28 * min(len(rows), _MOST_ROWS))
+    for state, style in _STATES.items():
+        boxes = [(row, last - first + 1, first - 0.5) for row, of, first, last in bars if of == state]
+        if boxes:
+            places, lengths, starts = zip(*boxes, strict=True)
+            axis.barh(places, lengths, 0.7, starts, label=state, linewidth=0, **style)
+    if recoveries:
+        axis.vlines(recoveries, -0.5, len(rows) - 0.5, INK, ":", label="recovery", linewidth=1)
+    step = -(-len(rows) // _MOST_ROWS)
+    axis.set_yticks(range(0, len(rows), step), list(rows)[::step], parse_math=False)
+    rounds = records[0]["round"] - 0.5, records[-1]["round"] + 0.5
+    axis.set(xlabel="round", xlim=rounds, ylim=(len(rows) - 0.5, -0.5))
+    axis.grid(visible=False)
+    integer_ticks(axis)
+    canvas.legend_beside(axis)
+    return figure

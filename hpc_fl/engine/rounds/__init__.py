@@ -1,0 +1,19 @@
+"""The training modes: rounds with a global model, streaming, gossip and vertical federated learning."""
+
+from hpc_fl.engine.rounds.deadline import RoundDeadline
+from hpc_fl.engine.rounds.global_model import GlobalModelRounds
+from hpc_fl.engine.rounds.gossip import GossipRounds
+from hpc_fl.engine.rounds.registry import RoundState
+from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.engine.rounds.streaming import StreamingRounds
+from hpc_fl.engine.rounds.vertical import VerticalRounds
+
+__all__ = [
+    "GlobalModelRounds",
+    "GossipRounds",
+    "RoundDeadline",
+    "RoundState",
+    "Rounds",
+    "StreamingRounds",
+    "VerticalRounds",
+]

@@ -1,0 +1,332 @@
+"""Rounds in which all parties share one global model.
+
+The parties of the cohort train until the deadline closes the round, their updates are exchanged, and every
+rank applies the same aggregate. The scheduler decides from which model version each party starts, the
+executor does the local training, and the strategy defines what is sent and how the aggregate is applied.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from hpc_fl.core.flat import STATISTICS
+from hpc_fl.core.multidevice import concatenate
+from hpc_fl.core.state import PartyStates
+from hpc_fl.engine.callbacks.opened_sums import OpenedRounds
+from hpc_fl.engine.callbacks.state_restart import StateRestart
+from hpc_fl.engine.rounds.asynchronous.scheduler import Scheduler
+from hpc_fl.engine.rounds.deadline import RoundDeadline
+from hpc_fl.engine.rounds.placement import model_placement
+from hpc_fl.engine.rounds.registry import RoundState
+from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.engine.rounds.selection import Selection
+from hpc_fl.exchange import Exchange, ExchangeResult, Updates
+from hpc_fl.exchange.delivery import Delivery
+from hpc_fl.strategies import legacy
+from hpc_fl.strategies.strategy import Strategy
+from hpc_fl.training.cohort import Cohort
+from hpc_fl.training.context import Round, round_of, with_round
+from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
+from hpc_fl.training.executor import LocalWork, Received, StepHook, Trained, starting_rows
+from hpc_fl.training.hooks import chain_hooks
+from hpc_fl.training.optim import preserve_values
+
+FullGradients = Callable[[Sequence[int], Received, int], Mapping[int, Tensor]]
+"""Computes the gradients of parties over all their samples, given their start models and the round."""
+
+
+class LocalModels(Protocol):
+    """Models that parties keep between rounds because a sparsifier sends only some of their elements."""
+
+    def bind(self, params: Tensor, parties: PartyStates) -> bool:
+        """Receive the global model and the parties' state. Return whether parties are evaluated on theirs."""
+        return False
+
+    def start(self, parties: Sequence[int]) -> list[Tensor]:
+        """Return the model (n,) from which each party starts. Empty if the parties keep none."""
+        return []
+
+    def arrived(self, update: Tensor) -> None:
+        """Receive the round's mean update before it is applied."""
+
+    def take(self, parties: Sequence[int]) -> None:
+        """Merge the new global model into the models of the parties whose updates counted."""
+
+
+class _NoLocalModels(LocalModels):
+    """Parties keep no model between rounds."""
+
+
+@dataclass(kw_only=True, eq=False)
+class GlobalModelRounds(Rounds):
+    """Trains one global model, ``params``. See :class:`Rounds` for the inherited attributes.
+
+    Attributes:
+        samples: The number of samples of every party.
+        work: The local training of one party in one round.
+        deadline: Closes a round before its whole cohort has finished, if so configured.
+        strategy: The federated algorithm.
+        exchange: Aggregates the updates of all ranks.
+        evaluator: Scores the global model.
+        scheduler: Decides from which model version each party starts.
+        selection: Narrows the cohort by the parties' losses or updates.
+        local_models: The models that parties keep under personal sparsification.
+        full_gradients: Supplies ``Trained.gradients`` to the strategies that need them.
+        additive: Whether the mean update is scaled by the cohort's share of the total weight.
+        tokens: The number of tokens in a sample, where parties are weighted by tokens.
+    """
+
+    samples: NDArray[np.int64]
+    work: LocalWork
+    deadline: RoundDeadline
+    strategy: Strategy
+    exchange: Exchange
+    evaluator: Evaluator
+    scheduler: Scheduler = field(default_factory=Scheduler)
+    selection: Selection = field(default_factory=Selection)
+    local_models: LocalModels = field(default_factory=_NoLocalModels)
+    full_gradients: FullGradients = lambda *_: {}
+    additive: bool = False
+    tokens: int = 1
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._hosted = self.hosted if isinstance(self.hosted, range) else frozenset(self.hosted)
+        self.strategy = legacy.adapt_global_strategy(self.strategy)
+        self._server_state = self._initial_server_state()
+        self._party_state: PartyStates = {}
+        self._rollback = self.registry.rollback
+        self._trains_personal_models = self.strategy.own_hook(self.params) is not None
+        personal = self.local_models.bind(self.params, self._party_state) or self._trains_personal_models
+        self.evaluator.own = self._party_state if personal else {}
+        self._seen: set[int] = set()
+        self.renew(self.cohort)
+        self._register_state()
+
+    def _initial_server_state(self) -> dict[str, Tensor]:
+        """Call ``strategy.init``. It takes one device, so a multi-device model's state starts on the host."""
+        model, strategy = self.model, self.strategy
+        if len(model.layout.devices) == 1:
+            return strategy.init(model.shared, model.device)
+        state = strategy.init(model.shared, torch.device("cpu"))
+        return model_placement(model, strategy.host_state).apply(state)
+
+    def _register_state(self) -> None:
+        registry, model, exchange = self.registry, self.model, self.exchange
+        registry.add_tensor("params", lambda: self.params)
+        placement = model_placement(model, self.strategy.host_state)
+        registry.add_shared_dict("server", self._server_state, placement)
+        registry.add_party_dict("strategy", self._party_state, placement, rollback=True, optional=True)
+        self._register_local_training(self.work.optimizer)
+        self._register_transforms(exchange.transforms)
+        registry.add_parties("exchange", exchange.state, exchange.restore, optional=True)
+        registry.add_shared("aggregator", exchange.shared_state, exchange.restore_shared)
+        self.scheduler.register_state(registry, model_placement(model))
+        placement = model_placement(model, self.selection.host_state)
+        registry.add_shared_dict("selection", self.selection.shared, placement)
+        registry.add_party_dict("selection", self.selection.parties, placement, optional=True)
+
+    def renew(self, cohort: Cohort) -> None:
+        super().renew(cohort)
+        self._total_weight = float(self.strategy.weights(self.samples * self.tokens).sum())
+
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+        self.scheduler.begin_round(round_, self.params, self._background_hook)
+        with self.spans("train"):  # in real time, this waits for parties to finish
+            cohort = self.cohort(round_)
+        cohort = self.selection.before(cohort, self.params)
+        self.causes, weights = {}, self._weights(round_, cohort, self.samples[list(cohort)])
+        total, mine = float(weights.sum()), [party for party in cohort if party in self._hosted]
+        context = round_of(self.work, round_, cohort, self.samples, weights, self._total_weight).updated(
+            agreed=self.params,
+            expected=self.cohort.expected(),
+            ages=self.scheduler.staleness(round_),
+            robust=self.exchange.robust,
+            sparse=self.exchange.sparse,
+        )
+        strategy = with_round(self.strategy, context)
+        self.exchange.serve(
+            context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
+        )
+        updates = self.selection.after(self._updates(strategy, mine, round_), cohort, round_)
+        before = {party: dict(self._party_state.get(party, {})) for party in mine if self.exchange.tracked}
+        mixed = self.exchange(updates, round_, total=total, stop=stop)
+        # A party that the selection did not ask to send has trained all the same.
+        self._rollback.end(mine, frozenset(mixed.counted) | self.selection.silent(cohort))
+        self._reconcile(strategy, before, mixed.deliveries)
+        self.local_models.arrived(mixed.buffers["update"])
+        if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
+            self._server_step(strategy, context, mixed, total)
+            self.local_models.take([party for party in mine if party in mixed.counted])
+        if (restart := self.callbacks.find(StateRestart)) is not None:
+            restart.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
+        self.scheduler.end_round(round_, self.params, self._background_hook)
+        return cohort, mixed
+
+    def _reconcile(self, strategy: Strategy, before: PartyStates, deliveries: Mapping[int, Delivery]) -> None:
+        """Make each party's state reflect what the server applies, where the exchange altered its update."""
+        for party, delivery in deliveries.items():
+            if delivery.forged:  # A simulated attacker keeps the state of its true update.
+                continue
+            if strategy.paired:
+                own = self._party_state.setdefault(party, {})
+                own.update(strategy.reconcile(before[party], delivery, self._server_state))
+            self.selection.reconcile(party, delivery)
+
+    def _server_step(self, strategy: Strategy, context: Round, mixed: ExchangeResult, total: float) -> None:
+        """Apply the aggregate to the global model, identically on every rank."""
+        means = {name: mean for name, mean in mixed.buffers.items() if name != STATISTICS}
+        self.selection.complete(means, mixed.weight / total if total else 0.0)
+        applied = {party: delivery.applied for party, delivery in mixed.deliveries.items()}
+        ended = context.updated(counted=mixed.counted, applied=applied)
+        frozen = (
+            preserve_values(self._without_gradient(mixed.buffers))
+            if strategy.gradient_only
+            else nullcontext()
+        )
+        with self.spans("decode"), frozen:
+            if self.additive:
+                mixed.buffers["update"].mul_(ended.share)
+            shared = self.params if self.model.shared == self.model.n else self.params[: self.model.shared]
+            with_round(strategy, ended).apply(shared, mixed.buffers, self._server_state)
+            if STATISTICS in mixed.buffers:
+                statistics = self.params[self.model.trainable :]
+                statistics.lerp_(mixed.buffers[STATISTICS], self.scheduler.statistics_rate(ended))
+        self.callbacks.after_server_step(self.params, ended)
+
+    def _senders(self, cohort: tuple[int, ...]) -> frozenset[int]:
+        """Return the parties that met the deadline and sent an update."""
+        on_time = self.deadline.came if self.deadline.early else frozenset(cohort)
+        return on_time - self.selection.silent(cohort)
+
+    def _weights(self, round_: int, parties: Sequence[int], samples: NDArray[Any]) -> NDArray[np.float32]:
+        """Return the strategy's weights of the parties, adjusted for how they were sampled and scheduled."""
+        return self.cohort.weights(round_, parties, self.strategy.weights(samples * self.tokens))
+
+    def _without_gradient(self, mixed: Mapping[str, Tensor]) -> list[Tensor]:
+        """Return the values and server state of parameters that had no gradient in any party."""
+        shared, grads = self.model.shared, mixed["update"]
+        unused = [segment for segment in self.model.shared_segments if not segment.of(grads).any()]
+        flat = [self.params, *(tensor for tensor in self._server_state.values() if tensor.numel() == shared)]
+        return [segment.of(tensor) for tensor in flat for segment in unused]
+
+    def _background_hook(self) -> StepHook | None:
+        """Return the step hook for parties that start before their round and its cohort are known."""
+        strategy = with_round(self.strategy, Round(agreed=self.params))
+        return chain_hooks([strategy.hook(self._server_state, self._party_state), self.callbacks.step_hook()])
+
+    def _updates(self, strategy: Strategy, mine: Sequence[int], round_: int) -> Iterator[Updates]:
+        """Train the hosted parties of the cohort, and yield their updates as they finish."""
+        self._seen.update(mine)
+        self._rollback.begin(mine)
+        hook = self._rollback.guard(strategy.hook(self._server_state, self._party_state))
+        hook = chain_hooks([hook, self.callbacks.step_hook()])
+        turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
+        training = (self._train(strategy, turn, round_, hook) for turn in turns)
+        finished = self.spans.each("train", chain.from_iterable(training))
+        for trained in self.deadline(finished) if self.deadline.early else finished:
+            weights = self._weights(round_, trained.party_ids, trained.samples)
+            self.callbacks.on_trained(trained, self.params, weights)
+            with self.spans("encode"):
+                buffers = self._outgoing(strategy, trained)
+            yield Updates(trained.party_ids, buffers, weights, trained.loss)
+            for party in set(self.exchange.left_out) - self.causes.keys():
+                self.causes[party] = self._cause(buffers, trained.party_ids.index(party))
+            del trained, buffers  # free their memory before the next parties train
+
+    def _train(
+        self, strategy: Strategy, parties: Sequence[int], round_: int, hook: StepHook | None
+    ) -> Iterator[Trained]:
+        # A deadline stops this generator at its last counted party, so nothing may follow the updates then.
+        if self._trains_personal_models and self.deadline.early:
+            self._train_personal_models(strategy, parties, round_)
+        starts = self._start_models(strategy, parties)
+        gradients = self.full_gradients(parties, starts, round_)
+        for trained in self.executor.train(parties, starts, round_, hook):
+            trained.gradients = gradients
+            yield trained
+        if self._trains_personal_models and not self.deadline.early:
+            self._train_personal_models(strategy, parties, round_)
+
+    def _train_personal_models(self, strategy: Strategy, parties: Sequence[int], round_: int) -> None:
+        """Train each party's second model (Ditto). An update that is not finite is discarded."""
+        models = [self._party_state.get(party, {}).get("model", self.params) for party in parties]
+        before = dict(zip(parties, models, strict=True))
+        hook = chain_hooks([strategy.own_hook(self.params[: self.model.shared]), self.callbacks.step_hook()])
+        for trained in self.executor.train(parties, models, round_, hook):
+            for party, update in zip(trained.party_ids, trained.update, strict=True):
+                if update.isfinite().all():
+                    self._party_state[party] = {"model": before[party] + update}
+
+    def _start_models(self, strategy: Strategy, parties: Sequence[int]) -> Received:
+        if local := self.local_models.start(parties):
+            return local
+        stale = self.scheduler.starts(parties, strategy.round.number)
+        return stale or strategy.start(self.params, parties, self._server_state, self._party_state)
+
+    def _outgoing(self, strategy: Strategy, trained: Trained) -> Mapping[str, Tensor]:
+        """Return the buffers that these parties hand to the exchange, by name.
+
+        Averaged buffers are sent as values rather than differences, so that variances stay non-negative.
+        """
+        starts, model = self._start_models(strategy, trained.party_ids), self.model
+        if starts is not self.params:
+            drift = self.params - starting_rows(starts, range(len(trained.party_ids)))
+            if strategy.from_start or self.additive or self.scheduler.from_start:
+                trained.behind = dict(zip(trained.party_ids, drift[:, : model.shared].clone(), strict=True))
+                drift[:, : None if self.additive else model.trainable] = 0
+            trained.update -= drift
+        self._rollback.writes(trained.party_ids)
+        whole = trained.update
+        if model.shared != model.n:
+            trained.update = whole[:, : model.shared]
+        buffers = strategy.report(trained, self._server_state, self._party_state)
+        if not model.buffer_segments:
+            return buffers
+        return {**buffers, STATISTICS: whole[:, model.trainable :] + self.params[model.trainable :]}
+
+    def _cause(self, buffers: Mapping[str, Tensor], row: int) -> str:
+        """Explain why the party in ``row`` was excluded."""
+        rows = {name: buffer[row] for name, buffer in buffers.items()}
+        personal = torch.zeros_like(self.params[self.model.shared : self.model.trainable])
+        rest = concatenate([personal, rows.pop(STATISTICS, self.params[:0])])
+        return self.model.why_left_out(*(concatenate([values, rest]) for values in rows.values()))
+
+    def measured(self) -> Mapping[str, Any]:
+        scalars = {name: float(tensor) for name, tensor in self._server_state.items() if not tensor.dim()}
+        return self.scheduler.metrics() | scalars
+
+    def module(self) -> nn.Module:
+        return self.evaluator.module()
+
+    def evaluate(self) -> Scores:
+        self.model.load(self.params)
+        guard = self.callbacks.find(OpenedRounds)
+        return self.evaluator() if guard is None else guard.evaluate(self.evaluator)
+
+    def state(self) -> RoundState:
+        """Return the registered state, listing every party that has trained even if it is stateless."""
+        state = super().state()
+        return RoundState(state.shared, {party: {} for party in self._seen} | state.parties)
+
+    def is_residual(self, name: str) -> bool:
+        # Where parties and server keep matching state, a residual is a part of it that has not arrived yet.
+        return name.startswith("exchange.") and not (self.strategy.paired or self.exchange.tracked)
+
+    def restore(self, state: RoundState) -> None:
+        super().restore(state)
+        self._seen.update(state.parties)
+
+    def halt(self) -> None:
+        self.scheduler.close()
+
+    def close(self) -> None:
+        self.halt()
+        self.deadline.close()

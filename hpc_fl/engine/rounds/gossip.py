@@ -1,0 +1,192 @@
+"""Gossip rounds, in which every party keeps its own model and mixes it with its neighbours'.
+
+The cohort's parties train from their own models, and then each buffer is mixed by the round's matrix. The
+strategy fills and reads the buffers, the topology defines the neighbours, and the mixers encode and send.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.checkpoint.lazy import copy_into, materialize
+from hpc_fl.core.flat import STATISTICS
+from hpc_fl.core.multidevice import concatenate
+from hpc_fl.engine.rounds.placement import model_placement
+from hpc_fl.engine.rounds.rounds import Rounds
+from hpc_fl.exchange import ExchangeResult, GossipExchange, Transforms
+from hpc_fl.exchange.outbox import all_finite, finite_rows
+from hpc_fl.strategies import legacy
+from hpc_fl.strategies.decentralised import MODEL, Decentralised, LocalWorkResult, Own, allocate_mixed_buffers
+from hpc_fl.training.context import round_of, with_round
+from hpc_fl.training.evaluation.evaluate import ConsensusEvaluator, Scores
+from hpc_fl.training.executor import LocalWork, Trained
+
+
+@dataclass(kw_only=True, eq=False)
+class GossipRounds(Rounds):
+    """Runs decentralised training over a topology; see :class:`Rounds`.
+
+    ``params`` is the consensus model, the mean of all parties' models. Parties outside the cohort neither
+    train nor mix. A party whose local result is not finite keeps its model, mixes it, and is reported as
+    excluded.
+
+    Attributes:
+        samples: Every party's number of samples.
+        rows: The hosted parties' mixed buffers (B, length) by name.
+    """
+
+    samples: NDArray[np.int64]
+    work: LocalWork
+    strategy: Decentralised
+    exchange: GossipExchange
+    evaluator: ConsensusEvaluator
+    transforms: Transforms
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.strategy = legacy.adapt_gossip_strategy(self.strategy)
+        model, count = self.model, len(self.hosted)
+        self._place = {party: place for place, party in enumerate(self.hosted)}
+        self.rows = allocate_mixed_buffers(self.strategy, model.values[: model.shared], count)
+        statistics = model.values[model.trainable :].expand(count, -1).clone()
+        self._statistics = {STATISTICS: statistics} if model.buffer_segments else {}
+        mixed = self.rows | self._statistics
+        self._own = {
+            party: Own({name: rows[place] for name, rows in mixed.items()}, {})
+            for party, place in self._place.items()
+        }
+        for own in self._own.values():
+            self.strategy.init(own)
+        self._rollback = self.registry.rollback
+        self.exchange.agree({MODEL: model.values[: model.shared]})
+        self._gone: frozenset[int] = frozenset()
+        self._register_state()
+
+    def _register_state(self) -> None:
+        registry, model, exchange = self.registry, self.model, self.exchange
+        registry.add_tensor(
+            "params",
+            lambda: self.evaluator.mean(self._models()),
+            partial(copy_into, self.params),
+            derived=True,
+        )
+        registry.add_tensor(
+            "gone", lambda: torch.tensor(sorted(self._gone), dtype=torch.int64), self._restore_gone
+        )
+        self._register_local_training(self.work.optimizer)
+        self._register_transforms(self.transforms)
+        mixed = {party: dict(own.mixed) for party, own in self._own.items()}
+        registry.add_party_dict("own", mixed, in_place=True)
+        kept = {party: own.kept for party, own in self._own.items()}
+        placement = model_placement(model, self.strategy.host_state)
+        registry.add_party_dict("strategy", kept, placement, in_place=True, rollback=True)
+        registry.add_parties("exchange", exchange.state, exchange.restore)
+
+    def _restore_gone(self, parties: Tensor) -> None:
+        self._gone = frozenset(materialize(parties).tolist())
+
+    def remove(self, parties: Iterable[int]) -> None:
+        """Drop ``parties`` from the graph from the next round on. Every rank must call it with the same ids.
+
+        The mixing weights are recomputed, and compression state and strategy corrections are reset. The
+        consensus model still includes the last models of removed parties whose rank is alive.
+        """
+        self._gone |= frozenset(parties)
+        self.exchange.reset()
+        for party, own in self._own.items():
+            if party not in self._gone:
+                self.strategy.parties_gone(own)
+
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+        cohort = tuple(party for party in self.cohort(round_) if party not in self._gone)
+        present = None if len(cohort) == len(self.samples) else frozenset(cohort)
+        equal_weights, parties = np.ones(len(cohort), np.float32), float(len(self.samples))
+        context = round_of(self.work, round_, cohort, self.samples, equal_weights, parties)
+        self.transforms.serve(context)
+        strategy = with_round(self.strategy, context)
+        mixed = {name: rows.clone() for name, rows in self.rows.items()} if self.strategy.overlap else None
+        in_flight = None if mixed is None else self.exchange.start(mixed, round_, present)
+        rates: dict[int, float] = {}
+        sums, left_out = np.zeros(3), list[int]()
+        self.causes = {}
+        for group in self._train(strategy, cohort, round_):
+            with self.spans("encode"):
+                update = {"update": group.update[:, : self.model.shared]}
+                self.transforms.per_party(update, group.party_ids, round_)
+                for party, local, loss in self._apply_local_results(strategy, group, context.local_lr):
+                    rates[party] = local.rate
+                    if local.sound:
+                        sums += (1.0, loss, 1.0)
+                    else:
+                        left_out.append(party)
+        with self.spans("communicate"):
+            self.transforms.adapt()
+            left = self.exchange.mix(self.rows, round_, present) if in_flight is None else in_flight.wait()
+            if self._statistics:
+                left += self.exchange.mix(self._statistics, round_, present)
+        with self.spans("decode"):
+            model = (self.rows if mixed is None else mixed)[MODEL]
+            for party, rate in rates.items():
+                own = self._own[party]
+                strategy.after_mixing(own, model[self._place[party]], rate)
+                for statistics in self._statistics.values():
+                    statistics[self._place[party]].div_(strategy.mass(own))
+        with self.spans("communicate"):
+            result = self.exchange.report(sums, sorted({*left_out, *left}), stop)
+        counted = tuple(party for party in cohort if party not in result.left_out)
+        return cohort, replace(result, counted=counted)
+
+    def _train(self, strategy: Decentralised, cohort: tuple[int, ...], round_: int) -> Iterator[Trained]:
+        hook = self._rollback.guard(strategy.hook({party: own.kept for party, own in self._own.items()}))
+        mine = [party for party in cohort if party in self._place]
+        self._rollback.begin(mine)
+        hosted_models = self._models()
+        models = [hosted_models[self._place[party]] for party in mine]
+        return self.spans.each("train", self.executor.train(mine, models, round_, hook))
+
+    def _models(self) -> Tensor:
+        """Return the hosted parties' models (B, n). Their personal parameters are kept in ``buffers``."""
+        rows, model = self.rows[MODEL], self.model
+        personal = self.params[model.shared : model.trainable].expand(len(rows), -1)
+        return concatenate([rows, personal, *self._statistics.values()]) if model.n > model.shared else rows
+
+    def _apply_local_results(
+        self, strategy: Decentralised, trained: Trained, rate: float
+    ) -> Iterator[tuple[int, LocalWorkResult, float]]:
+        """Apply a trained group's updates to the parties' buffers, and yield (party, result, loss)."""
+        finite = [True] * len(trained.party_ids)
+        if not all_finite(trained.loss, {"update": trained.update}):
+            finite = (finite_rows(trained.update) & trained.loss.isfinite()).tolist()
+        steps = (trained.steps * finite).tolist()
+        counted = [party for party, is_finite in zip(trained.party_ids, finite, strict=True) if is_finite]
+        self._rollback.end(trained.party_ids, counted)
+        for place, party in enumerate(trained.party_ids):
+            update, own = trained.update[place], self._own[party]
+            if not finite[place]:
+                self.causes[party] = self.model.why_left_out(update)
+                update.zero_()
+            update, _, change = update.tensor_split([self.model.shared, self.model.trainable])
+            for statistics in self._statistics.values():
+                statistics[self._place[party]].add_(change).mul_(strategy.mass(own))
+            local = LocalWorkResult(update, rate * steps[place], finite[place])
+            strategy.before_mixing(own, local)
+            yield party, local, float(trained.loss[place])
+
+    def evaluate(self) -> Scores:
+        scores = self.evaluator(self._models())
+        self.params.copy_(self.model.values)
+        return scores
+
+    def reset_params(self) -> None:
+        """Set ``params`` to the parties' mean, without what evaluation wrote to the module (collective)."""
+        self.params.copy_(self.evaluator.mean(self._models()))
+
+    def close(self) -> None:
+        self.exchange.close()

@@ -1,0 +1,69 @@
+"""Rollback of the state that a party changed in a round in which its update did not count."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from hpc_fl.core.state import PartyStates
+from hpc_fl.training.executor import StepHook
+from hpc_fl.training.hooks import chain_hooks
+
+
+class PartyStateRollback:
+    """Commits or reverts the state of hosted parties, such as local buffers and control variates.
+
+    A round calls :meth:`begin` before the parties train, :meth:`writes` before a strategy may change their
+    tensors in place, and :meth:`end` once it knows whose updates count. The previous tensors stay in memory
+    until then. Nothing is copied for stateless parties.
+    """
+
+    def __init__(self) -> None:
+        self._tracked: list[tuple[PartyStates, PartyStates]] = []
+
+    def track(self, states: PartyStates) -> None:
+        """Include a live dictionary of party states in the rollback. The state registry calls this."""
+        self._tracked.append((states, {}))
+
+    def begin(self, parties: Sequence[int]) -> None:
+        """Remember the current tensors of these parties, without copying them."""
+        for states, before in self._tracked:
+            if states:
+                before.update({party: dict(states[party]) for party in parties if party in states})
+
+    def writes(self, parties: Sequence[int]) -> None:
+        """Replace the remembered tensors that these parties still hold by copies, which they may change."""
+        for states, before in self._tracked:
+            for party in parties if before else ():
+                current = states.get(party, {})
+                for name, tensor in before.get(party, {}).items():
+                    if current.get(name) is tensor:
+                        current[name] = tensor.clone()
+
+    def end(self, parties: Sequence[int], counted: Container[int]) -> None:
+        """Revert the state of the parties that are not in ``counted``, and commit that of the others."""
+        for states, before in self._tracked:
+            for party in parties if states or before else ():
+                previous: dict[str, Tensor] | None = before.pop(party, None)
+                if party in counted:
+                    continue
+                if previous is None:
+                    states.pop(party, None)
+                else:
+                    current = states.setdefault(party, {})
+                    current.clear()
+                    current.update(previous)
+
+    def guard(self, hook: StepHook | None) -> StepHook | None:
+        """Wrap a strategy's hook so that the hook may change party state in place."""
+        return None if hook is None else chain_hooks([_CopyOnStart(self), hook])
+
+
+@dataclass(frozen=True)
+class _CopyOnStart(StepHook):
+    rollback: PartyStateRollback
+
+    def start(self, party_ids: Sequence[int], received: Tensor) -> None:
+        self.rollback.writes(party_ids)

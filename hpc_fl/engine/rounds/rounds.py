@@ -1,0 +1,128 @@
+"""The interface between the round loop and the training modes, and the state that all modes share."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.callbacks.group import CallbackGroup
+from hpc_fl.engine.rounds.placement import model_placement, optimizer_placement
+from hpc_fl.engine.rounds.registry import Placement, RoundState, StateRegistry
+from hpc_fl.exchange import ExchangeResult, Transforms
+from hpc_fl.training.cohort import Cohort
+from hpc_fl.training.evaluation.evaluate import Scores
+from hpc_fl.training.evaluation.user_metrics import UserMetrics
+from hpc_fl.training.executor import Executor, LocalBuffers
+from hpc_fl.training.optim import OptimizerSpec
+
+
+@dataclass(kw_only=True, eq=False)
+class Rounds(ABC):
+    """The base class of all training modes. Every rank builds one and must make the same calls.
+
+    Attributes:
+        hosted: The ids of the parties whose data this rank holds, in ascending order.
+        callbacks: The callbacks that act inside a round. The round loop calls their other methods.
+        metrics: The user's evaluation metrics, if there are any.
+        params: The global model (n,) that was evaluated last, bitwise identical on every rank.
+        causes: The reason for each hosted party that was excluded from the last round.
+        registry: All state that outlives a round. A subclass registers its components when it is built.
+    """
+
+    model: FlatModel
+    hosted: Sequence[int]
+    cohort: Cohort
+    executor: Executor
+    buffers: LocalBuffers
+    spans: Spans
+    callbacks: CallbackGroup = field(default_factory=CallbackGroup)
+    metrics: UserMetrics | None = None
+
+    def __post_init__(self) -> None:
+        self.params = self.model.values.clone()
+        self.causes: dict[int, str] = {}
+        self.registry = StateRegistry()
+
+    def _register_local_training(self, optimizer: OptimizerSpec) -> None:
+        """Register the parties' local buffers, personal parameters and optimiser state."""
+        add = partial(self.registry.add_party_dict, rollback=True, optional=True)
+        add("buffer", self.buffers.state(), Placement(self.buffers.place))
+        add("optimizer", self.executor.optimizers, optimizer_placement(self.model, optimizer))
+
+    def _register_transforms(
+        self, transforms: Transforms, prefix: str = "transforms", fragment: slice | None = None
+    ) -> None:
+        placement = model_placement(self.model, transforms.host_state, fragment)
+        self.registry.add_shared(prefix, transforms.state, transforms.restore, placement)
+
+    def renew(self, cohort: Cohort) -> None:
+        """Switch to a new cohort sampler after the parties' data have been reloaded."""
+        self.cohort = cohort
+
+    @abstractmethod
+    def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+        """Run one round. Every rank must call it.
+
+        Args:
+            round_: The round's number, from 0.
+            stop: Whether this rank asks all ranks to stop after the round.
+
+        Returns:
+            The cohort and the result of the exchange, identical on every rank.
+        """
+
+    def measured(self) -> Mapping[str, Any]:
+        """Return further entries for the last round's record, identical on every rank."""
+        return {}
+
+    @property
+    def whole(self) -> bool:
+        """Whether :meth:`module` returns the complete model, rather than one party's layers."""
+        return True
+
+    def module(self) -> nn.Module:
+        """Return the trained module, once ``model`` holds the final values. Every rank must call it."""
+        return self.model.module
+
+    @abstractmethod
+    def evaluate(self) -> Scores:
+        """Evaluate the current model. Every rank must call it."""
+
+    def state(self) -> RoundState:
+        """Return the state for a checkpoint, valid until the next round. Every rank must call it."""
+        return self.registry.state()
+
+    def is_residual(self, name: str) -> bool:
+        """Return whether a party's tensor is error feedback that can be lost without a lasting bias."""
+        return False
+
+    def restore(self, state: RoundState) -> None:
+        """Continue from a saved state, moving each tensor to its device. Every rank must call it.
+
+        Args:
+            state: A result of :meth:`state` on any device, with the parties that this rank hosts now.
+
+        Raises:
+            CheckpointError: If the state does not belong to this run.
+        """
+        self.registry.restore(state)
+
+    def finish(self, folder: Path) -> Mapping[str, str]:
+        """Write any final files into the run's ``folder``, and return further rows for the run's summary.
+
+        Every rank must call it.
+        """
+        return {}
+
+    def halt(self) -> None:  # noqa: B027 - most modes have no background work
+        """Stop this rank's background work when the run has ended or failed. This is not a collective."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Free the communication resources (collective)."""

@@ -1,0 +1,401 @@
+"""The run folder: its files, and the checks for creating it and resuming from it.
+
+::
+
+    runs/digits-20261120-093000/
+        config.yaml  versions.json  metrics.jsonl  events.jsonl  report.html  curves.png  trace.json
+        model.safetensors
+        topology.json  checkpoints/round-00000010/...   tensorboard/
+"""
+
+import json
+import os
+import re
+import shlex
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import reduce
+from operator import getitem
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+from pydantic import BaseModel
+
+from hpc_fl.checkpoint.migrations import (
+    FORMAT,
+    LEGACY_NULL_VALUES,
+    infer_format,
+    missing_noise,
+    require_known_format,
+)
+from hpc_fl.config import Config, dump_config, make_config
+from hpc_fl.config.load import read_yaml, yaml_text
+from hpc_fl.config.stored import upgrade_config
+from hpc_fl.core.versions import versions
+from hpc_fl.errors import ConfigError, HpcFlError
+
+_CHANGEABLE_ON_RESUME: Final = (
+    "rounds", "max_failed_rounds", "stop", "evaluate", "checkpoint", "telemetry", "comm", "device", "trace",
+    "runs", "name", "parallel", "elastic",
+)  # fmt: skip
+"""Keys that a resumed run may change; the others decide what is computed."""
+
+_MODEL_GUARD: Final = "model_guard"
+
+GIVEN: Final = "given"
+"""The key in versions.json that lists the objects ("model", "data") passed to the run from Python."""
+DATA: Final = "data"
+"""The key in versions.json of the data's fingerprint, which is null for local or online data."""
+NAMED_PARTIES: Final = "named parties"
+"""The entry of that fingerprint which shows that the data define the parties."""
+OWN_FOLDERS: Final = "own folders"
+"""The key in versions.json which says that each site has kept the folder that it asked for."""
+
+_TIMESTAMP_SUFFIX: Final = re.compile(r"-\d{8}-\d{6}(-\d+)?$")
+"""The timestamp suffix that :func:`new_folder` appends to a run's name."""
+
+
+class RunDir:
+    """The paths of the files in one run folder, and access to its stored configuration and metadata."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.config = path / "config.yaml"
+        self.versions = path / "versions.json"
+        self.metrics = path / "metrics.jsonl"
+        self.topology = path / "topology.json"
+        self.checkpoints = path / "checkpoints"
+        self.model = path / "model.safetensors"
+        self.student = path / "student.safetensors"
+        self.tensorboard = path / "tensorboard"
+
+    def trace(self, rank: int | None = None) -> Path:
+        """Return the path of one rank's trace file, or of the merged trace if ``rank`` is None."""
+        return self.path / ("trace.json" if rank is None else f"trace-{rank:04d}.json")
+
+    @property
+    def recipe(self) -> Path:
+        """The path of the fitted or declared preprocessing for tabular data."""
+        return self.path / "preparation.json"
+
+    def recipe_of(self, party: str) -> Path:
+        """Return the path of the preprocessing for one party's own columns in vertical training."""
+        return self.path / f"preparation-{quote(party, safe=' ')}.json"
+
+    @property
+    def releases(self) -> Path:
+        """The path of the file that counts the noisy rounds started so far, across resumes."""
+        return self.path / "releases.txt"
+
+    @property
+    def privacy(self) -> Path:
+        """The path of the privacy account, which records every call of the noise mechanism across resumes."""
+        return self.path / "privacy.json"
+
+    def sent(self, rank: int) -> Path:
+        """Return the path of a rank's audit log of the bytes that it sent."""
+        return self.path / "sent" / f"{rank:04d}.jsonl"
+
+    def output(self, name: str) -> Path:
+        """Return the path for a derived file, such as the report.
+
+        The path is in the run folder. If that is read-only, it is in the working directory, prefixed with the
+        run's name.
+        """
+        # Root may write everywhere, but a folder that nobody else may write to is a copy to be left alone.
+        writable = os.access(self.path, os.W_OK) and self.path.stat().st_mode & 0o222
+        return self.path / name if writable else Path(f"{self.path.resolve().name}-{name}")
+
+    def holds_run(self) -> bool:
+        """Return whether the folder contains a run, intact or damaged."""
+        return any(file.exists() for file in (self.config, self.metrics, self.checkpoints))
+
+    def kept_config(self) -> Config:
+        """Load the run's stored configuration, which must set every key: defaults are not filled in.
+
+        Raises:
+            ConfigError: If config.yaml is missing, damaged or truncated.
+        """
+        try:
+            tree = read_yaml(self.config)
+            since = FORMAT if "format" in tree else infer_format(self.facts())
+            config = make_config(upgrade_config(tree, self.config, since))
+        except ConfigError as error:
+            reasons = "; ".join(str(error).splitlines())
+            raise ConfigError(f"the run in {self.path} cannot be resumed: {reasons}") from error
+        whole = yaml_text(self.config).endswith("\n")
+        if missing := ", ".join(_unset_keys(config)) or ("" if whole else "the end of its last line"):
+            raise ConfigError(
+                f"{self.config}: it lacks {missing}, and resuming needs every stored key; restore the file "
+                "from a copy, write into it what is missing, or start a new run"
+            )
+        return config
+
+    def facts(self) -> dict[str, Any]:
+        """Load the run's metadata from versions.json.
+
+        The key :data:`GIVEN` lists the objects ("model", "data") that were passed from Python instead of
+        being built from the configuration.
+
+        Raises:
+            ConfigError: If the file is missing or damaged.
+        """
+        try:
+            facts = json.loads(self.versions.read_text())
+            given, resumed = facts[GIVEN], facts.get("resumed", [])
+            if not isinstance(resumed, list) or not set(given) <= {"model", "data"}:
+                raise ValueError(f"{GIVEN} is {given!r}, resumed is {resumed!r}")
+        except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+            raise ConfigError(
+                f"{self.versions}: cannot be used ({error!r}), but says whether the run had its own model or "
+                f'data; restore the file from a copy, or write {{"{GIVEN}": []}} into it if it had not'
+            ) from error
+        return dict(facts)
+
+    def predates_account(self) -> bool:
+        """Return whether the folder holds a run that was begun by a release without privacy.json."""
+        return self.config.exists() and "format" not in self.facts()
+
+    def predates_model_guard(self) -> bool:
+        """Return whether the run was begun by a release that did not keep private rows out of the model."""
+        return self.config.exists() and _MODEL_GUARD not in self.facts()
+
+    def missing_noise(self) -> str | None:
+        """Describe the privacy noise that the release which began this run omitted, or return None.
+
+        No epsilon holds for such a run. The answer rests on the first session's entry in versions.json,
+        which resuming never changes.
+
+        Raises:
+            ConfigError: If versions.json or config.yaml is damaged.
+        """
+        if not self.config.exists():
+            return None
+        first_format = self.facts().get("format", 3)  # recorded since format 4
+        require_known_format(self.versions, first_format)
+        return None if first_format == FORMAT else missing_noise(self.kept_config(), first_format)
+
+    def create(self, config: Config, facts: dict[str, Any]) -> None:
+        """Create the folder and write config.yaml and versions.json. One rank calls this.
+
+        Args:
+            config: The resolved configuration.
+            facts: Metadata to store with the package versions. A resumed run appends it under "resumed".
+
+        Raises:
+            HpcFlError: If the folder cannot be written, or the run began with other data.
+        """
+        from hpc_fl.checkpoint.files import replace_durably  # imports torch, which the launcher avoids
+
+        found = versions() | facts | {"format": FORMAT, _MODEL_GUARD: True}
+        if self.versions.exists():
+            first = self.facts()
+            _require_same_data(self.versions, first.get(DATA), facts[DATA])
+            found = first | {"resumed": [*first.get("resumed", []), found]}
+        try:
+            self.path.mkdir(parents=True, exist_ok=True)
+            # Write config.yaml last, so that its presence implies versions.json even after a kill.
+            replace_durably(self.versions, json.dumps(found, indent=2).encode())
+            replace_durably(self.config, f"format: {FORMAT}\n{dump_config(config)}".encode())
+        except OSError as error:
+            raise _unwritable(self.path, error) from error
+
+
+def _unwritable(path: Path, error: OSError) -> HpcFlError:
+    """Build the error for a run folder that cannot be created or written."""
+    return HpcFlError(f"{path}: cannot be written ({error.strerror}); choose another folder with --run-dir")
+
+
+def _unset_keys(section: BaseModel, prefix: str = "") -> list[str]:
+    """Return the dotted keys of a configuration section that were not set explicitly."""
+    found = []
+    for key in type(section).model_fields:
+        value = getattr(section, key)
+        if key not in section.model_fields_set:
+            found.append(f"{prefix}{key}")
+        elif isinstance(value, BaseModel):
+            found += _unset_keys(value, f"{prefix}{key}.")
+    return found
+
+
+def new_folder(config: Config) -> RunDir:
+    """Create the folder ``runs/NAME-DATE-TIME``, with a numeric suffix if that name is taken.
+
+    Raises:
+        HpcFlError: If the folder cannot be created.
+    """
+    stem = config.runs / f"{config.name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    candidate, number = stem, 2
+    while True:
+        try:
+            candidate.mkdir(parents=True)
+        except FileExistsError:
+            candidate, number = stem.with_name(f"{stem.name}-{number}"), number + 1
+        except OSError as error:
+            raise _unwritable(candidate, error) from error
+        else:
+            return RunDir(candidate)
+
+
+def newest_run(runs: Path, name: str | None = None) -> RunDir:
+    """Return the most recently modified run under ``runs``, optionally only among those called ``name``.
+
+    Raises:
+        ConfigError: If there is no such run.
+    """
+    found = [
+        path
+        for path in runs.glob("*")
+        if RunDir(path).holds_run() and (name is None or _TIMESTAMP_SUFFIX.sub("", path.name) == name)
+    ]
+    if not found:
+        which = "run" if name is None else f"run named {name!r}"
+        raise ConfigError(f"--resume: no {which} in {runs}; give its folder with --run-dir")
+    return RunDir(max(found, key=lambda path: (path.stat().st_mtime, path.name)))
+
+
+def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ()) -> Config:
+    """Return the configuration with which to resume the run in ``folder``.
+
+    Automatic choices, such as the executor or the codec, keep their stored values, so that the result is
+    bitwise identical to an uninterrupted run.
+
+    Args:
+        folder: The run folder. If it holds no run, ``config`` is returned unchanged.
+        config: The requested configuration.
+        given: The objects ("model", "data") that are passed from Python this time.
+
+    Raises:
+        ConfigError: If ``config`` or ``given`` would change what the run computes, or its files are damaged.
+    """
+    if not folder.holds_run():
+        return config
+    if (stored_given := tuple(folder.facts()[GIVEN])) != tuple(given):
+        raise ConfigError(
+            f"--resume: the run in {folder.path} was given {_describe_given(stored_given)} from Python, "
+            f"now {_describe_given(given)}; "
+            "resume it by calling hpc_fl.train(..., run_dir=..., resume=True) with the same objects"
+        )
+    stored, requested = folder.kept_config().model_dump(mode="json"), config.model_dump(mode="json")
+    for path, legacy_value in LEGACY_NULL_VALUES.items():
+        was, new = (reduce(getitem, path[:-1], tree) for tree in (stored, requested))
+        if new.get(path[-1], legacy_value) in (None, []) and was.get(path[-1]) == legacy_value:
+            new[path[-1]] = legacy_value
+    if config.training.executor == "auto":
+        requested["training"]["executor"] = stored["training"]["executor"]
+        requested["comm"]["threads"] = requested["comm"]["threads"] or stored["comm"]["threads"]
+    if config.training.speeds is None:  # measured at the beginning, if at all
+        requested["training"]["speeds"] = stored["training"]["speeds"]
+    if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
+        requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
+    if config.exchange.codec.name == "auto":
+        requested["exchange"] = stored["exchange"]
+    if config.data.local:  # files may be renamed
+        requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
+    named = isinstance(data := folder.facts().get(DATA), dict) and NAMED_PARTIES in data
+    requested["parties"] = (stored if config.data.local or named else requested)["parties"]  # from the data
+    partitions = stored["partition"]["name"], requested["partition"]["name"]
+    if (
+        config.training.dp is not None
+        and folder.predates_account()
+        and partitions == ("dirichlet", "shuffle")
+    ):
+        requested["partition"] = stored[
+            "partition"
+        ]  # Older releases defaulted to dirichlet under DP-SGD too.
+    fixed = {key: (stored[key], requested[key]) for key in requested if key not in _CHANGEABLE_ON_RESUME}
+    fixed["evaluate.holdout"] = stored["evaluate"].get("holdout"), requested["evaluate"].get("holdout")
+    for key, values in fixed.items():
+        if values[0] != values[1]:
+            where, was, new = _first_difference(key, *values)
+            raise ConfigError(
+                f"{where}: got {new!r}, but the run in {folder.path} has {was!r}; start a new run to "
+                "change it"
+            )
+    return make_config(requested)
+
+
+def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:
+    """Return the first dotted key below ``path`` whose values differ, and the old and the new value."""
+    if isinstance(was, dict) and isinstance(new, dict) and was.get("name") == new.get("name"):
+        key = next(key for key in was | new if was.get(key) != new.get(key))
+        return _first_difference(f"{path}.{key}", was.get(key), new.get(key))
+    return path, was, new
+
+
+def _describe_given(given: Sequence[str]) -> str:
+    return " and ".join(f"its own {name}" for name in given) or "neither model nor data"
+
+
+def choose_folder(
+    config: Config,
+    run_dir: Path | str | None,
+    resume: bool,
+    held: ExitStack | None,
+    job: tuple[str, int] | None = None,
+) -> RunDir:
+    """Return the requested folder, the run to resume, or a new folder, locked until ``held`` is closed.
+
+    See :func:`hpc_fl.checkpoint.lock.locked` for ``job``.
+    """
+    if run_dir is not None:
+        folder = RunDir(Path(run_dir))
+    else:
+        folder = newest_run(config.runs, config.name) if resume else new_folder(config)
+    if held is not None:
+        from hpc_fl.checkpoint.lock import locked
+
+        try:
+            held.enter_context(locked(folder.path, job))
+        except OSError as error:
+            raise _unwritable(folder.path, error) from error
+    if folder.holds_run() and not resume:
+        raise ConfigError(
+            f"--run-dir: {folder.path} holds a run; add --resume to continue it, or choose another folder"
+        )
+    return folder
+
+
+def started_since(config: Config, run_dir: Path | None, began: float) -> RunDir | None:
+    """Return the folder of the run that was started or resumed at the Unix time ``began``, if it has one."""
+    try:
+        folder = newest_run(config.runs, config.name) if run_dir is None else RunDir(run_dir)
+    except ConfigError:  # it failed before it had a folder
+        return None
+    return folder if folder.config.exists() and folder.config.stat().st_mtime >= began else None
+
+
+def resume_command(folder: RunDir, options: Sequence[str]) -> str:
+    """Return the command line that resumes a run, with ``options`` that start its ranks."""
+    return shlex.join(["hpc-fl", "train", *options, "--run-dir", str(folder.path), "--resume"])
+
+
+def resume_hint(config: Config, run_dir: Path | None, options: Sequence[str], began: float) -> str:
+    """Return a line with the command that resumes a failed run, or "" if the run has no checkpoint.
+
+    ``options`` are those that started the ranks, and ``began`` is the run's start as Unix time.
+    """
+    from hpc_fl.checkpoint.layout import rounds  # with torch
+
+    folder = started_since(config, run_dir, began)
+    if folder is None or not (found := rounds(folder.checkpoints)):
+        return ""
+    command = resume_command(folder, options)
+    return f"hpc-fl: to resume from round {found[-1]}, once the cause is fixed: {command}\n"
+
+
+def _require_same_data(versions: Path, before: Any, now: Mapping[str, Any] | None) -> None:
+    """Raise :class:`ConfigError` if the fingerprint stored in ``versions`` differs from ``now``."""
+    from hpc_fl.data.fingerprint import disagreement  # imports numpy, which the launcher avoids
+
+    try:
+        difference = disagreement({"the beginning": before, "present": now}) if before and now else ""
+    except (TypeError, ValueError, KeyError, AttributeError) as error:
+        difference = f"the stored fingerprint is damaged ({error!r})"
+    if difference:
+        raise ConfigError(
+            f"{versions}: the run began with other data: {difference}; use the original data, or start a "
+            "new run"
+        )

@@ -1,0 +1,115 @@
+"""Puts the gate before a site's transport, and directs its audit log into the site's run folder."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from pathlib import Path
+from socket import gethostname
+
+from hpc_fl.comm.gate import Gate, gate_of, with_gate
+from hpc_fl.comm.gate.declaration import site_number, worker_of
+from hpc_fl.comm.staging import with_staging
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.telemetry.audit import Audit
+from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.callbacks.audit import AuditLogging
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.metrics import KINDS
+from hpc_fl.engine.rundir import RunDir, new_folder
+from hpc_fl.errors import HpcFlError
+
+
+def behind_gate(
+    transport: Transport,
+    config: Config,
+    run_dir: Path | str | None,
+    *,
+    resume: bool,
+    gate: Gate | None = None,
+) -> Transport:
+    """Return the transport that a run uses: under ``data.local``, one that has a gate.
+
+    The gate buffers its counts until :func:`log_set_up` names the run folder. If the run fails before, they
+    are written to ``run_dir``, or to a new folder if there is none or it belongs to another run. A worker of
+    an elastic run passes the same ``gate`` in every generation.
+    """
+    if not config.data.local:
+        return transport
+    gated = with_gate(with_staging(transport), gate)
+
+    def open_log() -> Audit:
+        folder = None if run_dir is None else RunDir(Path(run_dir))
+        if folder is None or (folder.holds_run() and not resume):
+            folder = new_folder(config)
+        return _audit(folder, gated)
+
+    gate = gate_of(gated)
+    if gate is not None and gate.open_log is None and _keeps_log(config):
+        gate.open_log = cache(open_log)
+    return gated
+
+
+def log_set_up(transport: Transport, config: Config, folder: Path, first: Path) -> None:
+    """Apply the agreed configuration to the gate, and log the set-up in ``folder`` from now on.
+
+    ``first`` is the run folder of rank 0.
+    """
+    if (gate := gate_of(transport)) is not None:
+        gate.secure, gate.write_ahead = config.exchange.secure is not None, True
+        gate.open_log = cache(partial(_audit, RunDir(folder), transport)) if _keeps_log(config) else None
+        gate.folder = folder
+        if gate.worker is None or gate.worker.generation == 1:  # A later rank 0 does not name its folder.
+            gate.private_folder = None if first.exists() and folder.resolve() == first.resolve() else folder
+
+
+def end_set_up(transport: Transport) -> None:
+    """Log the rest of the set-up. From now on, the audit log gets one line per round."""
+    if (gate := gate_of(transport)) is not None:
+        gate.write_ahead = False
+        gate.flush("set-up")
+
+
+@contextmanager
+def logged_on_error(transport: Transport) -> Iterator[None]:
+    """Write the messages that are not yet in the audit log if the block raises."""
+    try:
+        yield
+    except BaseException:
+        if (gate := gate_of(transport)) is not None:
+            with suppress(OSError, HpcFlError):  # The original error is the one to report.
+                gate.flush("error")
+        raise
+
+
+@contextmanager
+def logged(transport: Transport) -> Iterator[None]:
+    """Write the messages that are not yet in the audit log when the block ends, however it ends."""
+    with logged_on_error(transport):
+        yield
+    if (gate := gate_of(transport)) is not None:
+        gate.flush("end")
+
+
+def make_audit_log(folder: RunDir, site: RunContext, privacy: Callback | None) -> AuditLogging | None:
+    """Return the callback that logs what this rank sends in each round, or None if the run keeps no log."""
+    if not _keeps_log(site.config):
+        return None
+    names, hosted, gate = site.parties.store.names, site.parties.store.party_ids, gate_of(site.world)
+    parties = ", ".join(names[party] for party in hosted) if names else f"parties: {len(hosted)}"
+    log = _audit(folder, site.world, parties)
+    if gate is not None:
+        gate.open_log = lambda: log
+    return AuditLogging(log, dict if privacy is None else privacy.metrics, site.record, hosted, gate)
+
+
+def _keeps_log(config: Config) -> bool:
+    return config.data.local if config.telemetry.audit is None else config.telemetry.audit
+
+
+def _audit(folder: RunDir, transport: Transport, parties: str = "") -> Audit:
+    facts, worker = {"host": gethostname(), "parties": parties}, worker_of(transport)
+    facts |= {} if worker is None else {"worker": worker.name}
+    return Audit(folder.sent(site_number(transport)), facts, KINDS)

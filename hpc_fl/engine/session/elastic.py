@@ -1,0 +1,203 @@
+"""Elastic training: one session for each generation of workers, each continuing from the last commit."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from hpc_fl.checkpoint import layout, lock
+from hpc_fl.checkpoint.split.original_parameters import repeatable, with_initial_values
+from hpc_fl.comm import runtime
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.gate import Gate, declare
+from hpc_fl.comm.gate.kinds.control import COMMITS
+from hpc_fl.comm.gate.worker import SiteWorker
+from hpc_fl.comm.membership_protocol import TICKET_FILE, Ticket
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.torch.addresses import is_loopback
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.compatibility.elastic import rank_per_party_problem, require_recoverable
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.data import Dataset
+from hpc_fl.elastic.loop import Attempt, run_elastic
+from hpc_fl.elastic.membership.base import Membership, RunEndedError
+from hpc_fl.elastic.membership.ulfm import UlfmMembership
+from hpc_fl.elastic.membership.worker import StoreMembership
+from hpc_fl.elastic.replicas import Replicas
+from hpc_fl.elastic.rescue import write_rescue
+from hpc_fl.engine.assemble.models.kept_module import KeptModule
+from hpc_fl.engine.assemble.parts import make_decentralised
+from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session.audit import behind_gate, logged
+from hpc_fl.engine.session.recovery import ElasticSession
+from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
+from hpc_fl.engine.session.result import Result
+from hpc_fl.engine.session.session import Session
+from hpc_fl.engine.session.worker import (
+    configuration_facts,
+    import_for_rank_zero,
+    model_facts,
+    open_lasting_data,
+)
+from hpc_fl.errors import EXIT_OK, EXIT_RESUME, ConfigError, HpcFlError
+
+
+def train_under_ulfm(request: Request, transport: Transport, signals: StopSignals) -> Result:
+    """Train on the ranks of an MPI job, and continue on the survivors. Every rank must call this."""
+    with runtime.guard(transport, survives=True) if transport.size > 1 else ExitStack():
+        if transport.size > 1 and not runtime.ulfm():
+            raise ConfigError(
+                "--elastic: this launcher ends all ranks when one dies. Let hpc-fl start them, with hpc-fl "
+                "train --elastic -n N, or hpc-fl run --elastic for a script. On one machine, mpirun "
+                "--with-ft ulfm works too."
+            )
+        _require_recoverable(request, ulfm=transport.size > 1 or request.config.comm.transport != "torch")
+    worker = _Worker(request, signals)
+    with suppress(Exception):  # The first session meets the same error, and reports it once for all ranks.
+        worker.opened = open_lasting_data(request.config, request.dataset)
+    return worker.train(UlfmMembership(transport, request.config.elastic.rules()))
+
+
+def train_with_ticket(request: Request, ticket: Ticket, signals: StopSignals | None) -> Result:
+    """Train as a worker of the run whose coordinator the ticket names.
+
+    A signal makes only this worker leave, as when its host shuts down. The caller's ``signals`` stop the run.
+    """
+    config, worker = request.config, _Worker(request, signals or StopSignals())
+    _require_recoverable(request, ulfm=False)
+    if config.data.local and ticket.slot is None and request.run_dir is None:
+        raise ConfigError(
+            "--join: under data.local, a site keeps its parties' state in its own folder. Give that folder "
+            "with --run-dir: the one that the site has used in this run, or a new one."
+        )
+    runtime.keep_freed_memory()
+    facts = configuration_facts(config, {"model": request.model, "data": request.dataset is not None})
+    # The first session meets a founder's error too, and reports it once for all ranks.
+    with ExitStack() if ticket.slot is None else suppress(Exception):
+        worker.opened = open_lasting_data(config, request.dataset)
+        facts |= model_facts(config, worker.opened, request.model)
+    import_for_rank_zero(config)
+    # Other sites get copies of the ticket, so it must not hold this site's paths.
+    worker.ticket = replace(ticket, config=None if config.data.local else config.model_dump(mode="json"))
+    membership = StoreMembership(ticket, facts, interface=config.comm.interface, timeout=config.comm.timeout)
+    worker.name = membership.name
+    with signals or StopSignals() as received:
+        if signals is None:
+            membership.leaving = lambda: received.requested
+        return worker.train(membership)
+
+
+def _require_recoverable(request: Request, *, ulfm: bool) -> None:
+    config = request.config
+    require_recoverable(config, ulfm=ulfm)
+    if config.exchange.topology is not None and make_decentralised(config).pairwise:  # a strategy of the user
+        raise ConfigError(f"--elastic: {rank_per_party_problem(config)}")
+
+
+class _Worker:
+    """The state of one worker that outlives its generations.
+
+    Attributes:
+        opened: The data set, if it can be used again.
+        ticket: The ticket for joiners, which is kept in every folder of the run.
+        name: The worker's name in its rescue file.
+    """
+
+    def __init__(self, request: Request, signals: StopSignals) -> None:
+        config = request.config
+        model = repeatable(request.model) if config.parallel.party_ranks > 1 else request.model
+        model = with_initial_values(model) if config.parallel.splits else model
+        self._module = KeptModule()
+        self._request, self._signals = replace(request, model=model), signals
+        self._replicas = Replicas(config.elastic.replicas, private=config.data.local)
+        self._folder = None if request.run_dir is None else Path(request.run_dir)
+        self._job: tuple[str, int] | None = None
+        self._resolved: Config | None = None
+        self._gate = Gate() if config.data.local else None
+        self.opened: Dataset | None = None
+        self.ticket: Ticket | None = None
+        self.name = "worker"
+
+    def train(self, membership: Membership) -> Result:
+        """Take part until the run ends. If it ends early, save the last commit and exit."""
+        try:
+            with closing(membership):
+                result = run_elastic(
+                    membership,
+                    self._attempt,
+                    self._replicas,
+                    multiple=self._request.config.parallel.party_ranks,
+                    wrap=self._behind_gate,
+                    exit_code=lambda result: EXIT_RESUME if result.outcome.stopped else EXIT_OK,
+                )
+        except RunEndedError as ended:
+            if not ended.finished or ended.code:
+                self._rescue(str(ended))
+            raise SystemExit(ended.code) from ended
+        except (SystemExit, HpcFlError):
+            self._rescue("")
+            raise
+        finally:
+            if self._gate is not None:
+                with suppress(OSError, HpcFlError):  # The disk may be full, and the run has its own outcome.
+                    self._gate.flush("end")
+        if self.ticket is not None and self._folder is not None:
+            (self._folder / TICKET_FILE).unlink(missing_ok=True)
+        if self._job is not None and self._folder is not None:  # A site may have been rank 0 before.
+            lock.release(self._folder, self._job)
+        return result
+
+    def _behind_gate(self, transport: Transport) -> Transport:
+        resumes = self._request.resume or bool(self._replicas.held)
+        return behind_gate(transport, self._request.config, self._folder, resume=resumes, gate=self._gate)
+
+    def _identity(self, attempt: Attempt) -> SiteWorker:
+        ticket, generation = self.ticket, attempt.generation
+        is_remote = ticket is not None and bool(ticket.slot) and not is_loopback(ticket.address)
+        name = generation.workers[attempt.transport.rank]
+        return SiteWorker(name, generation.number, is_forwarded=is_remote)
+
+    def _attempt(self, attempt: Attempt) -> Result:
+        request, transport = self._request, attempt.transport
+        has_folder = repeated = False
+        if self._gate is not None:
+            self._gate.worker = self._identity(attempt)
+
+        def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
+            elastic = ElasticSession(attempt, self.opened, self._module, repeated, self._resolved)
+            resume, self._job = request.resume or has_folder, elastic.job
+            session = request.session(transport, self._folder, resume, placement, held, elastic)
+            self._folder = session.folder
+            self._resolved = session.site.config
+            if self.ticket is not None and session.keeps_files:
+                self.ticket.write(session.folder / TICKET_FILE)
+            return session
+
+        with logged(transport):
+            prepare_ranks(request.config, transport)
+            if attempt.generation.number > 1:  # An earlier generation may have written to the folder.
+                mine = self._folder is not None, attempt.failures.tried
+                table = allgather_integers(declare(transport, COMMITS), *mine)
+                has_folder, repeated = (bool(column.any()) for column in table.T)
+            return run_sessions(make, self._signals)
+
+    def _rescue(self, reason: str) -> None:
+        """Write the last commit to the run's folder, unless a checkpoint has it, and unlock the folder."""
+        text, folder = reason, self._folder
+        if folder is not None and self._replicas.held:
+            saved = max(layout.rounds(RunDir(folder).checkpoints), default=0)
+            newer = [commit for commit in self._replicas.held if commit.round > saved]
+            try:
+                saved = write_rescue(folder, self.name, newer) or saved
+            except OSError as error:
+                text += f"; the rounds after {saved} cannot be saved ({error.strerror})"
+            text += f"; round {saved} is saved in {folder}, and --resume continues from it"
+        if folder is not None and self._job is not None:
+            lock.release(folder, self._job)
+        if reason:
+            with suppress(OSError):  # The terminal may be gone together with the launcher.
+                print_and_log(__name__, logging.WARNING, f"{self.name} stops: {text}")

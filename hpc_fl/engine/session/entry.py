@@ -1,0 +1,140 @@
+"""The entry point :func:`train`, which starts the ranks' transport and runs sessions until the run ends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
+from pathlib import Path
+
+from torch import nn
+
+from hpc_fl.comm import runtime
+from hpc_fl.comm.membership_protocol import Ticket
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config, load_config, make_config
+from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
+from hpc_fl.data import DataLike
+from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.session.audit import behind_gate, logged
+from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
+from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
+from hpc_fl.engine.session.result import Result
+from hpc_fl.engine.session.session import Session
+from hpc_fl.errors import ConfigError
+from hpc_fl.sites.policy import Policy, load_policy
+from hpc_fl.sites.policy.review import SiteRules
+from hpc_fl.training.evaluation.user_metrics import Metric
+
+
+def train(
+    config: Config | None = None,
+    *,
+    model: Callable[[], nn.Module] | None = None,
+    dataset: DataLike | None = None,
+    metrics: Mapping[str, Metric] | None = None,
+    comm: runtime.Communicator | None = None,
+    run_dir: Path | str | None = None,
+    resume: bool = False,
+    elastic: bool = False,
+    transport: Transport | None = None,
+    signals: StopSignals | None = None,
+    policy: Policy | SiteRules | Path | str | None = None,
+    join: Path | str | None = None,
+    spare: bool = False,
+) -> Result:
+    """Run federated training. Under a launcher, every rank must call this with equal arguments.
+
+    Args:
+        config: The configuration. None runs the digits example.
+        model: A function that builds the module, in place of ``config.model``.
+        dataset: A data set, or a function that returns one, in place of ``config.data``. Under ``data.local``
+            it holds this rank's own data.
+        metrics: Evaluation metrics by name. Each is a function of (outputs, targets) for the whole test set,
+            or an object with ``update(outputs, targets)`` and ``compute()``, such as those of torchmetrics.
+        comm: The ranks, as an mpi4py communicator or a ProcessGroup. The default is all ranks of the
+            launcher: mpirun, srun or torchrun.
+        run_dir: The folder for the run's files. The default is a new folder under ``config.runs``.
+        resume: Whether to continue from the newest checkpoint in ``run_dir``, if it has one.
+        elastic: Whether training continues from the last round when workers are lost. Start the script with
+            ``hpc-fl run --elastic``. A worker that was never needed exits with ``SystemExit(0)``, and workers
+            that cannot continue save the last round and exit with ``SystemExit(75)``.
+        transport: A started transport to use instead of ``comm``. It is closed at the end.
+        signals: An object through which another thread can ask the run to stop.
+        policy: Under ``data.local``, the conditions under which this rank takes part, or their YAML file. It
+            may differ between ranks. ``hpc-fl site`` passes it together with the site's settings.
+        join: The folder of a running elastic run, or a copy of its ``elastic.json``. This process then joins
+            that run at its next round. ``config`` defaults to that of the run.
+        spare: With ``join``, whether to wait until a worker of the run is lost.
+
+    Returns:
+        The trained model, its scores and the run folder, on every rank.
+
+    Raises:
+        HpcFlError: If the configuration, the data or the model cannot be used. An error on only some ranks
+            ends the whole job with a traceback instead, so that no rank is left waiting.
+
+    Example:
+        ```python
+        config = hpc_fl.make_config({"rounds": 5, "parties": 8})
+        result = hpc_fl.train(config, model=lambda: nn.Linear(20, 2), dataset=data)
+        ```
+    """
+    ticket = _ticket(join, spare=spare)
+    config = config or (make_config(ticket.config) if ticket and ticket.config else load_config())
+    elastic = elastic or config.elastic.enabled or join is not None
+    if elastic:
+        config = config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
+    else:
+        require_no_elastic_settings(config)
+    request = Request(config, model, dataset, metrics, run_dir, resume, _as_rules(policy))
+    if ticket is not None and transport is None and comm is None:
+        if not elastic:
+            raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
+        return train_with_ticket(request, ticket, signals)
+    if join is not None:
+        raise ConfigError("join: a worker that joins gets its ranks from the run. Remove comm and transport.")
+    signals, section = signals or StopSignals(), config.comm
+    started = transport or runtime.start(comm, section.timeout, section.transport, section.interface)
+    if elastic:
+        with signals:
+            return train_under_ulfm(request, started, signals)
+    return _train(request, behind_gate(started, config, run_dir, resume=resume), signals)
+
+
+def _ticket(join: Path | str | None, *, spare: bool) -> Ticket | None:
+    """Return the ticket of the elastic run that this process joins, or that its launcher has started."""
+    if join is not None:
+        return replace(Ticket.read(Path(join)), spare=spare)
+    if spare:
+        raise ConfigError("spare: a spare waits for a running run. Name its folder with join.")
+    return Ticket.from_environment()
+
+
+def _train(request: Request, transport: Transport, signals: StopSignals) -> Result:
+    folder = request.run_dir
+
+    def make(placement: PartyPlacement | None, held: ExitStack) -> Session:
+        nonlocal folder
+        session = request.session(transport, folder, request.resume, placement, held)
+        folder = session.folder
+        return session
+
+    with logged(transport):
+        # With several ranks, an error must end the job, or the others would wait for this rank.
+        with signals, runtime.guard(transport) if transport.size > 1 else nullcontext():
+            prepare_ranks(request.config, transport)
+            result = run_sessions(make, signals)
+        transport.close()
+    return result
+
+
+def _as_rules(policy: Policy | SiteRules | Path | str | None) -> SiteRules:
+    if isinstance(policy, Path | str):
+        return SiteRules(load_policy(policy))
+    if not isinstance(policy, Policy | SiteRules | None):
+        raise ConfigError(
+            f"policy: got a {type(policy).__name__}; expected a Policy, or the path of its file"
+        )
+    return policy if isinstance(policy, SiteRules) else SiteRules(policy)

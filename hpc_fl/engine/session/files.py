@@ -1,0 +1,83 @@
+"""Writes a run's description and traces into its folder, and builds the sinks of its events."""
+
+from __future__ import annotations
+
+import json
+from importlib.util import find_spec
+
+import torch
+
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.telemetry.events import Sink
+from hpc_fl.core.telemetry.jsonl import JsonlSink
+from hpc_fl.core.telemetry.log import LoggingSink
+from hpc_fl.core.telemetry.progress import ProgressSink
+from hpc_fl.core.telemetry.spans import Trace
+from hpc_fl.core.telemetry.tensorboard import TensorBoardSink
+from hpc_fl.core.telemetry.trackers import TRACKERS
+from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.rundir import DATA, GIVEN, OWN_FOLDERS, RunDir
+
+
+def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) -> None:
+    """Write a run's configuration, versions, preprocessing and topology. One rank per folder calls this.
+
+    ``given`` names the objects that came from Python rather than from the configuration.
+    """
+    changing = site.config.data.local or site.config.data.online
+    facts = {
+        "transport": site.world.name,
+        "ranks": site.world.size,
+        "threads": torch.get_num_threads(),
+        GIVEN: list(given),
+        DATA: None if changing else site.parties.fingerprint(),
+    }
+    folder.create(site.config, facts | ({OWN_FOLDERS: True} if site.config.data.local else {}))
+    if site.parties.recipe is not None and not folder.recipe.exists():
+        folder.recipe.write_text(site.parties.recipe.dumps())
+    if site.schedule is not None and site.world.rank == 0:
+        hosts = {party: rank for rank, ids in enumerate(site.parties.placement) for party in ids}
+        ranks = [hosts[party] for party in range(site.config.parties)]
+        folder.topology.write_text(json.dumps({**site.schedule.describe(), "ranks": ranks}))
+
+
+def write_own_recipe(folder: RunDir, parties: Parties) -> None:
+    """Write the preprocessing of this site's own columns, if it has any in a vertical run."""
+    if (linked := parties.linked) is not None and linked.own is not None:
+        (party,) = parties.store.party_ids
+        folder.recipe_of(linked.names[party]).write_text(linked.own.recipe.dumps())
+
+
+def make_sinks(
+    folder: RunDir, config: Config, after_round: int | None, *, recovering: bool = False
+) -> list[Sink]:
+    """Return the sinks of the run's events. Only rank 0 calls this.
+
+    The records of a resumed run are kept up to ``after_round``, which is None for a new run. An elastic run
+    is ``recovering`` after a change of its group.
+    """
+    sinks: list[Sink] = [JsonlSink(folder.metrics, after_round, recovering=recovering)]
+    if is_enabled(config.telemetry.tensorboard, "tensorboard"):
+        sinks.append(TensorBoardSink(folder.tensorboard))
+    sinks += [sink(folder.path) for key, sink in TRACKERS.items() if getattr(config.telemetry, key)]
+    if config.telemetry.progress:
+        sinks.append(ProgressSink())
+    sinks.append(LoggingSink(displayed=config.telemetry.progress))
+    return sinks
+
+
+def write_trace(trace: Trace, folder: RunDir, transport: Transport) -> None:
+    """Write this rank's timeline, and on rank 0 the merged timeline. Every rank must call this."""
+    trace.write(folder.trace(transport.rank))
+    transport.barrier()
+    if transport.rank == 0:
+        ranks = [folder.trace(rank) for rank in range(transport.size)]
+        # Ranks without a shared file system have written their files elsewhere.
+        Trace.merge([path for path in ranks if path.exists()], folder.trace())
+
+
+def is_enabled(asked: bool | None, package: str) -> bool:
+    """Return an explicit setting, or else whether the optional package is installed."""
+    return find_spec(package) is not None if asked is None else asked

@@ -1,0 +1,206 @@
+"""Finds state that is newer than a run's checkpoints: in the workers' memory, or in rescue files."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from hpc_fl.checkpoint import CheckpointStore, Snapshot, layout
+from hpc_fl.checkpoint.migrations import FORMAT
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import CHECKPOINTS, COMMITS
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.data import Dataset
+from hpc_fl.elastic.commit import Commit
+from hpc_fl.elastic.loop import Attempt
+from hpc_fl.elastic.replicas import Found, Replicas
+from hpc_fl.elastic.rescue import read_rescues
+from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.assemble.models.kept_module import KeptModule
+from hpc_fl.engine.callbacks.commits import UNREPORTED, UNSAVED, RoundCommits
+from hpc_fl.engine.callbacks.state_restart import STALE_STATE
+from hpc_fl.engine.rounds import Rounds
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.errors import ConfigError, listed
+
+
+@dataclass(frozen=True)
+class ElasticSession:
+    """The parts of an elastic run that a session uses.
+
+    Attributes:
+        attempt: The generation and its replicas.
+        opened: The data set, if this worker has opened it already.
+        module: The module of this worker's last session.
+        repeated: Whether an earlier generation has begun to train.
+        resolved: The configuration of this worker's last session, if it has had one.
+    """
+
+    attempt: Attempt
+    opened: Dataset | None
+    module: KeptModule
+    repeated: bool
+    resolved: Config | None
+
+    @property
+    def job(self) -> tuple[str, int] | None:
+        """The run's id and the generation, with which rank 0 takes the folder's lock from a lost one."""
+        run_id = self.attempt.membership.run_id
+        return (run_id, self.attempt.generation.number) if run_id else None
+
+
+class Recovery:
+    """Locates the newest committed round at the start of a session. Every rank must build one.
+
+    Args:
+        transport: All ranks of the run.
+        elastic: The elastic run, or None for an ordinary one, which can only find rescue files.
+        folders: The run folders that this rank may see, its own last, if it resumes.
+        private: Whether party state must stay on its rank.
+        note: Receives notices for the user.
+
+    Attributes:
+        found: The result of the search.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        elastic: ElasticSession | None,
+        folders: Sequence[Path] | None,
+        *,
+        private: bool,
+        note: Callable[[str], None],
+    ) -> None:
+        self._transport, self._elastic, self._note = transport, elastic, note
+        self._replicas = replicas = Replicas(private=private) if elastic is None else elastic.attempt.replicas
+        if replicas.private != private:
+            raise ConfigError("data.local: in an elastic run, set it on every rank or on none")
+        self._in_memory = any(commit.order[0] and commit.contents is not None for commit in replicas.held)
+        folders = folders and (folders[-1:] if private else folders)  # A site reads no other site's state.
+        for folder in () if replicas.held else dict.fromkeys(folders or ()):
+            newest = max(layout.rounds(RunDir(folder).checkpoints), default=0)
+            for commit in read_rescues(folder, newest, note):
+                commit.meta[UNSAVED] = bool(commit.meta.get(UNSAVED))
+                replicas.adopt(commit)
+        if private and folders:
+            self._offer_checkpoint(folders[0])
+        self.found = Found(None, {}, None)
+        if elastic is not None or folders is not None:
+            self.found = replicas.locate(transport, None if elastic is None else elastic.attempt.generation)
+
+    def _offer_checkpoint(self, folder: Path) -> None:
+        """Let the sites' newest checkpoint compete with their rescue files (collective).
+
+        A site that was lost has older checkpoints and rescue files than the others, and may be rank 0 now.
+        """
+        transport, held = declare(self._transport, CHECKPOINTS), self._replicas.held
+        store = CheckpointStore(RunDir(folder).checkpoints, warn=self._note)
+        mine = self._in_memory, bool(held), max(store.rounds(), default=0)
+        in_memory, rescued, newest = allgather_integers(transport, *mine).T
+        is_needed = rescued.any() or (self._elastic is not None and newest.min() < newest.max())
+        if is_needed and not in_memory.any() and transport.rank == newest.argmax():
+            found = store.read(solo(), ())
+            if found is not None and found.format == FORMAT:
+                meta, order = found.meta | {UNSAVED: False}, (0, 0, found.round)
+                held.append(Commit(f"checkpoint-{found.round}", order, (), meta, found.tensors, contents=[]))
+        held.sort(key=lambda commit: commit.order)
+
+    @property
+    def repeated(self) -> bool:
+        """Whether the session follows a change of the group, and not a start by the user."""
+        return self._elastic is not None and self._elastic.repeated
+
+    @property
+    def worker(self) -> str | None:
+        """This worker's name, or None if the run is not elastic."""
+        elastic = self._elastic
+        return None if elastic is None else elastic.attempt.generation.workers[self._transport.rank]
+
+    def fetch(self, site: RunContext, store: CheckpointStore) -> Snapshot | None:
+        """Return the committed state with this rank's parties, or None if the checkpoints must serve."""
+        if (choice := self.found.choice) is None:
+            return None
+        hosted = site.parties.store.party_ids
+        snapshot = self._replicas.fetch(self._transport, self.found, hosted)
+        if self._replicas.private:
+            # A site that returns as a new process has only what it saved before it was lost.
+            missing = [] if self._in_memory else [party for party in hosted if party not in snapshot.parties]
+            snapshot.parties |= store.newest_of(missing)
+            is_stale = len(hosted) > 0 and (bool(missing) or self._transport.rank not in choice.holders)
+            stale = allgather_integers(declare(self._transport, COMMITS), is_stale)
+            snapshot.meta = snapshot.meta | {STALE_STATE: bool(stale.any())}
+        return snapshot
+
+    def _describe(self, rounds_done: int) -> dict[str, Any] | None:
+        """Return the record's entry about this recovery and any that no record has yet, and note it."""
+        choice, newest = self.found.choice, self.found.newest
+        if newest is None and not self.repeated:
+            return None
+        lost, dropped = max(0, (newest or 0) - rounds_done), [] if choice is None else list(choice.dropped)
+        if choice is not None and self._elastic is not None and self.repeated:
+            self._note_change(choice.workers, self._elastic.attempt.generation.workers, rounds_done)
+        if lost:
+            self._note(
+                f"warning: some parties' state of round {newest} was lost together with its replicas, so "
+                f"{lost} rounds are repeated from round {rounds_done + 1} on. Raise elastic.replicas."
+            )
+        if dropped:
+            self._note(f"the error-feedback residuals of {listed(dropped)} are dropped (elastic.residuals)")
+        earlier = self.found.meta.get(UNREPORTED) or {}
+        from_disk = choice is None or not self.repeated or earlier.get("source") == "disk"
+        return {
+            "source": "disk" if from_disk else "memory",
+            "lost_rounds": lost + earlier.get("lost_rounds", 0),
+            "dropped_residuals": list(dict.fromkeys([*earlier.get("dropped_residuals", ()), *dropped])),
+        }
+
+    def _note_change(self, before: Sequence[str], now: Sequence[str], rounds_done: int) -> None:
+        changes = {
+            "without": [one for one in before if one not in now],
+            "with": [one for one in now if one not in before],
+        }
+        if text := " and ".join(f"{word} {listed(names)}" for word, names in changes.items() if names):
+            self._note(f"from round {rounds_done + 1} on {text}")
+
+    def make_commits(self, site: RunContext, rounds: Rounds, rounds_done: int) -> RoundCommits | None:
+        """Report what was recovered, and return the callback that commits an elastic run's rounds."""
+        recovery = self._describe(rounds_done)
+        if self._elastic is None:
+            return None
+        attempt, drops = self._elastic.attempt, site.config.elastic.residuals == "drop"
+        commits = RoundCommits(
+            attempt, site.ledger, lambda name: drops and rounds.is_residual(name), recovery
+        )
+        runs_in_main_thread = site.stages is None and not site.config.in_real_time
+        if runs_in_main_thread:
+            _interrupt_on_break(attempt, site.model.module, commits.require_group)
+        return commits
+
+
+def _interrupt_on_break(attempt: Attempt, module: nn.Module, check: Callable[[], None]) -> None:
+    """Make the next forward pass call ``check`` once the generation has ended. Until then it is free."""
+    lock, listeners = threading.Lock(), attempt.membership.on_break
+
+    def add_hook() -> None:
+        with lock:
+            if add_hook in listeners:
+                hooks.append(module.register_forward_pre_hook(lambda *_: check()))
+
+    def remove() -> None:
+        with lock:
+            listeners.remove(add_hook)
+            for hook in hooks:
+                hook.remove()
+
+    hooks: list[Any] = []
+    listeners.append(add_hook)
+    attempt.always.callback(remove)

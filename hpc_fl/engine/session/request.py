@@ -1,0 +1,91 @@
+"""The arguments of a run, and the steps that ordinary and elastic runs share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from torch import nn
+
+from hpc_fl.comm import runtime
+from hpc_fl.comm.consortium import verify_shared_key
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import MACHINE, MEMBERSHIP
+from hpc_fl.comm.runtime import StopSignals
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.compatibility.transport import require_torch_support
+from hpc_fl.data import DataLike
+from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.session.recovery import ElasticSession
+from hpc_fl.engine.session.result import Result
+from hpc_fl.engine.session.session import Session
+from hpc_fl.sites.policy.review import SiteRules
+from hpc_fl.training.evaluation.user_metrics import Metric
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of :func:`hpc_fl.train` that describe the run."""
+
+    config: Config
+    model: Callable[[], nn.Module] | None
+    dataset: DataLike | None
+    metrics: Mapping[str, Metric] | None
+    run_dir: Path | str | None
+    resume: bool
+    rules: SiteRules
+
+    def session(
+        self,
+        transport: Transport,
+        folder: Path | str | None,
+        resume: bool,
+        placement: PartyPlacement | None,
+        held: ExitStack,
+        elastic: ElasticSession | None = None,
+    ) -> Session:
+        """Build a session of the run. Every rank must call this. See :class:`Session` for the arguments."""
+        return Session(
+            self.config,
+            transport,
+            model=self.model,
+            dataset=self.dataset,
+            metrics=self.metrics,
+            run_dir=folder,
+            resume=resume or placement is not None,
+            held=held,
+            placement=placement,
+            rules=self.rules,
+            elastic=elastic,
+        )
+
+
+def run_sessions(
+    make: Callable[[PartyPlacement | None, ExitStack], Session], signals: StopSignals | None = None
+) -> Result:
+    """Run a session, and another one whenever load balancing moves parties, and return the last result.
+
+    Args:
+        make: Builds a session, given the parties' placement and a stack that holds the run folder's lock.
+        signals: The stop signals to watch.
+    """
+    placement: PartyPlacement | None = None
+    while True:
+        with ExitStack() as held:
+            session = make(placement, held)
+            result = session.run(signals)
+            session.close()
+        placement = result.outcome.placement
+        if placement is None:
+            return result
+
+
+def prepare_ranks(config: Config, transport: Transport) -> None:
+    """Check that the ranks can run the configuration, and set their threads. Every rank must call this."""
+    if runtime.is_torch(transport):
+        require_torch_support(config)
+    verify_shared_key(declare(transport, MEMBERSHIP), config.comm.key)
+    runtime.set_threads(declare(transport, MACHINE), config.comm.threads)

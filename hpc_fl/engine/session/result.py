@@ -1,0 +1,46 @@
+"""The result that a run returns."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from torch import nn
+
+from hpc_fl.engine.federation import Outcome
+
+
+@dataclass(frozen=True)
+class Result:
+    """The result of a run, on every rank.
+
+    Attributes:
+        model: The whole trained module. If it was split over devices or ranks, it is on the CPU, as a private
+            memory map of the last checkpoint that takes memory only where it is used.
+        outcome: How the run ended, and its scores.
+        run_dir: The run's folder, or None if none was kept.
+        student: The distilled model, if one was configured.
+        site_report: Under ``data.local``, this site's own report, or the folder with its records if no page
+            was written. None on a rank without data.
+    """
+
+    model: nn.Module
+    outcome: Outcome
+    run_dir: Path | None
+    student: nn.Module | None = None
+    site_report: Path | None = None
+
+    @property
+    def accuracy(self) -> float | None:
+        """The final test accuracy, or None for regression."""
+        return None if self.outcome.scores is None else self.outcome.scores.accuracy
+
+    @property
+    def loss(self) -> float:
+        """The final test loss."""
+        return float("nan") if self.outcome.scores is None else self.outcome.scores.loss
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The final values of the user's evaluation metrics by name."""
+        return {} if self.outcome.scores is None else dict(self.outcome.scores.metrics or {})

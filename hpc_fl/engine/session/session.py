@@ -1,0 +1,355 @@
+"""One run on this rank, from opening its folder to writing its report."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from hpc_fl.checkpoint import Snapshot
+from hpc_fl.checkpoint.migrations import migrate_checkpoint
+from hpc_fl.checkpoint.model_file import write_model
+from hpc_fl.checkpoint.split.original_parameters import OriginalParameters
+from hpc_fl.comm.gate.failures import show_own_notes
+from hpc_fl.comm.runtime import StopSignals, is_torch
+from hpc_fl.comm.staging import with_staging
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.core.flat import tensors_of
+from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
+from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.spans import Spans, Trace
+from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+from hpc_fl.data import DataLike
+from hpc_fl.elastic.rescue import remove_rescues
+from hpc_fl.engine.assemble import make_context, make_rounds
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.resume import NEW_RUN, allows_absent_sites, read_resume_info
+from hpc_fl.engine.assemble.description import describe_run, run_notices
+from hpc_fl.engine.assemble.privacy import make_privacy_callback
+from hpc_fl.engine.assemble.training.evaluation import evaluation_notices
+from hpc_fl.engine.assemble.training.student import Student
+from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.callbacks.commits import SENT
+from hpc_fl.engine.federation import Federation, Outcome
+from hpc_fl.engine.metrics import peak_megabytes
+from hpc_fl.engine.rounds import Rounds
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session.audit import (
+    behind_gate,
+    end_set_up,
+    log_set_up,
+    logged,
+    logged_on_error,
+    make_audit_log,
+)
+from hpc_fl.engine.session.files import (
+    is_enabled,
+    make_sinks,
+    write_beginning,
+    write_own_recipe,
+    write_trace,
+)
+from hpc_fl.engine.session.recovery import ElasticSession, Recovery
+from hpc_fl.engine.session.result import Result
+from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
+from hpc_fl.errors import HpcFlError
+from hpc_fl.parallel import display
+from hpc_fl.sites.policy.agreement import agree_on_run
+from hpc_fl.sites.policy.limits import SiteLimits
+from hpc_fl.sites.policy.review import SiteRules
+from hpc_fl.sites.report.site_report import make_site_report
+from hpc_fl.sites.scores.site_scores import make_score_sharing
+from hpc_fl.training.determinism import deterministic_cudnn
+from hpc_fl.training.evaluation.user_metrics import Metric
+
+
+class Session:
+    """One run on this rank, from opening its folder to writing its report.
+
+    Every rank must build one with equal arguments and call :meth:`run`. The arguments are those of
+    :func:`train`. In addition, ``held`` keeps the run folder locked until it is closed, ``placement``
+    assigns the parties to ranks, ``rules`` holds this rank's policy and settings, and ``elastic`` makes the
+    session one generation's part of an elastic run.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        transport: Transport,
+        *,
+        model: Callable[[], nn.Module] | None = None,
+        dataset: DataLike | None = None,
+        metrics: Mapping[str, Metric] | None = None,
+        run_dir: Path | str | None = None,
+        resume: bool = False,
+        held: ExitStack | None = None,
+        placement: PartyPlacement | None = None,
+        rules: SiteRules | None = None,
+        elastic: ElasticSession | None = None,
+    ) -> None:
+        transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
+        objects = {"model": model, "data": dataset}
+        given = tuple(name for name, one in objects.items() if one is not None)
+        with logged_on_error(transport):
+            self._agreement = agreement = agree_on_run(
+                config,
+                transport,
+                rules or SiteRules(),
+                run_dir=run_dir,
+                resume=resume,
+                given=given,
+                held=held,
+                job=None if elastic is None else elastic.job,
+                resolved=None if elastic is None else elastic.resolved,
+            )
+        first, local_path, agreed = agreement.first, agreement.own_folder, agreement.config
+        transport = behind_gate(transport, agreed, run_dir, resume=resume)  # Rank 0 decides on data.local.
+        log_set_up(transport, agreed, local_path, first.path)
+        self._trace = Trace(transport.rank) if agreed.trace else None
+        self._originals, self._recorder = OriginalParameters(), Recorder()
+        self._is_first = elastic is None or elastic.resolved is None
+        self._running, self._closed, self._notes = False, False, list[str]()
+        model = self._originals.watch(model) if agreed.parallel.splits else model
+        with logged_on_error(transport), ExitStack() as on_failure:
+            folders = (first.path, local_path) if resume else None
+            self._recovery = Recovery(transport, elastic, folders, private=agreed.data.local, note=self.note)
+            meta, opened = self._recovery.found.meta, None if elastic is None else elastic.opened
+            before = (
+                read_resume_info(first, RunDir(local_path), transport, agreed, meta) if resume else NEW_RUN
+            )
+            self.site = make_context(
+                agreed,
+                transport,
+                Spans(self._trace),
+                model=model,
+                dataset=dataset if opened is None or before.legacy_split else opened,
+                placement=placement,
+                before=before,
+                open_data=agreement.open_data,
+                min_sites=agreement.min_sites,
+                kept=None if elastic is None else elastic.module,
+            )
+            on_failure.callback(self.parties.close)
+            self._build(metrics, given, elastic, resume=resume)
+            on_failure.pop_all()
+
+    def _build(
+        self,
+        metrics: Mapping[str, Metric] | None,
+        given: tuple[str, ...],
+        elastic: ElasticSession | None,
+        *,
+        resume: bool,
+    ) -> None:
+        """Open the run's files, build its rounds, and restore the state that it continues from."""
+        site, agreement, recovery = self.site, self._agreement, self._recovery
+        self._student = None if site.config.student is None else Student.of(site, site.config.student)
+        if not recovery.repeated:
+            self._notes += [*run_notices(site), *site.model_notices, *evaluation_notices(site)]
+        storage = open_storage(
+            site, agreement.first.path, agreement.own_folder, self.note, recovery, resume=resume
+        )
+        self._folder, self.keeps_files = storage.folder, storage.keeps_files
+        rounds = make_rounds(site, metrics)
+        if elastic is not None:
+            elastic.attempt.cleanup.callback(self._discard, rounds)
+        self.federation = self._make_federation(storage, rounds, given, resume=resume)
+        if elastic is not None and (limits := self.federation.callbacks.find(SiteLimits)) is not None:
+            elastic.attempt.cleanup.callback(limits.interrupt)
+        if storage.snapshot is not None:
+            self._resume(storage.snapshot)
+
+    def _discard(self, rounds: Rounds) -> None:
+        """Free the threads and files of a session whose generation has ended."""
+        self.parties.close()
+        self._recorder.close()
+        if self.site.stages is None:  # The next session uses the module, but not its flat buffer.
+            self.site.model.release()
+        # MPI could wait for a dead rank while it frees a shared-memory window.
+        if not self._closed and is_torch(self.site.world):
+            rounds.close()
+
+    def _make_federation(
+        self, storage: Storage, rounds: Rounds, given: tuple[str, ...], *, resume: bool
+    ) -> Federation:
+        """Write the run's first files, and build the round loop with its callbacks and its recorder."""
+        site, folder, snapshot = self.site, storage.folder, storage.snapshot
+        privacy = make_privacy_callback(  # reads the stored run before its files are rewritten
+            site.config,
+            site.record,
+            site.world,
+            folder=folder,
+            keeps_files=storage.keeps_files,
+            resume=resume,
+            snapshot=snapshot,
+            scores_are_private=site.parties.test is None,
+            warn=self._warn,
+            names=site.parties.store.names if allows_absent_sites(site.config) else (),
+            worker=self._recovery.worker,
+            recovering=self._recovery.repeated,
+        )
+        limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0)
+        if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
+            write_beginning(folder, site, given)
+        write_own_recipe(folder, site.parties)
+        recovering = self._recovery.repeated
+        after = snapshot.round if snapshot else 0 if recovering else None
+        copies = open_record_copies(storage, site, after, recovering=recovering)
+        sinks = make_sinks(folder, site.config, after, recovering=recovering) if site.world.rank == 0 else []
+        self._own_report = make_site_report(folder, site, keeps_files=storage.keeps_files, after_round=after)
+        self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
+        optional = privacy, limits, make_audit_log(folder, site, privacy), make_score_sharing(site, folder)
+        commits = self._recovery.make_commits(site, rounds, after or 0)
+        callbacks = [one for one in (*optional, self._own_report, copies, commits) if one is not None]
+        return Federation(site, rounds, storage.checkpoints, self._recorder, callbacks)
+
+    def _resume(self, snapshot: Snapshot) -> None:
+        """Migrate a checkpoint to today's format and continue from it."""
+        if snapshot.format == 1:  # its migration computes with the tensors
+            snapshot = snapshot.materialized()
+        migrate_checkpoint(snapshot, self.site.model)
+        self.federation.restore(snapshot, self._warn)
+        if not self.site.config.data.online:
+            self._notes += size_change_warnings(self.parties, snapshot.meta.get("samples", []))
+        if SENT in snapshot.meta:
+            self.federation.records.sent = snapshot.meta[SENT]
+        elif self.site.world.rank == 0:
+            before = read_jsonl(self._folder.metrics)
+            self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
+
+    @property
+    def folder(self) -> Path:
+        """The run folder of this rank."""
+        return self._folder.path
+
+    @property
+    def parties(self) -> Parties:
+        """The parties' sizes and placement, and the samples of those that this rank hosts."""
+        return self.site.parties
+
+    def _warn(self, text: str) -> None:
+        """Record a warning: at once during the rounds, otherwise when the run begins."""
+        if self._running:
+            self._recorder.emit(Notice(f"warning: {text}"))
+        else:
+            self.note(f"warning: {text}")
+
+    def note(self, line: str) -> None:
+        """Add a notice that is shown and recorded when the run begins."""
+        self._notes.append(line)
+
+    def run(self, signals: StopSignals | None = None) -> Result:
+        """Train, write the model and the report, and return the result. Every rank must call this.
+
+        Args:
+            signals: Stop signals that are already being watched. None starts watching now.
+
+        Raises:
+            HpcFlError: If too many consecutive rounds failed.
+        """
+        if signals is None:
+            with StopSignals() as own:
+                return self.run(own)
+        with logged(self.site.world):
+            return self._run(signals)
+
+    def _run(self, signals: StopSignals) -> Result:
+        transport, config = self.site.world, self.site.config
+        with_report = transport.rank == 0 and is_enabled(config.telemetry.report, "matplotlib")
+        if with_report:
+            from hpc_fl.engine.report import import_plots, write_report
+
+            import_plots()
+        with self._recorder, closing(self.parties), deterministic_cudnn(self.site.model.devices):
+            self._emit_beginning()
+            end_set_up(transport)
+            self._running = True
+            try:
+                outcome = self.federation.run(signals)
+            finally:
+                self.federation.rounds.halt()
+            if outcome.placement is not None:
+                hosted = ", ".join(str(len(ids)) for ids in outcome.placement)
+                self._recorder.emit(Notice(f"parties move to ranks that are faster; each now has {hosted}"))
+                return Result(self.federation.module, outcome, self._folder.path)
+            if self.keeps_files:
+                remove_rescues(self._folder.path)
+            # The first site of an elastic run may have lost rank 0, and still expects the model.
+            is_site = self.keeps_files and config.data.local and config.elastic.enabled
+            if (transport.rank == 0 or is_site) and self.federation.rounds.whole:
+                self.federation.checkpointer.write_model(self._folder.model)
+            if self._trace is not None:
+                write_trace(self._trace, self._folder, transport)
+            if self.site.stages is not None:
+                step = display.planned(self.site.stages.plan), display.measured(self.site.stages)
+                self._recorder.emit(StagesRan(*step))
+            summary = self._summary(outcome)
+            self._recorder.emit(RunFinished(outcome.reason, outcome.rounds_done, outcome.seconds, summary))
+        if with_report:
+            write_report(self._folder.path)
+        own_report = None if self._own_report is None else self._own_report.write()
+        if outcome.failure is not None:
+            raise HpcFlError(outcome.failure)
+        student = None if self._student is None else self._student.model.module
+        return Result(self.federation.module, outcome, self._folder.path, student, own_report)
+
+    def _summary(self, outcome: Outcome) -> dict[str, str]:
+        """Train the student, if any, and return the rows of the final table. Every rank must call this."""
+        peak = f"{peak_megabytes(self.site.world):.0f} MB"
+        summary = self.federation.records.savings() | {"peak memory of a rank": peak}
+        summary |= self.federation.rounds.finish(self._folder.path)
+        if self._student is not None:
+            scores = self._student.learn(self.federation.module)
+            score = (
+                f"loss {scores.loss:.4f}" if scores.accuracy is None else f"accuracy {scores.accuracy:.4f}"
+            )
+            summary["student"] = f"{score}, {self._student.model.n:,} of {self.site.model.n:,} numbers"
+            if self.site.world.rank == 0:
+                write_model(tensors_of(self._student.model.module), self._folder.student)
+        summary |= self.federation.callbacks.summary()
+        if outcome.reached is not None:
+            took = f"{format_seconds(outcome.elapsed)}, {format_bytes(outcome.bytes_sent)} sent"
+            summary["ended"] = f"{outcome.reached}: round {outcome.rounds_done}, {took}"
+        return summary
+
+    def close(self) -> None:
+        """Free the run's resources and hand the module over to the caller. Every rank must call this."""
+        self.federation.rounds.close()
+        self._closed = True
+        self.federation.checkpointer.release()
+        self._originals.restore(self.site.model.module)
+        if self._student is not None:
+            self._student.model.release()
+
+    def _emit_beginning(self) -> None:
+        """Emit the start event and the notices collected so far."""
+        config, done, size = self.site.config, self.federation.round, self.site.world.size
+        if done >= config.rounds:
+            self._notes.append(
+                f"all {config.rounds} rounds are done already: ask for more with rounds={config.rounds * 2}"
+            )
+        model, facts = self.site.model, describe_run(self.site)
+        n = int(model.share.together(torch.tensor([model.n])))  # Each rank of a party has its own layers.
+        self._recorder.emit(
+            RunStarted(
+                config.name,
+                self._folder.path,
+                size,
+                config.parties,
+                n,
+                done + 1,
+                config.rounds,
+                facts,
+                self._recovery.repeated,
+            )
+        )
+        for note in self._notes:
+            self._recorder.emit(Notice(note))
+        recipe = self.parties.recipe
+        if self._is_first:
+            show_own_notes(self.site.world, self.parties.notes, () if recipe is None else recipe.remarks)
+        self._notes.clear()

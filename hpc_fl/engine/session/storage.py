@@ -1,0 +1,99 @@
+"""Opens the folder and the checkpoints of a run, and reads the checkpoint from which it resumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot, common_folder
+from hpc_fl.checkpoint.rejoin import read_for_rejoin
+from hpc_fl.checkpoint.space import require_space
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import FOLDERS
+from hpc_fl.engine.assemble import RunContext
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.resume import allows_absent_sites
+from hpc_fl.engine.callbacks.record_copies import RecordCopies
+from hpc_fl.engine.rundir import RunDir
+from hpc_fl.engine.session.recovery import Recovery
+
+
+@dataclass(frozen=True)
+class Storage:
+    """The files of a run, as this rank sees them.
+
+    Attributes:
+        folder: This rank's run folder.
+        checkpoints: The store of the checkpoints.
+        keeps_files: Whether this is the first rank that sees ``folder``, and so writes its files.
+        snapshot: The checkpoint from which the run resumes, if any.
+    """
+
+    folder: RunDir
+    checkpoints: CheckpointStore | SeparateStores
+    keeps_files: bool
+    snapshot: Snapshot | None
+
+
+def open_storage(
+    site: RunContext,
+    first: Path,
+    local: Path,
+    note: Callable[[str], None],
+    recovery: Recovery,
+    *,
+    resume: bool,
+) -> Storage:
+    """Open the run's folder and its checkpoints. Every rank must call this.
+
+    Args:
+        site: The run's objects on this rank.
+        first: The folder of rank 0.
+        local: The folder that this rank uses if it cannot see ``first``, and always under ``data.local``.
+        note: Receives notices for the user.
+        recovery: Has any state that is newer than the checkpoints.
+        resume: Whether to read the newest checkpoint.
+    """
+    transport, keep = declare(site.world, FOLDERS), site.config.checkpoint.keep
+    path, same_folder = common_folder(first, local, transport, note, keep_own=site.config.data.local)
+    # A checkpoint holds at least the flat parameters and the model file.
+    checkpoint_bytes = 2 * int(site.model.share.together(torch.tensor([4 * site.model.n])))
+    if not recovery.repeated:  # A run that is in progress pauses if the disk is full.
+        require_space(path, checkpoint_bytes, keep, transport, note)
+    folder = RunDir(path)
+    store = CheckpointStore(folder.checkpoints, keep, warn=note)
+    checkpoints = store if same_folder is transport else SeparateStores(store, same_folder)
+    rejoins = allows_absent_sites(site.config)
+    read = partial(read_for_rejoin, store) if rejoins else partial(checkpoints.read, lazy=True)
+    snapshot = recovery.fetch(site, store)
+    if resume and snapshot is None:
+        snapshot = read(transport, site.parties.store.party_ids)
+    if resume and snapshot is None:
+        note(f"no checkpoint in {path}: starting from the first round")
+    return Storage(folder, checkpoints, same_folder.rank == 0, snapshot)
+
+
+def open_record_copies(
+    storage: Storage, site: RunContext, after_round: int | None, *, recovering: bool
+) -> RecordCopies | None:
+    """Return the callback that copies the records, if an elastic run has several folders (collective)."""
+    if not site.config.elastic.enabled or isinstance(storage.checkpoints, CheckpointStore):
+        return None
+    copies = RecordCopies(site.world, storage.folder.metrics if storage.keeps_files else None, site.ledger)
+    copies.open(after_round, recovering=recovering)
+    return copies
+
+
+def size_change_warnings(parties: Parties, had: Sequence[int]) -> list[str]:
+    """Return a warning if the parties' tables have changed size since the checkpoint."""
+    both = [one for one in zip(parties.sizes.tolist(), had, strict=False) if all(one)]
+    if parties.linked is not None or all(now == before for now, before in both):
+        return []
+    return [
+        "warning: tables have other rows than before, and some that are held out now may have been learned "
+        "from: scores may be too good; data.online keeps them apart"
+    ]

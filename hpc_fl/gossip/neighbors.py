@@ -1,0 +1,293 @@
+"""Rank-level neighbour collectives whose neighbours are named in each call.
+
+After BlueFog: Ying et al.: BlueFog: Make Decentralized Algorithms Practical for Optimization and Deep
+Learning, 2021. ``x <- self_weight x + sum_j src_weights[j] d_j x_j`` over the sources j, where d_j is the
+weight that j gives to its messages for this rank in its ``dst_weights``, 1 where it gives none.
+"""
+
+from collections.abc import Mapping, Sequence
+from itertools import count
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.collectives.agreement import handshake
+from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
+from hpc_fl.collectives.dense.algorithm import TAG, keep_alive_on_error, wait_all
+from hpc_fl.collectives.messages import send_gossip
+from hpc_fl.collectives.reduction import Ranks, is_communicator, transport_of
+from hpc_fl.comm.buffers import unusable_buffer_error
+from hpc_fl.comm.staging import uses_nccl
+from hpc_fl.comm.transport import Request, Transport, exchange
+from hpc_fl.compression import Codec
+from hpc_fl.compression.arrays import all_finite
+from hpc_fl.compression.payload import ENVELOPE
+from hpc_fl.core.multidevice import MultiDeviceTensor
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.errors import TransportError
+from hpc_fl.gossip.columns import MAX_UNCHECKED_BYTES, Floats, SegmentMixer, compare_lengths
+from hpc_fl.gossip.encoded import IncomingPayloads
+from hpc_fl.gossip.on_device import DeviceMixer
+from hpc_fl.gossip.routes import Received, Routes, Sent, check_neighbours, gather_neighbours
+from hpc_fl.gossip.topology import MixingMatrix
+
+Destinations = Mapping[int, float] | Sequence[int]
+_NO_MATRIX = MixingMatrix(())
+
+
+class NeighborAllreduce:
+    """A reusable weighted sum over neighbouring ranks, which are named in each call.
+
+    Every rank must construct it. It holds the buffers of a :class:`SegmentMixer`, plus a scaled copy (n,) for
+    each distinct weight other than 1 in ``dst_weights``.
+
+    Args:
+        comm: The ranks, as a transport or a communicator. A duplicate is used.
+        codec: The compression of the messages, or None. There is no error feedback, so use
+            :func:`hpc_fl.gossip.mixing` for aggressive compression.
+        ledger: Counts the bytes sent as "gossip" and "headers".
+    """
+
+    def __init__(self, comm: Ranks, codec: Codec | None = None, *, ledger: Ledger | None = None) -> None:
+        self._transport = _duplicate(comm)
+        self._codec, self._ledger = codec, ledger or Ledger()
+        self._columns, self._calls = SegmentMixer(self._transport, 1), count()
+        self._lane = CollectiveQueue("neighbor allreduce")
+
+    def allreduce(
+        self,
+        buffer: Any,
+        *,
+        self_weight: float | None = None,
+        src_weights: Mapping[int, float],
+        dst_weights: Destinations,
+        check: bool = False,
+    ) -> None:
+        """Replace ``buffer`` by the weighted sum of itself and the buffers of its source ranks.
+
+        Sources and destinations must match across ranks. A rank without neighbours need not call this, unless
+        ``check`` is set. A non-finite buffer is not sent and stays unchanged; its receivers add its weight to
+        their self-weight.
+
+        Args:
+            buffer: A contiguous tensor or NumPy array of any shape: float32, or float64 without a codec.
+            self_weight: The weight of this rank's buffer. None means 1 minus the sum of ``src_weights``.
+            src_weights: The weight of each rank that sends to this one.
+            dst_weights: The ranks to send to, as a list or with a factor for each.
+            check: Whether to verify first that all sends and receives match, and that shapes, dtypes and
+                codecs are equal. Every rank must then call this.
+
+        Raises:
+            TransportError: If the buffer or a rank number is invalid, or, on every rank, if ``check`` fails.
+            CodecError: If the codec cannot encode the buffer.
+            WireError: If a received message is invalid. The error names the sender.
+        """
+        call = self._prepared(buffer, self_weight, src_weights, dst_weights)
+        self._lane.run(lambda: self._run(buffer, call, check))
+
+    def start(
+        self,
+        buffer: Any,
+        *,
+        self_weight: float | None = None,
+        src_weights: Mapping[int, float],
+        dst_weights: Destinations,
+        check: bool = False,
+    ) -> Running[None]:
+        """Start :meth:`allreduce` in the background. Do not touch ``buffer`` until ``wait()`` has returned.
+
+        Raises:
+            TransportError: If MPI was initialised without MPI_THREAD_MULTIPLE.
+        """
+        check_threads(self._transport, "neighbor allreduce")
+        call = self._prepared(buffer, self_weight, src_weights, dst_weights)
+        return self._lane.submit(lambda: self._run(buffer, call, check))
+
+    def close(self) -> None:
+        """Wait for calls in flight and free the transport. Every rank must call this."""
+        self._lane.close()
+        self._transport.close()
+
+    def _prepared(
+        self, buffer: Any, self_weight: float | None, sources: Mapping[int, float], targets: Destinations
+    ) -> tuple[Routes, tuple[float, ...]]:
+        """Validate a call. Return its routes and the factor of each scaled copy that is sent."""
+        rank, size = self._transport.rank, self._transport.size
+        scales = dict(targets) if isinstance(targets, Mapping) else dict.fromkeys(targets, 1.0)
+        check_neighbours("src_weights", sources, rank, size)
+        check_neighbours("dst_weights", scales, rank, size)
+        _check_buffer(buffer, ["float32", "float64"] if self._codec is None else ["float32"])
+        order = [(rank + step) % size for step in range(1, size)]
+        copies = tuple(sorted(set(scales.values())))
+        sent = tuple(
+            Sent(copy, tuple(to for to in order if scales.get(to) == scale))
+            for copy, scale in enumerate(copies)
+        )
+        received = tuple(Received(j, ((0, sources[j]),)) for j in reversed(order) if j in sources)
+        own = 1.0 - sum(sources.values()) if self_weight is None else self_weight
+        return Routes(_NO_MATRIX, sent, received, np.array([[own]]), ((),)), copies
+
+    def _run(self, buffer: Any, call: tuple[Routes, tuple[float, ...]], check: bool) -> None:
+        routes, scales = call
+        if check:
+            self._check(buffer, routes)
+        if self._codec is None and uses_nccl(self._transport):
+            self._run_on_device(torch.as_tensor(buffer).detach().view(1, -1), routes, scales)
+            return
+        host = buffer.detach().cpu().numpy() if isinstance(buffer, Tensor) else buffer
+        row: Floats = host.reshape(-1)
+        self._compare_lengths(routes, row.size, row.itemsize)
+        finite = all_finite(row)
+        copies = [(row if s == 1 else row * row.dtype.type(s)) if finite else None for s in scales]
+        if self._codec is None:
+            self._columns.mix(routes, row[None], copies, [finite])
+            self._ledger.add("gossip", row.nbytes * routes.leaving * finite)
+        else:
+            self._run_encoded(self._codec, row, copies, routes)
+        if isinstance(buffer, Tensor) and (not buffer.is_cpu or isinstance(buffer, MultiDeviceTensor)):
+            buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
+
+    def _compare_lengths(self, routes: Routes, n: int, itemsize: int) -> None:
+        longest = n * itemsize if self._codec is None else self._codec.nbytes(n) + ENVELOPE
+        if not 0 < longest <= MAX_UNCHECKED_BYTES:
+            self._ledger.add("headers", compare_lengths(self._transport, routes, n, itemsize))
+
+    def _run_on_device(self, row: Tensor, routes: Routes, scales: tuple[float, ...]) -> None:
+        self._compare_lengths(routes, row.numel(), row.element_size())
+        finite = all_finite(row)
+        DeviceMixer(self._transport, 1).mix(routes, row, [finite], scales)
+        self._ledger.add("gossip", row.numel() * row.element_size() * routes.leaving * finite)
+
+    def _run_encoded(self, codec: Codec, row: Floats, copies: list[Floats | None], routes: Routes) -> None:
+        number, rank, finite = next(self._calls), self._transport.rank, all_finite(row)
+        sends: list[Request] = []
+        with keep_alive_on_error(sends):
+            arrivals = IncomingPayloads(self._transport, codec, routes, torch.from_numpy(row)[None])
+            with keep_alive_on_error(arrivals):
+                for sent in routes.sent:
+                    copy = copies[sent.row]
+                    payload = None if copy is None else codec.at(number, rank).encode(copy)
+                    sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
+                before, own = row.copy(), float(routes.weights[0, 0])
+                row *= row.dtype.type(own) if finite else 1
+                for receivers, reading in arrivals.readings():
+                    for _, weight in receivers if finite else ():
+                        if reading is None:
+                            row += row.dtype.type(weight) * before
+                        else:
+                            reading.add(weight, row)
+            wait_all(*sends)
+
+    def _check(self, buffer: Any, routes: Routes) -> None:
+        """Raise :class:`TransportError` on all ranks if their calls do not match (collective)."""
+        what = "neighbor allreduce"
+        metadata = {
+            "collective": what,
+            "codec": self._codec,
+            "shape": tuple(buffer.shape),
+            "dtype": str(buffer.dtype).removeprefix("torch."),
+        }
+        handshake(self._transport, metadata)
+        targets = gather_neighbours(self._transport, what, [to for sent in routes.sent for to in sent.ranks])
+        sources = gather_neighbours(self._transport, what, [source.rank for source in routes.received])
+        sent = {(i, j) for i, of in enumerate(targets) for j in of}
+        expected = {(i, j) for j, of in enumerate(sources) for i in of}
+        wrong = [f"rank {i} sends to {j}, which expects nothing" for i, j in sorted(sent - expected)]
+        wrong += [f"rank {j} expects {i}, which sends nothing" for i, j in sorted(expected - sent)]
+        if wrong:
+            raise TransportError(
+                f"neighbor allreduce: {'; '.join(wrong[:8])}; src_weights of a rank must name those "
+                "that have it in their dst_weights"
+            )
+
+
+def neighbor_allreduce(
+    buffer: Any,
+    comm: Ranks,
+    *,
+    self_weight: float | None = None,
+    src_weights: Mapping[int, float],
+    dst_weights: Destinations,
+    codec: Codec | None = None,
+    check: bool = False,
+    ledger: Ledger | None = None,
+) -> None:
+    """Replace ``buffer`` by a weighted sum over neighbouring ranks, once.
+
+    Every rank must call this, even without neighbours. For repeated calls use :class:`NeighborAllreduce`.
+
+    Args:
+        buffer: A contiguous tensor or NumPy array: float32, or float64 without a codec.
+        comm: The ranks, as a transport or a communicator.
+        self_weight: The weight of this rank's buffer. None means 1 minus the sum of ``src_weights``.
+        src_weights: The weight of each rank that sends to this one.
+        dst_weights: The ranks to send to, as a list or with a factor for each.
+        codec: The compression of the messages, without error feedback.
+        check: Whether to verify first that the calls of all ranks match.
+        ledger: Counts the bytes sent.
+
+    Raises:
+        TransportError: If the buffer or a rank number is invalid, or ``check`` fails.
+    """
+    once = NeighborAllreduce(comm, codec, ledger=ledger)
+    once.allreduce(
+        buffer, self_weight=self_weight, src_weights=src_weights, dst_weights=dst_weights, check=check
+    )
+    once.close()  # skipped after an error, because other ranks may never reach this collective
+
+
+def neighbor_allgather(
+    buffer: Any,
+    comm: Ranks,
+    sources: Sequence[int],
+    targets: Sequence[int],
+    *,
+    ledger: Ledger | None = None,
+) -> Any:
+    """Gather the buffers of neighbouring ranks. Every rank must call this, even without neighbours.
+
+    Args:
+        buffer: A contiguous tensor or NumPy array, with the same shape and dtype on all ranks.
+        comm: The ranks, as a transport or a communicator.
+        sources: The ranks to receive from.
+        targets: The ranks to send to.
+        ledger: Counts the bytes sent.
+
+    Returns:
+        The buffers of ``sources``, stacked in that order, in the array type of ``buffer``.
+
+    Raises:
+        TransportError: If a rank number is repeated, out of range or this rank's own, or, on every rank, if
+            shapes or dtypes differ.
+    """
+    transport = _duplicate(comm)
+    check_neighbours("sources", sources, transport.rank, transport.size)
+    check_neighbours("targets", targets, transport.rank, transport.size)
+    shape = (len(sources), *buffer.shape)
+    found = buffer.new_empty(shape) if isinstance(buffer, Tensor) else np.empty(shape, buffer.dtype)
+    handshake(transport, {"collective": "neighbor allgather", "shape": shape[1:], "dtype": buffer.dtype})
+    sends, receives = [(buffer, target) for target in targets], list(zip(found, sources, strict=True))
+    with keep_alive_on_error(buffer, found):
+        exchange(transport, sends, receives, TAG, "no")
+    if ledger is not None:
+        ledger.add("gossip", buffer.nbytes * len(targets))
+    transport.close()  # skipped after an error, because other ranks may never reach this collective
+    return found
+
+
+def _duplicate(comm: Ranks) -> Transport:
+    given = transport_of(comm)
+    return given if is_communicator(comm) else given.dup()
+
+
+def _check_buffer(buffer: Any, dtypes: Sequence[str]) -> None:
+    """Raise :class:`TransportError` unless ``buffer`` is a contiguous array of one of ``dtypes``."""
+    if not isinstance(buffer, Tensor | np.ndarray):
+        raise unusable_buffer_error(buffer, "pass a NumPy array or a torch tensor")
+    if str(buffer.dtype).removeprefix("torch.") not in dtypes:
+        raise unusable_buffer_error(buffer, f"{' or '.join(dtypes)} expected; convert it")
+    contiguous = buffer.is_contiguous() if isinstance(buffer, Tensor) else buffer.flags.carray
+    if not contiguous:
+        raise unusable_buffer_error(buffer, "it is not contiguous; pass a contiguous one")

@@ -1,3 +1,0 @@
-"""A virtual cluster on one machine, with rate-limited links. See :class:`hpc_fl.netlab.lab.NetLab`."""
-
-__all__: list[str] = []

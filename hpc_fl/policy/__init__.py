@@ -1,8 +1,0 @@
-"""A site's control over a run that another rank configures: its own settings, and its policy.
-
-``docs/sites/policy.md`` is the manual. This package does not import torch until a run is agreed.
-"""
-
-from hpc_fl.policy.schema import Policy, load_policy
-
-__all__ = ["Policy", "load_policy"]

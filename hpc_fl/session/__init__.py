@@ -1,9 +1,0 @@
-"""A run from start to finish: it opens the run folder, builds the objects, trains and writes the report."""
-
-from hpc_fl.session.entry import train
-from hpc_fl.session.files import make_sinks, write_beginning, write_trace
-from hpc_fl.session.request import run_sessions
-from hpc_fl.session.result import Result
-from hpc_fl.session.session import Session
-
-__all__ = ["Result", "Session", "make_sinks", "run_sessions", "train", "write_beginning", "write_trace"]

@@ -1,0 +1,1 @@
+"""The sites' joint preprocessing, alignment and comparison of their data."""

@@ -1,0 +1,167 @@
+"""Aligns the tables of a vertical run, whose sites hold different columns about the same people."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Any, Final
+
+import numpy as np
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.parties import BLINDED_IDS, VERTICAL_METADATA, VERTICAL_SPLIT
+from hpc_fl.comm.transport import Transport
+from hpc_fl.data.people import normalise_id
+from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.assemble.data.resume import ResumeInfo
+from hpc_fl.errors import ConfigError, DataError, few
+from hpc_fl.privacy.packages import require_packages
+from hpc_fl.sites.data.site_checks import has_warnings, site_warning_notices
+from hpc_fl.tables.vertical_table import ASKED, HELD_OUT, TRAINED, AlignedRows
+
+_LOW_OVERLAP: Final = 0.5
+"""A warning is given if less than this share of the smallest table's rows are common to all sites."""
+
+
+@dataclass(frozen=True)
+class AlignedTables:
+    """The tables of all sites, restricted to their common ids. A rank holds at most one table.
+
+    Attributes:
+        names: The parties' names, by id.
+        ranks: Each party's rank.
+        columns: The positions of each party's features in a whole sample.
+        judge: The label owner's rank.
+        samples: The number of training samples.
+        classes: The number of classes, or None for regression.
+        own: This rank's preprocessed rows, or None if it has no table.
+        asked: The ids of the common rows that have no target, and are scored after training.
+        notes: This site's notices, which may quote cells and are not sent.
+    """
+
+    names: list[str]
+    ranks: list[int]
+    columns: list[Int64Array]
+    judge: int
+    samples: int
+    classes: int | None
+    own: AlignedRows | None
+    asked: Sequence[str]
+    notes: tuple[str, ...]
+
+
+def align_tables(made: object, transport: Transport, before: ResumeInfo) -> AlignedTables:
+    """Find the ids that all sites have by private set intersection, and order the rows alike everywhere.
+
+    Every rank must call this.
+
+    Args:
+        made: This rank's data, as read from the configuration.
+        transport: All ranks of the run.
+        before: Holds the preprocessing with which a resumed run began.
+
+    Raises:
+        ConfigError: If the data are not tables with an id column.
+        DataError: If too few ids are common, or the target is not at exactly one site.
+    """
+    table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
+    has_samples = isinstance(made, data.Dataset) or (isinstance(made, data.LocalData) and made.parties)
+    if has_samples or not isinstance(table, data.VerticalTable | None):
+        raise ConfigError(
+            "partition: vertical with data.local needs data.name=files and, as data.id, the column that "
+            "identifies each row"
+        )
+    transport = declare(transport, VERTICAL_METADATA)
+    with_tables = transport.split(int(table is None))  # Other ranks see no ids, not even blinded ones.
+    own, asked, metadata = None, list[str](), dict[str, Any]()
+    if table is not None:
+        rows, sides = _common_rows(table, with_tables)
+        own = table.made(rows, sides, before.own(table.name))
+        asked = [table.ids[row] for row in rows[sides == ASKED]]
+        metadata = _site_metadata(table, own)
+    sites = allgather_json(transport, metadata)
+    ranks = sorted(
+        (rank for rank, site in enumerate(sites) if site), key=lambda rank: (sites[rank]["name"], rank)
+    )
+    if not ranks:
+        raise DataError("no site has a table to learn from")
+    ends = np.cumsum([sites[rank]["features"] for rank in ranks])
+    label_owner = next(rank for rank in ranks if sites[rank]["judges"])
+    return AlignedTables(
+        [sites[rank]["name"] for rank in ranks],
+        ranks,
+        np.split(np.arange(ends[-1]), ends[:-1]),
+        label_owner,
+        sites[label_owner]["samples"],
+        sites[label_owner]["classes"],
+        own,
+        asked,
+        (
+            *_overlap_notes([sites[rank] for rank in ranks], table.wanted if table else "target"),
+            *(own.notes if own else ()),
+            *site_warning_notices(sites, transport.rank),
+        ),
+    )
+
+
+def _site_metadata(table: data.VerticalTable, own: AlignedRows) -> dict[str, Any]:
+    """Return all that other ranks learn about this site's aligned table."""
+    return {
+        "name": table.name,
+        "features": own.x[TRAINED].shape[1],
+        "samples": len(own.x[TRAINED]),
+        "rows": len(table.ids),
+        "common": sum(map(len, own.x)),
+        "unlabelled": len(own.x[ASKED]),
+        "judges": table.target is not None,
+        "classes": len(own.recipe.target.words) if own.recipe.task == "classification" else None,
+        "warns": has_warnings(own.notes) and table.name,
+    }
+
+
+def _overlap_notes(sites: Sequence[dict[str, Any]], target: str) -> Iterator[str]:
+    """Yield the numbers of rows that the sites have in common, and a warning if they are few."""
+    common, least = sites[0]["common"], min(site["rows"] for site in sites)
+    if common < _LOW_OVERLAP * least:
+        yield (
+            f"warning: only {common} rows are at all sites, and each has {least} or more. Check that the "
+            "sites write their ids in the same format."
+        )
+    for site in sites:
+        yield f"{site['name']}: {common} of {site['rows']} rows are at all sites"
+        if site["judges"] and site["unlabelled"]:
+            name, rows = site["name"], site["unlabelled"]
+            yield f"{name}: {rows} of them have no {target!r}, and get a score at the end"
+
+
+def _common_rows(table: data.VerticalTable, transport: Transport) -> tuple[Int64Array, Any]:
+    """Return this site's rows whose ids all sites have, in a common order, and their train/test split."""
+    require_packages()
+    from hpc_fl.privacy.psi import intersect
+
+    ids = [normalise_id(one) for one in table.ids]
+    metadata = {"name": table.name, "rows": len(ids), "target": table.target is not None}
+    sites = allgather_json(transport, metadata)
+    label_owners = [rank for rank, site in enumerate(sites) if site["target"]]
+    if len(label_owners) != 1:
+        names = few([sites[rank]["name"] for rank in label_owners]) or "none"
+        raise DataError(f"expected the target {table.wanted!r} at one site; those that have it: {names}")
+    shared = np.flatnonzero(intersect(declare(transport, BLINDED_IDS), ids, label_owners[0]))
+    rows = shared[np.argsort(np.array([_sort_key(ids[int(row)]) for row in shared]))]
+    sides = table.sides(rows)
+    declare(transport, VERTICAL_SPLIT).broadcast(sides, label_owners[0])  # The label owner decides.
+    if min((sides == TRAINED).sum(), (sides == HELD_OUT).sum()) < 1:
+        counts = few([f"{site['name']} {site['rows']}" for site in sites])
+        raise DataError(
+            f"{len(rows)} ids are at all sites (rows: {counts}), too few for a train/test split. Check that "
+            "data.id names the right column, and that the sites write their ids in the same format."
+        )
+    return rows, sides
+
+
+def _sort_key(one: str) -> bytes:
+    """Return an id's sort key: a hash, which all sites compute alike and which reveals no table's order."""
+    return blake2b(one.encode(), digest_size=16, person=b"hpc_fl order").digest()

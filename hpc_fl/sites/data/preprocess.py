@@ -1,0 +1,176 @@
+"""Preprocesses tables by a recipe that is declared, stored with the run, or fitted by all sites together."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from hpc_fl import data
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.columns import (
+    COLUMN_NAMES,
+    COLUMN_STATISTICS,
+    DECLARED_COLUMNS,
+    PREPROCESSING_NEED,
+)
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.compatibility.privacy import check_secure_cohort_size
+from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.privacy.opened import require_first_sum
+from hpc_fl.privacy.statistics import statistics_sum
+from hpc_fl.tables.checks.site_comparison import numeric_warnings
+from hpc_fl.tables.preprocessing.anonymous_union import Sites
+from hpc_fl.tables.preprocessing.column_rules import NO_RULES, ColumnRules
+from hpc_fl.tables.preprocessing.declared import common_declaration
+
+Loaded = data.Dataset | data.LocalData
+_AS_READ, _TO_FIT, _DECLARED = range(3)
+"""The preprocessing that a rank's data need: none, one that all ranks fit, or a declared one."""
+
+
+def preprocess(
+    config: Config,
+    made: Loaded,
+    transport: Transport,
+    recipe: data.Preprocessor | None,
+    *,
+    new_run: bool = False,
+) -> tuple[Loaded, data.Preprocessor | None]:
+    """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this.
+
+    Args:
+        config: The run's configuration.
+        made: This rank's data.
+        transport: All ranks of the run.
+        recipe: The preprocessing with which a resumed run began.
+        new_run: Whether the data are read for the first time. Sites then compare their tables of numbers.
+    """
+    waits = recipe is not None or (isinstance(made, data.LocalData) and made.waits)
+    declared = made.recipe if isinstance(made, data.LocalData) else None
+    need = _DECLARED if declared is not None else _TO_FIT if waits else _AS_READ
+    if config.data.local:
+        width = _comparable_width(made) if new_run and not is_private(config) else 0
+        found = allgather_json(declare(transport, PREPROCESSING_NEED), [need, width])
+        need, widths = max(one for one, _ in found), [one for _, one in found if one is not None]
+        if need == _AS_READ and len(widths) > 1 and min(widths) == max(widths) > 0:
+            made = _compare_numbers(config, made, transport, widths[0])
+    if need == _AS_READ:
+        return made, None
+    if need == _TO_FIT:
+        return _preprocess_fitted(config, made, transport, recipe)
+    declared = _declared_preprocessing(config, made, transport) if config.data.local else declared
+    if recipe not in (None, declared):
+        raise DataError(
+            "data.ranges, data.categories, data.positive: the run began with others; restore them to resume"
+        )
+    return made, declared
+
+
+def require_declared_columns(
+    config: Config, transport: Transport, rules: ColumnRules, names: Sequence[str]
+) -> None:
+    """Raise DataError if ``rules`` name a column that no rank has among its ``names`` (collective)."""
+    found = _sites(config, transport).union((key,) for key in rules.columns_among(names))
+    rules.require_columns({str(key) for (key,) in found}, names)
+
+
+def _sites(config: Config, transport: Transport) -> Sites:
+    sum_up = statistics_sum(declare(transport, COLUMN_STATISTICS), secure=config.exchange.secure is not None)
+    return Sites(sum_up, several=transport.size > 1)
+
+
+def _require_safe_sums(config: Config, transport: Transport, parties: Sequence[str]) -> None:
+    """Stop before masked sums that have too few terms, or were opened with other members (collective)."""
+    if config.exchange.secure is not None:
+        total = sum(allgather_json(declare(transport, PREPROCESSING_NEED), len(parties)))
+        if total and (
+            problem := next(check_secure_cohort_size(config.model_copy(update={"parties": total})), None)
+        ):
+            raise ConfigError(problem)
+    require_first_sum(transport, "preprocessing", parties)
+
+
+def _brings_data(made: Loaded) -> bool:
+    return isinstance(made, data.Dataset) or bool(made.parties) or made.waits or made.named is not None
+
+
+def _comparable_width(made: Loaded) -> int | None:
+    """Return the number of features of tables of numbers, 0 for other data, or None without data."""
+    if not _brings_data(made):
+        return None
+    if isinstance(made, data.Dataset) or made.unprepared is None or not made.parties:
+        return 0
+    return len(next(iter(made.parties.values())).columns)
+
+
+def _compare_numbers(config: Config, made: Loaded, transport: Transport, width: int) -> data.LocalData:
+    """Add warnings about tables of numbers that differ from the other sites' tables (collective)."""
+    assert isinstance(made, data.LocalData)
+    _require_safe_sums(config, transport, [*made.parties])
+    own = next((party.columns for party in made.parties.values()), ())
+    columns = next(one for one in allgather_json(declare(transport, COLUMN_NAMES), own) if len(one) == width)
+    tables = {name: one.train.rows(np.arange(len(one.train))) for name, one in made.parties.items()}
+    target = config.data.options().get("target", "y")
+    name = target if isinstance(target, str) else target[0]
+    warnings = numeric_warnings(own or columns, tables, name, _sites(config, transport))
+    return replace(made, notes=tuple(dict.fromkeys((*made.notes, *warnings))))
+
+
+def _declared_preprocessing(config: Config, made: Loaded, transport: Transport) -> data.Preprocessor:
+    """Return the declared preprocessing, which every site with data must share (collective)."""
+    own = made.recipe if isinstance(made, data.LocalData) else None
+    if own is None:
+        sent = "" if _brings_data(made) else None
+    else:
+        sent = replace(own, rules=ColumnRules(positive=own.rules.positive)).dumps()
+    texts = allgather_json(declare(transport, DECLARED_COLUMNS), sent)
+    ranks = [rank for rank, text in enumerate(texts) if text]
+    recipes = dict(
+        zip(ranks, common_declaration([data.Preprocessor.loads(texts[rank]) for rank in ranks]), strict=True)
+    )
+    first = recipes[ranks[0]]
+    if others := [rank for rank, text in enumerate(texts) if text is not None and recipes.get(rank) != first]:
+        raise DataError(
+            f"data.ranges, data.categories: rank {others[0]} declares other columns than rank {ranks[0]}; "
+            "give all sites the same declaration"
+        )
+    return replace(first, rules=_configured_rules(config) if own is None else own.rules)
+
+
+def _configured_rules(config: Config) -> ColumnRules:
+    """Return the rules of a rank without tables, by which it scores new ones."""
+    return ColumnRules.from_options(config.data.options()) if config.data.name == "files" else NO_RULES
+
+
+def _preprocess_fitted(
+    config: Config, made: Loaded, transport: Transport, recipe: data.Preprocessor | None
+) -> tuple[Loaded, data.Preprocessor | None]:
+    """Preprocess the tables by ``recipe``, or by one that all sites fit together (collective)."""
+    if isinstance(made, data.LocalData) and made.unprepared is not None:
+        tables: data.RawSiteTables = made.unprepared()
+    elif not config.data.local:
+        return made, None
+    elif isinstance(made, data.Dataset) or made.parties:
+        raise DataError(
+            "data.prepare: other sites have tables that need preprocessing, but this site's data are not "
+            "tables. Give all sites data of the same kind."
+        )
+    else:
+        options = config.data.options()
+        task, least = options.get("task", "classification"), options.get("least", 1)
+        tables = data.RawSiteTables(made.name, {}, task=task, least=least)
+    if recipe is not None:
+        prepared = tables.prepared(recipe)
+    elif not config.data.local:  # Every rank has all tables.
+        prepared, recipe = tables.alone(complete=True)
+    else:
+        _require_safe_sums(config, transport, [*tables.tables])
+        tell = partial(allgather_json, declare(transport, COLUMN_NAMES))
+        prepared, recipe = data.fit_preprocessing(tables, tell, _sites(config, transport).sum)
+    return prepared, replace(recipe, rules=tables.rules if tables.tables else _configured_rules(config))

@@ -1,0 +1,1 @@
+"""Using a model that was trained on tables: scoring new rows, and reading its coefficients."""

@@ -1,0 +1,219 @@
+"""Applies a run's model to a new table, with the preprocessing that it was trained with."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpc_fl import data
+from hpc_fl.checkpoint.model_file import find_checkpoint, read_model
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.config import Config
+from hpc_fl.data.source import Array, ArraySource
+from hpc_fl.engine.assemble.models.model import make_model
+from hpc_fl.engine.rundir import GIVEN, RunDir
+from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.tables.checks.column_warnings import missing_codes, warning_lines
+from hpc_fl.tables.preprocessing.profile import Profile
+from hpc_fl.tables.readers import ReadOptions
+from hpc_fl.tables.readers.formats import open_columns
+from hpc_fl.tables.readers.names import column_key
+from hpc_fl.tables.readers.raw import RawColumn, RawTable
+from hpc_fl.tables.readers.table import abridged
+from hpc_fl.tables.readers.typed import open_table
+
+_BATCH_SIZE: Final = 8192
+_ENCODED_CELLS: Final = 2**25
+"""The number of model inputs that are encoded at a time."""
+_READS_AS_TODAY: Final = 4
+"""The first run format whose cells were read by today's rules."""
+_FORMULA_PREFIXES: Final = ("=", "+", "-", "@", "\t", "\r")
+_PLAIN_ID: Final = re.compile(r"[-+][\w+/=.-]*")
+"""An id that begins like a formula but can call nothing, as some Base64 pseudonyms do."""
+
+
+@dataclass(frozen=True)
+class Predictions:
+    """A model's predictions for the rows of a table.
+
+    Attributes:
+        names: The names of the columns of ``values``.
+        values: The class probabilities or regression values (rows, columns). An empty row gets NaN.
+        classes: The names of the classes. Empty for regression and for several targets.
+        remarks: The assumptions that were made to read the table.
+        ids: The rows' ids, if an id column was named.
+    """
+
+    names: tuple[str, ...]
+    values: Array
+    classes: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
+    ids: tuple[str, ...] = ()
+
+
+def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None = None) -> Predictions:
+    """Predict the target for every row of a table with a stored run's model.
+
+    Args:
+        run: The run's folder.
+        table: The file to score.
+        round_: The checkpoint to use; see :func:`find_checkpoint`.
+        id_: The column that identifies each row, if any.
+
+    Raises:
+        ConfigError: If the folder holds no run, or a vertical one, or one that was not trained on tables.
+        DataError: If the table lacks a column.
+    """
+    if not run.holds_run():
+        raise ConfigError(f"{run.path} holds no run")
+    if run.kept_config().data.options().get("id") is not None:
+        raise ConfigError(
+            f"{run.path}: no site has all columns that the model takes. Add the new rows, without a target, "
+            "to the sites' tables and resume the run with --resume, which writes their scores."
+        )
+    if not run.recipe.exists() or run.facts()[GIVEN]:
+        raise ConfigError(
+            f"{run.path}: its model was not learned from tables by data.prepare=auto alone; use hpc-fl "
+            "export, and make its inputs as the training's were made"
+        )
+    recipe, config = data.Preprocessor.loads(run.recipe.read_text()), run.kept_config()
+    options = replace(
+        recipe.rules.options(id_, legacy=run.facts().get("format", 3) < _READS_AS_TODAY), exclude=()
+    )
+    raw, ids = _read(table, recipe, config.data.options().get("decimal"), replace(options, header="optional"))
+    module, rows = _load_model(run, config, recipe, round_), np.arange(len(raw.target.values))
+    step, parts = max(1, _ENCODED_CELLS // len(recipe.columns)), []
+    with torch.no_grad():
+        for start in range(0, len(rows), step):
+            x = torch.from_numpy(recipe.x(raw, rows[start : start + step]))
+            parts += [module(batch) for batch in torch.split(x, _BATCH_SIZE)]
+    found = to_predictions(torch.cat(parts), recipe)
+    found.values[np.all([column.gaps for column in raw.features], 0)] = np.nan
+    return replace(found, remarks=(*raw.remarks, *_warnings(table, raw, recipe)), ids=ids)
+
+
+def _read(
+    path: Path, recipe: data.Preprocessor, decimal: str | None, options: ReadOptions
+) -> tuple[RawTable, tuple[str, ...]]:
+    """Read a new table's features and ids. A file without a header may lack the target's column."""
+    known = {one.name: one.known for one in recipe.features}
+    names = [*known]
+
+    def read(options: ReadOptions) -> tuple[RawTable, tuple[str, ...]]:
+        raw = open_table(path, names[-1], names, decimal, known, blank_rows=True, options=options)
+        return raw, () if raw.ids is None else _written_ids(path, raw.ids, decimal, options)
+
+    try:
+        return read(options)
+    except DataError:
+        targets = {column_key(one.name) for one in recipe.targets}
+        if columns := [name for name in options.columns if column_key(name) not in targets]:
+            with suppress(DataError):
+                return read(replace(options, columns=columns))
+        raise
+
+
+def _written_ids(path: Path, ids: RawColumn, decimal: str | None, options: ReadOptions) -> tuple[str, ...]:
+    """Return each row's id as it is written, even if it looks like a missing value, as NA does."""
+    written = [ids.words[code] if code >= 0 else "" for code in ids.values.astype(np.int64).tolist()]
+    if ids.gaps.any():
+        columns, _ = open_columns(path, ids.name, [ids.name], decimal, options, blank_rows=True)
+        cells = columns.content.column(0).to_pylist()
+        written = [
+            one or (cell if isinstance(cell, str) else "") for one, cell in zip(written, cells, strict=True)
+        ]
+    return tuple(written)
+
+
+def _warnings(path: Path, raw: RawTable, recipe: data.Preprocessor) -> list[str]:
+    """Return the warnings about a new table whose values differ from those of the training."""
+    numbers = [one.values if one.kind == "number" else None for one in raw.features]
+    profile = Profile.of(numbers, np.arange(len(raw.target.values)))
+    codes = missing_codes([one.name for one in raw.features], numbers, profile)
+    return [*abridged([*recipe.strange(raw)]), *warning_lines(path.stem, codes)]
+
+
+def _load_model(run: RunDir, config: Config, recipe: data.Preprocessor, round_: str | None) -> nn.Module:
+    y = np.zeros((2, len(recipe.targets)), np.int64 if recipe.task == "classification" else np.float32)
+    sample = ArraySource(np.zeros((2, len(recipe.columns)), np.float32), y if recipe.more else y[:, 0])
+    dataset = data.Dataset("table", sample, sample, recipe.classes)
+    model, _ = make_model(config, dataset, solo(), torch.device("cpu"), None)
+    state = read_model(find_checkpoint(run.path, round_))
+    assert state is not None
+    model.module.load_state_dict(state)
+    return model.module.eval()
+
+
+def to_predictions(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
+    """Convert a model's outputs (n, ...) to class probabilities, or to values in the target's units."""
+    targets, outputs = recipe.targets, outputs.double()
+    if recipe.task == "regression":
+        mean, deviation = (
+            torch.tensor([getattr(one, of) for one in targets], dtype=torch.float64)
+            for of in ("mean", "deviation")
+        )
+        values = outputs.reshape(len(outputs), -1) * deviation + mean
+        return Predictions(tuple(one.name for one in targets), values.numpy())
+    if recipe.more:
+        return Predictions(
+            tuple(f"p({one.name}: {one.words[1]})" for one in targets), outputs.sigmoid().numpy()
+        )
+    words = recipe.target.words
+    return Predictions(tuple(f"p({word})" for word in words), outputs.softmax(1).numpy(), words)
+
+
+def write_scores(scores: Predictions, output: Path, id_: str | None = None) -> None:
+    """Write one CSV line per row, with the most probable class if there are classes.
+
+    Args:
+        scores: The predictions.
+        output: The file to write.
+        id_: The name of the first column. It holds the rows' ids, or their numbers from 1 if they have none.
+
+    Raises:
+        DataError: If the file cannot be written.
+    """
+    classes = scores.classes
+
+    def line(row: str, values: Array) -> list[str]:
+        empty = np.isnan(values[0])
+        likeliest = ["" if empty else escape_formula(classes[int(values.argmax())])] if classes else []
+        name = row if _PLAIN_ID.fullmatch(row) else escape_formula(row)
+        return [name, *likeliest, *("" if empty else f"{value:.6g}" for value in values)]
+
+    header = [id_ or "row", *(["prediction"] if classes else []), *scores.names]
+    ids = scores.ids or map(str, range(1, len(scores.values) + 1))
+    write_csv(output, header, (line(*pair) for pair in zip(ids, scores.values, strict=True)))
+
+
+def write_csv(output: Path, header: Sequence[str], lines: Iterable[Sequence[str]]) -> None:
+    """Write a CSV file in UTF-8. Raise DataError if that fails."""
+    try:
+        with output.open("w", newline="", encoding="utf-8") as file:
+            writer = csv.writer(file)
+            writer.writerow(map(escape_formula, header))
+            writer.writerows(lines)
+    except OSError as error:
+        raise DataError(f"{output}: {error.strerror}") from error
+
+
+def escape_formula(word: str) -> str:
+    """Escape text that a spreadsheet would run as a formula."""
+    return f"'{word}" if word.startswith(_FORMULA_PREFIXES) and not _is_number(word) else word
+
+
+def _is_number(word: str) -> bool:
+    try:
+        float(word)
+    except ValueError:
+        return False
+    return True

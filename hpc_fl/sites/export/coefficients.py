@@ -1,0 +1,67 @@
+"""The coefficients of a linear model that was trained on tables, with the names of their columns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+from torch import Tensor
+
+from hpc_fl.data import Preprocessor
+from hpc_fl.engine.rundir import GIVEN, RunDir
+from hpc_fl.errors import ConfigError
+from hpc_fl.sites.export.apply import escape_formula, write_csv
+from hpc_fl.tables.preprocessing.profile import Floats
+
+
+def write_coefficients(run: RunDir, state: Mapping[str, Tensor], output: Path) -> Path:
+    """Write one CSV line for each outcome and input of a logistic or linear regression.
+
+    A coefficient is a change in the log odds against the first class, or in the target's unit. The column
+    ``standardised`` refers to the model's inputs, and ``per_unit`` to the table's own numbers and days.
+
+    Args:
+        run: The run's folder.
+        state: The model's state dict.
+        output: The file to write.
+
+    Returns:
+        ``output``.
+
+    Raises:
+        ConfigError: If the model is not linear, or was not trained on preprocessed tables.
+    """
+    if not run.recipe.exists() or run.facts()[GIVEN] or run.kept_config().model.name != "logistic":
+        raise ConfigError(
+            f"--format csv: {run.path} has no named coefficients, which need model=logistic on tables with "
+            "data.prepare=auto or data.ranges; export the weights as safetensors"
+        )
+    recipe = Preprocessor.loads(run.recipe.read_text())
+    by_kind = {name.rpartition(".")[2]: tensor.double().numpy() for name, tensor in state.items()}
+    outcomes, weights = _by_outcome(recipe, np.column_stack([by_kind["bias"], by_kind["weight"]]))
+    scaling = [(0.0, 1.0)]
+    for one in recipe.features:
+        scaling += [(one.mean, one.deviation), *[(0.0, 1.0)] * (len(one.columns) - 1)]
+    means, divisors = np.array(scaling).T
+    per_unit = weights / divisors
+    per_unit[:, 0] -= per_unit @ means
+    lines = (
+        [escape_formula(outcome), escape_formula(name), f"{scaled:.6g}", f"{unscaled:.6g}"]
+        for outcome, *rows in zip(outcomes, weights, per_unit, strict=True)
+        for name, scaled, unscaled in zip(("(intercept)", *recipe.columns), *rows, strict=True)
+    )
+    write_csv(output, ["outcome", "input", "standardised", "per_unit"], lines)
+    return output
+
+
+def _by_outcome(recipe: Preprocessor, weights: Floats) -> tuple[list[str], Floats]:
+    """Name the rows of ``weights`` (outputs, 1 + inputs), and convert them to log odds or targets' units."""
+    targets = recipe.targets
+    if recipe.task == "regression":
+        weights = weights * [[one.deviation] for one in targets]
+        weights[:, 0] += [one.mean for one in targets]
+        return [one.name for one in targets], weights
+    if recipe.more:
+        return [f"{one.name}: {one.words[1]}" for one in targets], weights
+    return [f"{recipe.target.name}: {word}" for word in recipe.target.words[1:]], weights[1:] - weights[0]

@@ -1,0 +1,125 @@
+"""Checks the ``package.module:function`` names that another rank's configuration would call at a site.
+
+Names are checked first, without any import. Only if all pass are the modules imported, to see what the names
+stand for: the site's own module may export a function of the standard library.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any, Final
+
+from hpc_fl.config.functions import FUNCTION_NAME, import_function, search_working_directory
+from hpc_fl.engine.agreement.conflict import Conflict
+from hpc_fl.errors import ConfigError
+from hpc_fl.sites.policy.components import is_component, is_extension_component, may_import
+from hpc_fl.sites.policy.origins import origin_of
+from hpc_fl.sites.policy.paths import arguments_in
+
+_REMEDY: Final = "To allow it, list it under functions in this site's policy"
+
+
+@dataclass(frozen=True)
+class Reference:
+    """A function that a configuration names.
+
+    Attributes:
+        section: The section or key that calls it, such as ``model`` or ``training.loss``.
+        name: ``package.module:function``.
+        in_arguments: Whether the name is an argument, which the called function may import in turn.
+    """
+
+    section: str
+    name: str
+    in_arguments: bool = False
+
+    @property
+    def module(self) -> str:
+        """The name of the module."""
+        return self.name.partition(":")[0]
+
+
+def references_in(values: Mapping[str, Any]) -> list[Reference]:
+    """Return the functions that the leaves of a configuration name, including those in arguments."""
+    found = []
+    for key, value in values.items():
+        section, args, _ = key.partition(".args.")
+        names = []
+        if key == "exchange.transforms":
+            names = [one["name"] for one in value]
+        elif key == "evaluate.metrics":
+            names = list(value.values())
+        elif key == "training.loss" or (key.endswith(".name") and not args):
+            section, names = key.removesuffix(".name"), [value]
+        found += [Reference(section, name) for name in names if ":" in name]
+        found += [Reference(section, text, True) for text in arguments_in(key, value) if _names_code(text)]
+    return list(dict.fromkeys(found))
+
+
+def _names_code(text: str) -> bool:
+    module, _, attributes = text.partition(":")
+    if not FUNCTION_NAME.fullmatch(f"{module}:{attributes.partition('.')[0]}"):
+        return False
+    search_working_directory()
+    return origin_of(module.partition(".")[0]) != "missing"
+
+
+def unlisted(references: Iterable[Reference], patterns: Sequence[str] | None) -> Iterator[Conflict]:
+    """Yield a conflict for each function that a policy's ``functions`` do not include."""
+    for one in references if patterns is not None else ():
+        if not any(fnmatchcase(one.name, pattern) for pattern in patterns or ()):
+            yield Conflict(one.section, f"the policy's functions do not include {one.name}")
+
+
+def untrusted(
+    references: Iterable[Reference], own: Collection[Reference], listed: Collection[str]
+) -> list[Reference]:
+    """Return the references that the site has named neither in its settings nor, exactly, in its policy."""
+    return [one for one in references if one not in own and one.name not in listed]
+
+
+def refused_names(references: Iterable[Reference]) -> Iterator[Conflict]:
+    """Yield a conflict for each function that can be refused without importing anything."""
+    for one in references:
+        search_working_directory()
+        origin = origin_of(one.module)
+        if origin == "missing":
+            yield Conflict(one.section, f"this site has no module {one.module}, which {one.name} needs")
+        elif origin != "own" and not may_import(one.section, one.module, extension=origin == "extension"):
+            yield _not_a_component(one)
+
+
+def refused_objects(references: Iterable[Reference]) -> Iterator[Conflict]:
+    """Import functions that :func:`refused_names` has passed, and yield a conflict for each non-component."""
+    for one in references:
+        try:
+            found = _definition(import_function(one.name, one.section))
+        except ConfigError as error:
+            yield Conflict(one.section, str(error).removeprefix(f"{one.section}: "))
+            continue
+        module = getattr(found, "__module__", None)
+        origin = origin_of(module) if module else "library"
+        if origin == "own" or (origin == "extension" and is_extension_component(one.section, found)):
+            continue
+        if not is_component(one.section, found, imported_by_site=origin_of(one.module) != "library"):
+            yield _not_a_component(one)
+
+
+def _definition(found: Any) -> Any:
+    """Return the function or class whose code runs when ``found`` is called."""
+    while isinstance(found, partial):
+        found = found.func
+    if inspect.isclass(found) or inspect.isroutine(found):
+        return found
+    return _definition(found.__wrapped__) if hasattr(found, "__wrapped__") else type(found)
+
+
+def _not_a_component(one: Reference) -> Conflict:
+    return Conflict(
+        one.section,
+        f"{one.name} is neither this site's own code nor a library's component for this key. {_REMEDY}",
+    )

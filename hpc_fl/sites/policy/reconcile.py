@@ -1,0 +1,185 @@
+"""Combines rank 0's configuration with a site's own settings, without opening or importing anything."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from hpc_fl.config import Config
+from hpc_fl.config.data import Files
+from hpc_fl.config.load import make_section
+from hpc_fl.config.schema import RunSchema
+from hpc_fl.config.scopes import Scope, leaves, put, scope_of
+from hpc_fl.engine.agreement.conflict import Conflict
+from hpc_fl.engine.agreement.privacy_requests import weakened_requests
+from hpc_fl.errors import ConfigError, few
+from hpc_fl.sites.policy.paths import locations_in
+from hpc_fl.sites.policy.settings import FILE_DATA, SiteSettings
+
+DEFAULT_LEAST: Final[int] = Files.model_fields["least"].default
+_DEFAULTS: Final = leaves(RunSchema().model_dump(mode="json"))
+_ABSENT: Final = object()
+_COLUMN_CHOICES: Final = ("data.subject", "data.exclude", "data.features", "data.target", "data.id")
+
+
+@dataclass
+class Reconciled:
+    """The configuration that a site would run, and what stands against it.
+
+    Attributes:
+        tree: The nested configuration. It must not be run if there are conflicts.
+        chosen: The values that the site has chosen itself, by dotted key.
+        conflicts: The reasons to refuse the run.
+        warnings: The settings that are not taken as they were given.
+    """
+
+    tree: dict[str, Any]
+    chosen: Mapping[str, Any]
+    conflicts: list[Conflict] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
+    """Apply a site's settings to its lead's configuration. Each takes effect, or is a conflict."""
+    tree = offered.model_dump(mode="json")
+    values = leaves(tree)
+    for key in values:
+        if scope_of(key) is Scope.OWN:
+            put(tree, key, _DEFAULTS.get(key))
+    try:
+        wanted = make_section(RunSchema, site.applied_to(tree))
+    except ConfigError as error:
+        conflicts = [Conflict(_own_key(line, site), _misfit(line)) for line in str(error).splitlines()]
+        return Reconciled(tree, {}, conflicts)
+    chosen, own = site.chosen(wanted), wanted.model_dump(mode="json")
+    result = Reconciled(tree | {"data": own["data"]}, chosen, [*weakened_requests(wanted, offered)])
+    for key, value in leaves(own).items():
+        if scope_of(key) in (Scope.LOCAL, Scope.OWN):
+            put(result.tree, key, value)
+    _compare_shared(result, values, _use_own_locations(result, values))
+    result.conflicts += _data_conflicts(result.tree["data"], site)
+    _protect_table(result, values)
+    return result
+
+
+def with_rank_zero(offered: Config, requested: Mapping[str, Any], own: Config) -> Reconciled:
+    """Combine the configurations of ranks that a launcher started. Rank 0's wins, except over privacy.
+
+    Args:
+        offered: The configuration that rank 0 has chosen, which may come from a stored run.
+        requested: The nested configuration with which rank 0 was started.
+        own: The configuration with which this rank was started.
+    """
+    tree, own_tree = offered.model_dump(mode="json"), own.model_dump(mode="json")
+    values, chosen = leaves(tree), leaves(own_tree)
+    result = Reconciled(tree, chosen, [*weakened_requests(own, offered)])
+    if offered.data.local:  # Each rank keeps its own data section, with its own paths.
+        tree["data"] = own_tree["data"] | {"local": True, "online": offered.data.online}
+        _use_own_locations(result, values)
+    common = ("data.",) if offered.data.local else ("data.", "telemetry.")
+    for key, value in chosen.items():
+        if scope_of(key) is Scope.OWN and not key.startswith(common):
+            put(tree, key, value)
+    # These took effect when the ranks started.
+    tree["comm"] |= {"timeout": own.comm.timeout, "threads": offered.comm.threads or own.comm.threads}
+    final = leaves(tree)
+    everything = {key: None for key in final if ".args." in key} | chosen
+    requested_otherwise = _differences(everything, leaves(requested))  # A resumed run resolves `auto`.
+    changed = [key for key in _differences(everything, final) if key in requested_otherwise]
+    if changed and not result.conflicts:
+        result.warnings.append(f"rank 0's settings replace this rank's for {few(changed, 20)}")
+    return result
+
+
+def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Collection[str]) -> None:
+    """Add a conflict for each setting that all ranks must share, and that differs from the lead's."""
+    weakened = bool(result.conflicts)
+    for key in _differences(result.chosen, offered):
+        scope, own = scope_of(key), result.chosen[key]
+        if key in replaced or own == "auto":
+            continue
+        if scope is Scope.SHARED or (scope is Scope.PRIVACY and own in (None, [])):
+            theirs = repr(offered[key]) if key in offered else "another setting"
+            reason = (
+                f"this site has {own!r}, but the lead has {theirs}, and all sites need the same value. "
+                "Remove the setting here, or have the lead change it."
+            )
+            result.conflicts.append(Conflict(key, reason))
+        elif scope is Scope.PRIVACY and not weakened:
+            result.warnings.append(f"{key}: the run has {offered.get(key)}, which protects better than {own}")
+
+
+def _differences(own: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
+    """Return the keys of ``own`` that differ in ``other``, without those of a replaced component."""
+    sections = {key.rsplit(".", depth)[0] for key in other for depth in range(1, key.count(".") + 1)}
+    found = [key for key, value in own.items() if other.get(key) != value or key in sections]
+    renamed = tuple(key.removesuffix("name") for key in found if key.endswith(".name"))
+    return [key for key in found if key.endswith(".name") or not key.startswith(renamed)]
+
+
+def _use_own_locations(result: Reconciled, offered: Mapping[str, Any]) -> set[str]:
+    """Replace each file that rank 0 names by the site's own, or add a conflict. Return the replaced keys."""
+    replaced = set()
+    for key, value in leaves(result.tree).items():
+        own = result.chosen.get(key, _ABSENT)
+        if own == value and (key.startswith("data.") or own == offered.get(key)):
+            continue
+        if not (locations := locations_in(key, value)):
+            continue
+        if own is not _ABSENT and own is not None and key != "exchange.transforms":
+            put(result.tree, key, own)
+            replaced.add(key)
+        else:
+            result.conflicts.append(
+                Conflict(
+                    key,
+                    f"the lead (rank 0) names {few(locations, 3)}, which this site has not offered. To offer "
+                    f"it, or a file in its place, add {key}=... to this site's settings.",
+                )
+            )
+    return replaced
+
+
+def _data_conflicts(data: Mapping[str, Any], site: SiteSettings) -> Iterator[Conflict]:
+    if site.data is not None and data["name"] not in FILE_DATA:
+        yield Conflict(
+            "data.name",
+            f"the lead has {data['name']}, which does not read the files of --data. To let it load its own "
+            "data here, leave --data out.",
+        )
+    if data["name"] in FILE_DATA and data["train"] is None:
+        yield Conflict("data.train", f"the run reads data.name: {data['name']}; name this site's with --data")
+    named = [key for key in _COLUMN_CHOICES if site.values.get(key)]
+    if named and data.get("columns") and "data.columns" not in site.values:
+        yield Conflict(
+            "data.columns",
+            f"the lead names this site's columns, and would so decide what {named[0]} means. Give "
+            "data.columns at this site too.",
+        )
+
+
+def _protect_table(result: Reconciled, offered: Mapping[str, Any]) -> None:
+    """Keep the default ``data.least`` against a lower one from the lead, and the exclusions of both sides."""
+    data = result.tree["data"]
+    if data["name"] != "files":
+        return
+    if data["least"] < DEFAULT_LEAST and "data.least" not in result.chosen:
+        result.warnings.append(
+            f"data.least: the lead asks for {data['least']}, but this site keeps {DEFAULT_LEAST}. Only the "
+            f"site's own setting data.least={data['least']} lowers it."
+        )
+        data["least"] = DEFAULT_LEAST
+    data["exclude"] = list(dict.fromkeys([*offered.get("data.exclude", ()), *data["exclude"]]))
+
+
+def _own_key(line: str, site: SiteSettings) -> str:
+    """Return the site's key that a line of a validation error is about."""
+    key = line.partition(":")[0]
+    section = key.partition(".")[0]
+    related = [own for own in site.values if own.partition(".")[0] == section]
+    return key if key in related or not related else related[0]
+
+
+def _misfit(line: str) -> str:
+    return f"this site's settings do not fit the lead's configuration ({line})"

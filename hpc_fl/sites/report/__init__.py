@@ -1,0 +1,1 @@
+"""A site's own report, and the summaries of the audit logs."""

@@ -1,0 +1,1 @@
+"""The limits on the scores that leave a site under secure aggregation."""

@@ -1,0 +1,147 @@
+"""Binary classification metrics from totals that are too coarse to show a single row.
+
+Masks hide which site a total came from, but not the total. In a histogram of 4,096 bins most rows are alone
+in their bin, and a row's scores under many models give its features. Two rules limit what is summed:
+
+1. A range of scores is divided only if it holds at least ``least`` people for each part, and the parts are
+   counted without their outcomes.
+2. Outcomes are counted only in ranges that hold at least ``least`` people, and on either side of the
+   probability 0.5, as the accuracy does.
+
+Each site then ranks its own rows within the coarse distribution, and the sums of these ranks give the AUROC
+as in the Mann-Whitney test.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from hpc_fl.training.evaluation.auroc_interval import Census, person_interval, row_interval
+from hpc_fl.training.evaluation.binary_metrics import (
+    BINS,
+    PROBABILITIES,
+    BinaryRows,
+    Counts,
+    Integers,
+    average_precision,
+    calibration_error,
+    confusion,
+    mid_ranks,
+)
+from hpc_fl.training.evaluation.measure import Sum
+
+_MOST_PARTS: Final = 4
+"""The most parts into which a range is divided at once. Fewer would take more round trips."""
+_FINEST_SHARE: Final = 128
+"""A part is meant to hold at least one in this many people, because finer ones hardly improve the scores."""
+_PROBABILITY_STEPS: Final = 1000
+
+
+class _Range(NamedTuple):
+    """The bins from ``start`` to ``stop`` - 1, with their people and rows at all sites."""
+
+    start: int
+    stop: int
+    people: int
+    rows: int
+
+
+def coarse_scores(
+    rows: BinaryRows, census: Census, add: Sum, least: int, histogram: Integers | None = None
+) -> dict[str, Any]:
+    """Return the scores of :func:`~hpc_fl.training.evaluation.binary_metrics.scores` over all ranks' rows (collective).
+
+    Args:
+        rows: This rank's rows.
+        census: The rows and people of all ranks. Both classes must occur.
+        add: Sums over the ranks.
+        least: The minimum count of people.
+        histogram: The rows (BINS,) of all ranks in each bin, without outcomes. It makes the AUROC exact.
+
+    Returns:
+        The scores. ``estimated`` lists those that are not exact.
+    """
+    ranges = _divide(rows, census, add, max(least, census.people // _FINEST_SHARE))
+    widths = [one.stop - one.start for one in ranges]
+    spread = np.repeat([one.rows / width for one, width in zip(ranges, widths, strict=True)], widths)
+    density = spread if histogram is None else histogram.astype(np.float64)
+    group_of_bin = np.repeat(_merge(ranges, least), widths)
+    sizes = np.bincount(group_of_bin, density).round().astype(np.float64)
+    positives, probabilities, matrix, rank_sums = _outcome_sums(rows, group_of_bin, density, add)
+    classes = matrix.sum(1)
+    mean_ranks = rank_sums / classes
+    area = float(np.clip(0.5 + (mean_ranks[1] - mean_ranks[0]) / census.rows, 0, 1).round(12))
+    share = (positives / sizes)[group_of_bin]
+    counts = density * np.stack([1 - share, share])
+    if census.clustered:
+        sums = add(rows.cluster_sums(counts, area))
+        interval = person_interval(area, sums.tolist(), classes.tolist(), census)
+    else:
+        interval = row_interval(area, *classes.tolist())
+    return {
+        "auroc": area,
+        "auroc_interval": interval,
+        "average_precision": average_precision(counts),
+        "calibration_error": calibration_error(probabilities / sizes, sizes, positives),
+        "confusion": confusion(matrix),
+        "estimated": [*(["auroc"] if histogram is None else []), "average_precision", "calibration_error"],
+    }
+
+
+def _divide(rows: BinaryRows, census: Census, add: Sum, quota: int) -> list[_Range]:
+    """Divide the scores into ranges, level by level, while a range has ``quota`` people for each part.
+
+    A person is counted at their first row only, so that a range has at least as many people as it counts.
+    """
+    first = np.unique(rows.people, return_index=True)[1]
+    counts = np.stack([np.bincount(bins, minlength=BINS) for bins in (rows.bins[first], rows.bins)], 1)
+    below = np.concatenate([np.zeros((1, 2), np.int64), counts.cumsum(0)])
+    pending, done = [_Range(0, BINS, census.people, census.rows)], []
+    while pending:
+        parts: list[tuple[int, int]] = []
+        for one in pending:
+            most = min(_MOST_PARTS, one.stop - one.start, one.people // quota)
+            if most < 2:
+                done.append(one)
+                continue
+            width = (one.stop - one.start) >> (most.bit_length() - 1)
+            parts += [(start, start + width) for start in range(one.start, one.stop, width)]
+        totals = (
+            add(np.array([below[stop] - below[start] for start, stop in parts])).tolist() if parts else []
+        )
+        pending = [_Range(*part, *total) for part, total in zip(parts, totals, strict=True)]
+    return sorted(done)
+
+
+def _merge(ranges: list[_Range], least: int) -> Integers:
+    """Join neighbouring ranges into groups of at least ``least`` people, and return each range's group."""
+    groups, group, people = [], 0, 0
+    for one in ranges:
+        groups.append(group)
+        people += one.people
+        if people >= least:
+            group, people = group + 1, 0
+    return np.minimum(groups, max(0, group - 1))  # What remains at the top joins the last complete group.
+
+
+def _outcome_sums(
+    rows: BinaryRows, group_of_bin: Integers, density: Counts, add: Sum
+) -> tuple[Counts, Counts, Counts, Counts]:
+    """Sum all that depends on the outcomes in one message of integers (collective).
+
+    Returns:
+        Each group's positive rows and sum of probabilities, the confusion matrix (2, 2), and each class's sum
+        of ranks.
+    """
+    group, groups = group_of_bin[rows.bins], int(group_of_bin[-1]) + 1
+    parts = [
+        np.bincount(group, rows.labels, groups),
+        np.bincount(group, _PROBABILITY_STEPS * PROBABILITIES[rows.bins], groups),
+        np.bincount(2 * rows.labels + (rows.bins >= BINS // 2), minlength=4),
+        np.bincount(rows.labels, (2 * mid_ranks(density)[rows.bins]).round(), 2),
+    ]
+    total = add(np.concatenate(parts).round().astype(np.int64)).astype(np.float64)
+    positives, probabilities, matrix, ranks = np.split(total, [groups, 2 * groups, 2 * groups + 4])
+    return positives, probabilities / _PROBABILITY_STEPS, matrix.reshape(2, 2), ranks / 2

@@ -1,0 +1,1 @@
+"""Checks of a table's columns: identifiers, leaked targets, and differences between sites."""

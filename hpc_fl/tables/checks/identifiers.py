@@ -1,0 +1,261 @@
+"""Detects the columns of a table that identify people or count rows.
+
+A repeated identifier is told from a category or a measurement by its name, by the form of its values, by
+adjacent rows, and by other columns that are constant within its values. Each column is compared with a
+bounded number of others, so the cost is linear in the size of the table, apart from sorting.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from math import log
+from typing import Final, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl.data.source import Int64Array
+from hpc_fl.tables.checks.identifier_names import NameHint, is_counter_name, name_hint
+from hpc_fl.tables.readers.names import column_key
+from hpc_fl.tables.readers.raw import RawColumn
+
+Role = Literal["named", "repeated", "suspected", "counter"]
+"""A repeated identifier by its name or by its values, a number that may be either an identifier or a
+measurement of a person, or a row counter."""
+
+_MIN_VALUES: Final = 5
+_MIN_VALUES_UNNAMED: Final = 8
+MIN_ROWS_OF_CERTAIN_COUNTER: Final = 20
+_MAX_ROWS_PER_PERSON: Final = 50
+"""The mean number of rows per value up to which the outcome alone is enough evidence."""
+_COMPARED_COLUMNS: Final = 32
+_COMPARED_PAIRS: Final = 2000
+_SAMPLED_VALUES: Final = 64
+_NEARLY_ALL: Final = 0.9
+_CONSTANT: Final = 0.97
+"""The share of pairs of one person's rows that must agree in a constant column, which allows for typos."""
+_SIGNIFICANT: Final = 20.0
+"""The negative logarithm of the probability below which such agreement is not put down to chance."""
+_LONG_SERIAL: Final = re.compile(r"(?=.{7})\S*\d{4}\S*|[\da-f-]{12,}", re.IGNORECASE)
+_SERIAL: Final = re.compile(r"(\D*)\d+")
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A column that does not describe its rows.
+
+    Attributes:
+        column: The column.
+        role: What the column seems to be.
+        distinct: Its number of distinct values.
+        confirmed: Whether its name or its long serial numbers agree. Otherwise it may be a time or a setting
+            of an experiment, whose values look the same.
+    """
+
+    column: RawColumn
+    role: Role
+    distinct: int
+    confirmed: bool
+
+
+def find_identifiers(
+    columns: Sequence[RawColumn], targets: Sequence[RawColumn], categorical: Collection[str] = ()
+) -> list[Finding]:
+    """Find the repeated identifiers and row counters among a table's columns.
+
+    Args:
+        columns: The columns to examine.
+        targets: The table's targets, which serve as evidence.
+        categorical: The keys of declared categories, which are reported only on strong evidence.
+
+    Returns:
+        The findings, beginning with the column that is most likely to identify people.
+    """
+    others = _ComparedColumns(targets[:1], columns[:_COMPARED_COLUMNS])
+    found = []
+    for column in filter(_may_identify, columns):
+        groups, hint = _Groups(column), name_hint(column.name)
+        declared = column_key(column.name) in categorical
+        if role := _role(groups, hint, others, declared=declared):
+            confirmed = hint in ("person", "id") or is_counter_name(column.name) or groups.long_serials
+            found.append(Finding(column, role, len(groups.distinct), confirmed))
+    order = ("named", "repeated", "suspected", "counter")
+    return sorted(
+        found, key=lambda one: (order.index(one.role), one.distinct * (1 if one.role == "named" else -1))
+    )
+
+
+def names_people(column: RawColumn) -> bool:
+    """Return whether a column's name or its long serial numbers alone show that it identifies people."""
+    groups, hint = _Groups(column), name_hint(column.name)
+    if hint == "attribute" or not len(groups.distinct):
+        return False
+    serials = column.kind == "text" and len(groups.distinct) >= _MIN_VALUES and groups.long_serials
+    return serials or (hint == "person" and _could_be_names(groups))
+
+
+def _may_identify(column: RawColumn) -> bool:
+    """Rule out dates, empty columns, and most measurements by their first rows."""
+    if column.gaps.all():
+        return False
+    if column.kind != "number":
+        return column.kind == "text"
+    first = column.values[:_SAMPLED_VALUES]
+    return not (first % 1 > 0).any() or 3 * int((first[1:] == first[:-1]).sum()) > len(first)
+
+
+class _Groups:
+    """The rows of a table, grouped by the values of one column."""
+
+    def __init__(self, column: RawColumn) -> None:
+        self.column = column
+        self.rows = np.flatnonzero(~column.gaps)
+        self.values = column.values[self.rows]
+        self.distinct = np.unique(self.values)
+        self.small = len(self.rows) <= _MAX_ROWS_PER_PERSON * len(self.distinct)
+
+    @property
+    def adjacent(self) -> bool:
+        """Whether the rows of nearly every value follow each other."""
+        changes = np.count_nonzero(self.values[1:] != self.values[:-1])
+        return bool(_NEARLY_ALL * (changes + 1) <= len(self.distinct))
+
+    @property
+    def dense(self) -> bool:
+        """Whether the values are nearly all integers of a range."""
+        return bool(len(self.distinct) >= _NEARLY_ALL * (self.distinct[-1] - self.distinct[0] + 1))
+
+    @property
+    def words(self) -> list[str]:
+        """Some of the values of a text column."""
+        return [self.column.words[int(code)] for code in self.distinct[:_SAMPLED_VALUES]]
+
+    @property
+    def long_serials(self) -> bool:
+        """Whether the values look like "MRN-20417", like hashes, or like unrounded numbers of many digits."""
+        if self.column.kind != "text":
+            low, high = self.distinct[[0, -1]]
+            return bool(low >= 100_000 and high < 10 * low and (self.distinct % 10 > 0).mean() > 0.5)
+        words = self.words
+        return sum(bool(_LONG_SERIAL.fullmatch(word)) for word in words) >= _NEARLY_ALL * len(words)
+
+    @cached_property
+    def pairs(self) -> tuple[Int64Array, Int64Array, Int64Array]:
+        """Pairs of rows that have the same value, as two arrays, and one row of each value in order."""
+        order = np.argsort(self.values, kind="stable")
+        rows, same = self.rows[order], np.diff(self.values[order]) == 0
+        at = np.flatnonzero(same)
+        at = at[:: len(at) // _COMPARED_PAIRS + 1]
+        return rows[at], rows[at + 1], rows[np.append(True, ~same)]
+
+
+class _ComparedColumns:
+    """The columns whose constancy within a candidate's values is evidence. They are encoded on first use."""
+
+    def __init__(self, targets: Sequence[RawColumn], features: Sequence[RawColumn]) -> None:
+        self.targets, self.columns = len(targets), (*targets, *features)
+
+    @cached_property
+    def _encoded(self) -> tuple[NDArray[np.int32], NDArray[np.float64]]:
+        """The rank of each cell in its column, and the probability that two rows agree in each column."""
+        ranks = np.array([np.unique(one.values, return_inverse=True)[1] for one in self.columns], np.int32)
+        return ranks, np.array([np.square(np.bincount(one) / len(one)).sum() for one in ranks])
+
+    def constant_within(self, groups: _Groups, *, turns: int = 0) -> tuple[bool, bool]:
+        """Return whether the target, and whether any other column, is constant within each group.
+
+        ``turns`` is how often the column must change direction along the groups' values. It rules out columns
+        that are derived from a measurement, such as an age group.
+        """
+        (ranks, chance), (one, other, first) = self._encoded, groups.pairs
+        agreement = (ranks[:, one] == ranks[:, other]).mean(1)
+        constant = np.zeros(len(self.columns), bool)
+        for index in np.flatnonzero(agreement >= _CONSTANT):
+            column, steps = self.columns[index], np.diff(ranks[index, first])
+            renames = column.kind == "text" and len(np.unique(ranks[index, first])) == len(first)
+            constant[index] = (
+                column is not groups.column
+                and not renames
+                and len(one) * _divergence(agreement[index], chance[index]) > _SIGNIFICANT
+                and np.count_nonzero(np.diff(np.sign(steps[steps != 0]))) >= turns
+            )
+        return bool(constant[: self.targets].any()), bool(constant[self.targets :].any())
+
+
+def _divergence(seen: float, chance: float) -> float:
+    """Return the exponent of Chernoff's bound on a rate of at least ``seen``, for one trial."""
+    if seen <= chance:
+        return 0.0
+    return seen * log(seen / chance) + ((1 - seen) * log((1 - seen) / (1 - chance)) if seen < 1 else 0.0)
+
+
+def _role(groups: _Groups, hint: NameHint, others: _ComparedColumns, *, declared: bool) -> Role | None:
+    distinct, text = len(groups.distinct), groups.column.kind == "text"
+    if hint == "attribute" and not groups.long_serials:
+        # An unrounded age or weight is no identifier, but can still show which rows are one person's.
+        repeats = (groups.distinct % 1).any() and _MIN_VALUES_UNNAMED <= distinct < len(groups.rows)
+        return _role_of_numbers(groups, hint, others) if repeats else None
+    if distinct == len(groups.rows):
+        return "counter" if not text and _counts_rows(groups) else None
+    if hint == "person" and _could_be_names(groups):
+        return "named"
+    if distinct < (_MIN_VALUES if hint == "id" else _MIN_VALUES_UNNAMED):
+        return None
+    if text:
+        usual = 1 if hint == "id" and groups.small else 2
+        needed = 4 if declared else 3 if hint == "attribute" else usual
+        return "repeated" if _text_evidence(groups, hint, others) >= needed else None
+    return _role_of_numbers(groups, hint, others)
+
+
+def _counts_rows(groups: _Groups) -> bool:
+    """Return whether distinct numbers count the rows, possibly shuffled or with some rows removed."""
+    values, steps = groups.values, np.diff(groups.values)
+    if len(values) < _MIN_VALUES or (values % 1).any():
+        return False
+    ascending = (steps > 0).all() and values[-1] - values[0] < 2 * len(values)
+    loose = len(values) >= MIN_ROWS_OF_CERTAIN_COUNTER and (ascending or groups.dense)
+    return bool(loose or (steps == 1).all())
+
+
+def _could_be_names(groups: _Groups) -> bool:
+    """Return False for a column such as ``patient`` that holds yes and no, or 0 and 1."""
+    if groups.column.kind == "text":
+        numbered = all(len(word) > 2 and any(map(str.isdigit, word)) for word in groups.words)
+        return numbered or len(groups.distinct) >= _MIN_VALUES
+    many = len(groups.distinct) >= _MIN_VALUES
+    return not (groups.distinct % 1).any() and bool(many or groups.distinct[0] >= 100)
+
+
+def _text_evidence(groups: _Groups, hint: NameHint, others: _ComparedColumns) -> int:
+    """Count the signs that a text column is an identifier. The strong ones count twice."""
+    prefixes = {match[1] if (match := _SERIAL.fullmatch(word)) else word for word in groups.words}
+    outcome, attribute = others.constant_within(groups)
+    form = 2 if groups.long_serials else len(prefixes) == 1
+    if not groups.small and not outcome and not attribute:
+        return form + (hint == "id" and groups.adjacent)
+    return form + outcome * (1 + groups.small) + attribute + groups.adjacent + (hint == "id")
+
+
+def _role_of_numbers(groups: _Groups, hint: NameHint, others: _ComparedColumns) -> Role | None:
+    """Tell a numeric identifier, which is a serial number, from a measurement that is constant per person."""
+    distinct, adjacent = groups.distinct, groups.adjacent
+    outcome, attribute = others.constant_within(groups, turns=2 if adjacent else 4)
+    if not (distinct % 1).any():
+        ascending = bool((np.diff(groups.values) >= 0).all())
+        long = groups.long_serials
+        if (outcome or attribute) and (groups.dense or ascending or long or hint == "id"):
+            return "repeated"
+        serial = groups.dense and len(distinct) >= 10 and (distinct[0] in (0, 1) or distinct[0] > 100)
+        if adjacent and groups.small and (long or hint == "id" or (serial and ascending and _even(groups))):
+            return "repeated"
+    return "suspected" if outcome and groups.small else None
+
+
+def _even(groups: _Groups) -> bool:
+    """Return whether the groups have similar sizes, unlike those of a table that is sorted by a score."""
+    sizes = np.unique(groups.values, return_counts=True)[1]
+    return bool(sizes.std() <= 0.25 * sizes.mean())

@@ -1,0 +1,166 @@
+"""Finds the person of each row of a table, and keeps identifiers and row counters out of its features."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+import numpy as np
+
+from hpc_fl.data.people import UNKNOWN, people_per_value, person_codes
+from hpc_fl.data.source import Int64Array
+from hpc_fl.errors import few
+from hpc_fl.tables.checks.identifiers import MIN_ROWS_OF_CERTAIN_COUNTER, Finding, find_identifiers
+from hpc_fl.tables.readers.names import ALL, column_key
+from hpc_fl.tables.readers.raw import RawColumn, RawTable
+
+_NAMED_FINDINGS: Final = 8
+_AS_THEY_ARE: Final = "but is a feature, because the numbers are used as they are: name it in data.exclude"
+_NEARLY_ALL: Final = 0.9
+
+
+@dataclass(frozen=True)
+class Screened:
+    """The result of screening one table.
+
+    Attributes:
+        people: Each row's person, or None if every row counts as one.
+        dropped: The keys of the columns that must not be features.
+        warnings: Sentences for the site, which name columns but quote no cell.
+        avoidable: Whether a confirmed finding stays a feature only because the table is not preprocessed.
+    """
+
+    people: Int64Array | None = None
+    dropped: frozenset[str] = frozenset()
+    warnings: tuple[str, ...] = ()
+    avoidable: bool = False
+
+
+@dataclass(frozen=True)
+class Screening:
+    """The settings that decide what becomes of a detected identifier or row counter.
+
+    Attributes:
+        features: The features that the user named. Numbers among them stay features.
+        categorical: The columns that the user declared as categories.
+        drops: Whether the sites fit a preprocessing, so that one site can exclude a column for all.
+        kept: The features with which a resumed run began, which no finding changes.
+    """
+
+    features: Sequence[str] = ()
+    categorical: Sequence[str] = ()
+    drops: bool = True
+    kept: Collection[str] | None = None
+
+    def screen(
+        self,
+        columns: Sequence[RawColumn],
+        targets: Sequence[RawColumn],
+        ids: RawColumn | None,
+        unused: Sequence[RawColumn] = (),
+    ) -> Screened:
+        """Screen one table.
+
+        Args:
+            columns: Its feature columns.
+            targets: Its targets.
+            ids: Its ``data.subject`` column, if there is one.
+            unused: Some of its other columns, which may show that rows belong to one person.
+        """
+        categorical = {*map(column_key, self.categorical)}
+        found = find_identifiers([*columns, *unused], targets, categorical)
+        used, warnings = {id(column) for column in columns}, []
+        if ids is not None:
+            people = person_codes(ids)
+            found = _besides_subject([one for one in found if id(one.column) in used], people)
+            if without := int((people == UNKNOWN).sum()):
+                warnings.append(f"{without} rows have no {ids.name!r} (data.subject), and are not used")
+        elif person := next((one for one in found if one.role != "counter"), None):
+            people = _with_unknown_as_one(person_codes(person.column))
+            warnings.append(_suggest_subject(person, len(people)))
+        else:
+            people = None
+        found = [one for one in found if id(one.column) in used and one.role != "suspected"]
+        fates: dict[tuple[str, str], list[str]] = {}
+        dropped, avoidable = set(), False
+        for one in found:
+            stays, why = self._fate(one, no_others=len(found) == len(columns))
+            avoidable |= why == _AS_THEY_ARE and one.confirmed
+            what = "only numbers the rows" if one.role == "counter" else "seems to identify people"
+            fates.setdefault((what, why), []).append(repr(one.column.name))
+            dropped |= set() if stays else {column_key(one.column.name)}
+        warnings += [f"{few(names, _NAMED_FINDINGS)} {what}, {why}" for (what, why), names in fates.items()]
+        return Screened(people, frozenset(dropped), tuple(warnings), avoidable)
+
+    def _fate(self, found: Finding, *, no_others: bool) -> tuple[bool, str]:
+        """Return whether a detected column stays a feature, and a clause that says so."""
+        if self.kept is not None:
+            stays = column_key(found.column.name) in self.kept
+            return stays, "but stays a feature, as when the run began" if stays else "and is not a feature"
+        if found.column.kind == "text":
+            return False, (
+                "and is not a feature, so that its values stay at this site (if they are categories, name "
+                "the column in data.categorical or list them in data.categories)"
+            )
+        if reason := self._reason_to_keep(found, no_others=no_others):
+            return True, f"but is a feature, because {reason}"
+        if self.drops:
+            return False, "and is not a feature (data.features can select it)"
+        return True, _AS_THEY_ARE
+
+    def _reason_to_keep(self, found: Finding, *, no_others: bool) -> str:
+        """Return why a detected numeric column stays a feature under a preprocessing, or ""."""
+        if tuple(self.features) == ALL or column_key(found.column.name) in map(column_key, self.features):
+            return "data.features selects it"
+        if no_others and not found.confirmed:
+            return "the table has no other"
+        if found.role == "counter" and found.distinct < MIN_ROWS_OF_CERTAIN_COUNTER:
+            return "few rows may do so by chance (data.exclude removes it)"
+        return ""
+
+
+def _besides_subject(found: Sequence[Finding], people: Int64Array) -> list[Finding]:
+    """Drop the findings that are groups of subjects, such as a medical practice, rather than people."""
+    subjects = len(np.unique(people))
+
+    def groups_subjects(one: Finding) -> bool:
+        if one.role != "repeated" or one.distinct >= _NEARLY_ALL * subjects:
+            return False
+        if one.column.kind != "text":
+            return True
+        # Categories are sent, so a subject that is finer than a person must not clear a person's identifier.
+        pairs = people_per_value(one.column.values, people)[1].sum()
+        return not one.confirmed and bool(_NEARLY_ALL * pairs <= subjects < _NEARLY_ALL * len(people))
+
+    return [one for one in found if not groups_subjects(one)]
+
+
+def _with_unknown_as_one(people: Int64Array) -> Int64Array:
+    """Count all rows without a detected identifier as one person, which can only lower a count."""
+    return np.where(people == UNKNOWN, 0, people)
+
+
+def _suggest_subject(person: Finding, rows: int) -> str:
+    name = person.column.name
+    if person.role == "suspected":
+        seen = f"rows with the same {name!r} have the same outcome, as if they were one person's"
+        advice = "name the column that identifies a person as data.subject"
+    else:
+        seen, advice = f"{name!r} has {person.distinct} values in {rows} rows", f"set data.subject={name!r}"
+    return (
+        f"{seen}. If a person has several rows, {advice}; otherwise one person's rows are both trained on "
+        "and held out, and the scores are too good"
+    )
+
+
+def without_columns(table: RawTable, keys: Collection[str]) -> RawTable:
+    """Return a table without the features that ``keys`` name, also when it is read again."""
+    if not keys:
+        return table
+    again = table.again
+    return replace(
+        table,
+        features=tuple(one for one in table.features if column_key(one.name) not in keys),
+        again=None if again is None else lambda names: without_columns(again(names), keys),
+    )

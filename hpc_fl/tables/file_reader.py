@@ -1,0 +1,253 @@
+"""Reads a site's tables in one of three ways: as numbers, by a declaration, or for a fitted preprocessing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from hpc_fl.data.arrays import from_arrays
+from hpc_fl.data.local import LocalData, check_columns
+from hpc_fl.data.provenance import Provenance, of_inferred_classes
+from hpc_fl.data.source import Dataset
+from hpc_fl.errors import DataError, few
+from hpc_fl.tables.array_files import read_npz
+from hpc_fl.tables.checks.identifier_names import name_hint
+from hpc_fl.tables.checks.screening import Screened, Screening, without_columns
+from hpc_fl.tables.checks.site_comparison import numeric_warnings
+from hpc_fl.tables.preprocessing.column_rules import ColumnRules
+from hpc_fl.tables.preprocessing.declared import read_declared
+from hpc_fl.tables.preprocessing.prepare import RawSiteTables
+from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task
+from hpc_fl.tables.readers import RawTable, Table
+from hpc_fl.tables.readers.names import ALL, column_key
+from hpc_fl.tables.readers.raw import KnownType, RawColumn
+from hpc_fl.tables.site_files import SiteFiles
+
+_LARGE_RMS: Final = 10.0
+"""The root mean square of a feature above which a warning recommends scaling."""
+_FIRST_COLUMNS: Final = 3
+_PROBED_COLUMNS: Final = 8
+"""Of the columns that are not features, this many are examined for repeated people: those that are named
+like identifiers, and those among the file's first three."""
+
+
+@dataclass(frozen=True)
+class FirstReading:
+    """The way in which a resumed run read its tables when it began.
+
+    Attributes:
+        recipe: The preprocessing that it fitted, if any.
+        legacy: Whether it began before run format 4.
+    """
+
+    recipe: Preprocessor | None = None
+    legacy: bool = False
+
+
+@dataclass(frozen=True)
+class FileReader:
+    """A site's files and the settings for their columns, which :func:`hpc_fl.data.files` describes."""
+
+    files: SiteFiles
+    targets: Sequence[str]
+    features: Sequence[str]
+    task: Task
+    decimal: str | None
+    rules: ColumnRules
+    least: int
+    began: FirstReading | None
+
+    def declared(self, recipe: Preprocessor) -> LocalData:
+        """Read the tables by a declared preprocessing."""
+        sources, screened = {}, {}
+        for path in self.files.paths:
+            sources[path], ids = read_declared(path, recipe, self.decimal, self.files.subject)
+            if ids is not None:
+                screened[path] = Screening().screen((), (), ids)
+            else:  # Rows without a target are gone, so only the warnings apply.
+                screened[path] = replace(self._screen(path, (), None, None, Screening()), people=None)
+        data = self.files.parties(sources, screened, recipe.columns)
+        notes = tuple(self.files.notes({}, screened))
+        return replace(data, classes=recipe.classes, recipe=recipe, notes=notes)
+
+    def unprepared(self) -> RawSiteTables:
+        """Read the tables into typed columns, for a preprocessing that all sites fit together."""
+        files, recipe = self.files, None if self.began is None else self.began.recipe
+        tables = {path: self._open(path, recipe) for path in files.paths}
+        kept = {column_key(one.name) for one in recipe.features} if recipe else None
+        screening = Screening(self.features, self.rules.categorical, kept=kept)
+        screened = {
+            path: self._screen(path, table.features, table.targets, table.ids, screening, table.names)
+            for path, table in tables.items()
+        }
+        dropped = {key for path in files.own for key in screened[path].dropped}
+        remarks = {path: [*table.remarks, *_unlabelled_remarks(table)] for path, table in tables.items()}
+        names = files.party_names
+        return RawSiteTables(
+            files.name,
+            {names[path]: without_columns(tables[path], dropped) for path in files.own},
+            [tables[path] for path in files.shared],
+            self.task,
+            files.share,
+            self.least,
+            tuple(files.notes(remarks, screened)),
+            split=files.split,
+            rules=self.rules,
+            people={names[path]: one for path in files.own if (one := screened[path].people) is not None},
+            shared_people=[screened[path].people for path in files.shared],
+            subject=files.subject,
+        )
+
+    def numbers(self, classes: int | None) -> tuple[LocalData, bool]:
+        """Read tables that hold only numbers, without preprocessing.
+
+        Returns:
+            The data, and whether a preprocessing would exclude a confirmed identifier or row counter.
+        """
+        files = self.files
+        tables = {path: self._read_numeric(path) for path in files.paths}
+        check_columns({str(path): table.columns for path, table in tables.items()})
+        sets = {path: self._as_dataset(path, table, classes) for path, table in tables.items()}
+        screened = {path: self._screen_numbers(path, table) for path, table in tables.items()}
+        columns = tables[files.own[0]].columns
+        data = files.parties({path: one.train for path, one in sets.items()}, screened, columns)
+        steps = [data.provenance, *(_inference_provenance(tables[path], self.decimal) for path in files.own)]
+        if classes is None and (classes := max(one.classes or 0 for one in sets.values())):
+            in_test_set = max((sets[path].classes or 0 for path in files.shared), default=0)
+            steps.append(of_inferred_classes(classes, in_test_set, "set data.classes"))
+        arrays = {files.party_names[path]: (tables[path].x, tables[path].y) for path in files.own}
+        notes = (
+            *files.notes({path: table.remarks for path, table in tables.items()}, screened),
+            *_scale_warnings(tables.values()),
+            *(numeric_warnings(columns, arrays, self.targets[0]) if columns else ()),
+        )
+        data = replace(data, classes=classes or None, notes=notes, provenance=Provenance.combined(steps))
+        return data, any(screened[path].avoidable for path in files.own)
+
+    def _open(self, path: Path, recipe: Preprocessor | None) -> RawTable:
+        """Read a table, with the types of columns that a stored preprocessing expects."""
+        subject, legacy = self.files.subject, self.files.legacy
+        table = self.rules.open(
+            path, self.targets, self.features, self.decimal, id_column=subject, legacy=legacy
+        )
+        table = table.with_numbers(table.target_names) if self.task == "regression" else table
+        return recipe.as_fitted(table) if recipe else table
+
+    def _read_numeric(self, path: Path) -> Table:
+        subject, legacy = self.files.subject, self.files.legacy
+        if path.suffix.lower() != ".npz":
+            return self.rules.read_numeric(
+                path, self.targets[0], self.features, self.decimal, id_column=subject, legacy=legacy
+            )
+        self.rules.require_none(path)
+        return read_npz(path, self.targets[0], self.features, subject)
+
+    def _as_dataset(self, path: Path, table: Table, classes: int | None) -> Dataset:
+        """Return a table's samples as both parts of a data set, which validates them."""
+        x, y = table.x, table.y
+        if not len(x):
+            raise DataError(f"{path} has no rows")
+        if self.task == "classification" and len(odd := y[y != np.floor(y)]):
+            raise DataError(
+                f"{path}: {self.targets[0]!r} holds {odd[0]:g}: number classes 0, 1, 2, ..., or set "
+                "data.task=regression"
+            )
+        y = y.astype(np.int64 if self.task == "classification" else np.float32)
+        try:
+            return from_arrays(path.stem, x, y, x, y, classes=classes)
+        except DataError as error:
+            raise DataError(f"{path}: {error}") from error
+
+    def _screen_numbers(self, path: Path, table: Table) -> Screened:
+        screening = Screening(self.features, drops=False)
+        if not table.columns:  # Arrays have no columns to examine.
+            return Screened() if table.ids is None else screening.screen((), (), table.ids)
+        if self.began is not None:
+            screening = replace(screening, kept={*map(column_key, table.columns)})
+        columns = [RawColumn(name, "number", one) for name, one in zip(table.columns, table.x.T, strict=True)]
+        return self._screen(
+            path, columns, [RawColumn(self.targets[0], "number", table.y)], table.ids, screening
+        )
+
+    def _screen(
+        self,
+        path: Path,
+        columns: Sequence[RawColumn],
+        targets: Sequence[RawColumn] | None,
+        ids: RawColumn | None,
+        screening: Screening,
+        names: Sequence[str] = (),
+    ) -> Screened:
+        """Screen a table. Without a subject, also examine likely identifiers among its other columns."""
+        chosen = targets is None or self.rules.exclude or tuple(self.features) not in ((), ALL)
+        if ids is not None or not chosen:
+            return screening.screen(columns, targets or (), ids)
+        plain, legacy = ColumnRules(columns=self.rules.columns), self.files.legacy
+
+        def read(features: Sequence[str]) -> RawTable:
+            as_text = dict.fromkeys([*features, *self.targets], KnownType("text"))
+            return plain.open(path, self.targets, features, self.decimal or ".", as_text, legacy=legacy)
+
+        used = [*(one.name for one in columns), *self.targets]
+        if not (probed := _likely_identifiers(names or read(self.targets[:1]).names, used)):
+            return screening.screen(columns, targets or (), None)
+        table = read(probed)
+        return screening.screen(columns, targets or table.targets, None, [*map(_as_numbers, table.features)])
+
+
+def _likely_identifiers(names: Sequence[str], used: Sequence[str]) -> list[str]:
+    """Return the unused columns that are worth examining, if they have a name of their own."""
+    counts = Counter(map(column_key, [*names, *used]))
+    likely = [
+        name
+        for index, name in enumerate(names)
+        if name and counts[column_key(name)] == 1
+        if (hint := name_hint(name)) in ("person", "id") or (not hint and index < _FIRST_COLUMNS)
+    ]
+    return sorted(likely, key=lambda name: name_hint(name) != "person")[:_PROBED_COLUMNS]
+
+
+def _as_numbers(column: RawColumn) -> RawColumn:
+    """Return a text column as numbers, if that is all that it holds."""
+    try:
+        numbers = np.array([*map(float, column.words), np.nan])
+    except ValueError:
+        return column
+    return RawColumn(column.name, "number", numbers[column.values.astype(np.int64)])
+
+
+def _inference_provenance(table: Table, decimal: str | None) -> Provenance:
+    """Return the ways in which some of a table's cells decided how its other cells were read."""
+    steps = []
+    if table.guessed_features:
+        steps.append("the cells decide whether a column is a feature or an id (name the data.features)")
+    if table.decimals - {decimal or "."}:
+        steps.append("the decimal mark is inferred from the cells (set data.decimal, and use no other mark)")
+    return Provenance(within_party=tuple(steps))
+
+
+def _unlabelled_remarks(table: RawTable) -> Iterator[str]:
+    if without := int(table.unlabelled.sum()):
+        names = ", ".join(repr(one.name) for one in table.targets)
+        yield f"{names}: {without} rows without a value are left out"
+
+
+def _scale_warnings(tables: Iterable[Table]) -> Iterator[str]:
+    """Yield a warning about features so large that usual learning rates fail."""
+    large = dict.fromkeys(
+        repr(name)
+        for table in tables
+        if table.columns
+        for name, squares in zip(table.columns, np.einsum("ij,ij->j", table.x, table.x), strict=True)
+        if squares > _LARGE_RMS**2 * len(table.x)
+    )
+    if large:
+        yield (
+            f"warning: {few([*large], 4)}: values far from 0, with which training may fail: "
+            "data.prepare=auto scales each column alike at every site"
+        )

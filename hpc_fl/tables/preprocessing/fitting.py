@@ -1,0 +1,170 @@
+"""The fit of one preprocessing to all sites' tables, from their joint description and sums."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from hpc_fl.errors import DataError, few
+from hpc_fl.tables.preprocessing.anonymous_union import Item
+from hpc_fl.tables.preprocessing.categories import are_outcomes, sorted_categories
+from hpc_fl.tables.preprocessing.column_rules import GENERIC_OUTCOMES, ColumnRules
+from hpc_fl.tables.preprocessing.column_summary import ColumnSummary
+from hpc_fl.tables.preprocessing.joint_columns import JointColumns
+from hpc_fl.tables.preprocessing.preprocessor import Feature, Preprocessor, Task
+from hpc_fl.tables.preprocessing.profile import Moments
+from hpc_fl.tables.preprocessing.training_table import TrainingTable, column_names
+from hpc_fl.tables.readers.raw import RawTable
+
+
+@dataclass(frozen=True)
+class Outcomes:
+    """The sites' declarations of their positive outcome.
+
+    Attributes:
+        names: The names of the two classes, or () if no site declares ``data.positive``.
+        alike: Whether all tables have the same declaration, or all have none.
+        everywhere: Whether every table has a declaration.
+        unmatched: This site's positive values that occur in no table.
+    """
+
+    names: tuple[str, ...] = ()
+    alike: bool = True
+    everywhere: bool = False
+    unmatched: tuple[str, ...] = ()
+
+
+def agree_on_rules(
+    rules: ColumnRules, tables: Sequence[RawTable], joint: JointColumns, *, complete: bool
+) -> Outcomes:
+    """Check this site's rules against the tables of all sites, and name the outcomes (collective).
+
+    Args:
+        rules: This site's rules.
+        tables: This site's tables.
+        joint: The columns of all sites.
+        complete: Whether these sites have all tables of the run. Otherwise one positive value must occur.
+
+    Raises:
+        DataError: If no table has a declared column or a positive value, or every row is positive.
+    """
+    items: list[Item] = []
+    for table in tables:
+        items += [("column", key) for key in rules.columns_among(column_names(table))]
+        items += [("declared", json.dumps(rules.outcomes))] * bool(rules.positive)
+    for column in (column for table in tables if rules.positive for column in table.targets):
+        items += [("positive", value) for value in rules.positives_in(column)]
+        items += [("negative", "")] * bool((rules.outcome(column).values == 0).any())
+    found = joint.sites.union(items)
+    declared = {str(text): count for (what, text), count in found.items() if what == "declared"}
+    everywhere, target = sum(declared.values()) == joint.tables, joint.common[0]
+    unmatched = tuple(value for value in rules.positive if tables and ("positive", value) not in found)
+    if tables:
+        columns = {str(key) for what, key in found if what == "column"}
+        rules.require_columns(columns, column_names(tables[0]))
+    if unmatched and (complete or unmatched == rules.positive):
+        values = few([*dict.fromkeys(word for one in tables for word in one.target.as_text().words)])
+        raise DataError(
+            f"data.positive: no table has {few([*map(repr, unmatched)])} in {target!r}, whose values here "
+            f"are {values}; correct or remove it"
+        )
+    if everywhere and ("negative", "") not in found:
+        raise DataError(f"data.positive: every value of {target!r} is positive; leave out the negative ones")
+    alike = not declared or (everywhere and len(declared) == 1)
+    names = () if not declared else tuple(json.loads(next(iter(declared)))) if alike else GENERIC_OUTCOMES
+    return Outcomes(names, alike, everywhere, unmatched)
+
+
+def fit(
+    summaries: Sequence[ColumnSummary],
+    joint: JointColumns,
+    tables: Sequence[TrainingTable],
+    task: Task,
+    outcomes: Outcomes,
+) -> Preprocessor:
+    """Select the usable columns, and fit their means and standard deviations (collective).
+
+    Args:
+        summaries: The common columns, merged over all tables.
+        joint: The columns of all sites.
+        tables: This site's tables.
+        task: Whether the targets are classes or numbers.
+        outcomes: The result of :func:`agree_on_rules`.
+
+    Raises:
+        DataError: If a target is unusable, or no usable feature remains.
+    """
+    targets = [one for one in summaries if one.target]
+    dropped: dict[str, list[str]] = {}
+    for name, parties in joint.lacking.items():
+        dropped.setdefault(f"not in {few(parties)}", []).append(name)
+    kept = []
+    for one in summaries[len(targets) :]:
+        if reason := _unusable(one, joint):
+            dropped.setdefault(reason, []).append(one.name)
+        else:
+            kept.append(one)
+    described = [*map(_feature, kept), *(_target(one, task, outcomes, len(targets)) for one in targets)]
+    profiles = [table.profile(described[: len(kept)], targets=task == "regression") for table in tables]
+    moments = Moments.pooled(profiles, len(described), joint.sites.sum)
+    fitted = [
+        one if one.kind == "text" else replace(one, count=int(count), mean=mean, deviation=deviation or 1.0)
+        for one, count, mean, deviation in zip(
+            described, *(of.tolist() for of in vars(moments).values()), strict=True
+        )
+    ]
+    used = []
+    for feature, one, deviation in zip(fitted, kept, moments.deviation, strict=False):
+        if one.gaps or (len(feature.words) + one.others > 1 if feature.words else deviation > 0):
+            used.append(feature)
+        else:
+            dropped.setdefault("the same in every row", []).append(one.name)
+    remarks = [f"{_quoted(names)}: {why}, and left out" for why, names in dropped.items()]
+    if not used:
+        why = "; ".join(remarks) or "identifiers and row counters are not features"
+        raise DataError(f"no column is left to learn from ({why})")
+    target, *more = fitted[len(kept) :]
+    remarks += [f"classes of {one.name!r}: {few(one.words, 20)}" for one in (target, *more) if one.words]
+    return Preprocessor(tuple(used), target, task, tuple(remarks), tuple(more))
+
+
+def _quoted(names: Iterable[str]) -> str:
+    return few(sorted(map(repr, names)))
+
+
+def _unusable(column: ColumnSummary, joint: JointColumns) -> str:
+    """Return why a column cannot be a feature, or "" if it can."""
+    if not column.kinds:
+        return "empty in every row"
+    if column.kinds == ("text",):
+        return "" if column.words else "no text that enough rows share"
+    if joint.sites.several and column.gaps and column.people < joint.least:  # Its mean would be theirs.
+        return f"fewer than {joint.least} people have a value (data.least)"
+    return ""
+
+
+def _feature(column: ColumnSummary) -> Feature:
+    words = sorted_categories(column.words) if column.words else ()
+    return Feature(column.name, column.kinds[0], gaps=column.gaps, words=words, order=column.order)
+
+
+def _target(column: ColumnSummary, task: Task, outcomes: Outcomes, targets: int) -> Feature:
+    name, words = column.name, sorted_categories(column.words)
+    if task == "regression":
+        if column.kinds != ("number",):
+            several = "; of several targets all are numbers, or all yes and no" * (targets > 1)
+            raise DataError(f"target {name!r} holds no numbers, and data.task is regression{several}")
+        return Feature(name, "number")
+    if outcomes.everywhere:
+        return Feature(name, "text", words=outcomes.names)
+    if outcomes.names and not are_outcomes(words):
+        raise DataError(
+            f"data.positive: only some sites declare it, and the others' {name!r} is not 0 and 1 or no and "
+            f"yes ({few(words)}); declare it at every site"
+        )
+    if len(words) < 2:
+        raise DataError(f"target {name!r} has the same value in every row: {few(words)}")
+    if len(words) > 2 and targets > 1:
+        raise DataError(f"target {name!r} has {len(words)} classes ({few(words)}): with others it needs two")
+    return Feature(name, "text", words=words)

@@ -1,0 +1,1 @@
+"""Planning the batches of local training, and bringing them to the device."""

@@ -1,0 +1,1 @@
+"""Evaluation of models over the ranks, with built-in and users' metrics."""

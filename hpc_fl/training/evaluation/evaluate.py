@@ -1,0 +1,347 @@
+"""Evaluates the global model, or each party's own model and the mean of those models."""
+
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import KW_ONLY, dataclass, field, replace
+from functools import cached_property
+from typing import Final, Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.scores import CONSENSUS_MODEL, SCORE_SUMS
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.state import PartyStates
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.data.people import RunPeople
+from hpc_fl.data.source import Source
+from hpc_fl.data.stores.on_demand import store_of
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.sites.scores.masking import Masking
+from hpc_fl.training.evaluation.auroc_interval import Census
+from hpc_fl.training.evaluation.binary_metrics import Integers
+from hpc_fl.training.evaluation.measure import Measure, Values, rank_sample_indices, ratios, scores_of
+from hpc_fl.training.evaluation.pooling import Pooling
+from hpc_fl.training.evaluation.scores import LocalScores, PartyScores, Scores
+from hpc_fl.training.evaluation.targets import (
+    Target,
+    TargetRows,
+    target_rows,
+)
+from hpc_fl.training.evaluation.user_metrics import UserMetrics
+from hpc_fl.training.executor import LocalBuffers
+from hpc_fl.training.objectives.losses import Loss
+from hpc_fl.training.objectives.objective import reads_batches
+
+__all__ = ["ConsensusEvaluator", "Evaluator", "Scores"]
+
+_MIN_CHUNK: Final = 1 << 14
+_MAX_CHUNKS: Final = 64
+
+
+@dataclass(eq=False)
+class Evaluator:
+    """Evaluates the model in ``model.values``, with each rank taking a share of the test samples.
+
+    Every rank must create one at the same time.
+
+    Attributes:
+        model: The model. Its local buffers are averaged over parties for the shared test samples.
+        loss: The loss to report.
+        test: The shared test samples. If None, the scores are over the samples in ``store``.
+        store: The hosted parties' own samples, which are test samples if ``store.held_out``.
+        buffers: The parties' local buffers and personal parameters.
+        transport: The ranks that evaluate together.
+        ledger: Counts the bytes that are sent.
+        spread: Also score each party that has samples in ``store``, with its own model.
+        fits: See :class:`Measure`.
+        targets: A table's targets, which get further scores.
+        metrics: The user's metrics, which are computed for the shared model.
+        people: The person of each sample.
+        local: Also compute :attr:`Scores.local`.
+        masking: Set if the sites hide their data from each other. No party's scores are then sent.
+        own: The state of parties that keep a whole ``model`` (n,) beside the global one.
+        pooling: Combines the ranks' sums.
+    """
+
+    model: FlatModel
+    loss: Loss
+    test: Source | None
+    store: PartyStore
+    buffers: LocalBuffers
+    transport: Transport
+    ledger: Ledger
+    _: KW_ONLY
+    spread: bool
+    fits: int = 1
+    targets: Sequence[Target] = ()
+    metrics: UserMetrics | None = None
+    people: RunPeople = field(default_factory=RunPeople)
+    local: bool = False
+    masking: Masking | None = None
+    own: PartyStates = field(default_factory=dict, init=False)
+
+    def __post_init__(self) -> None:
+        self.transport = declare(self.transport, SCORE_SUMS)
+        self._measure = Measure(self.model, self.loss, self.transport, self.ledger, self.fits)
+        self.pooling = Pooling(
+            self._measure, self.transport, self.ledger, self.targets, self.loss.classifies, self.masking
+        )
+        if self.metrics is not None:
+            self.metrics.classes_first = self.loss.classes_first
+        self._share, self._part = self._held_out_share()
+        if self.targets or self.masking is not None or self.local:
+            self._target_share, self._people = self._share_by_person()
+            self.pooling.count(self._target_share, self._people)
+
+    @property
+    def party_scores_on(self) -> Literal["train", "test"]:
+        """The kind of samples on which each party is scored."""
+        return "test" if self.store.held_out else "train"
+
+    def _held_out_share(self) -> tuple[PartyStore, tuple[int, int]]:
+        """Return this rank's test samples, as the arguments of :meth:`Measure.total`.
+
+        Samples that are read on demand are divided by batches, so that neither their padding nor a random
+        collator depends on the number of ranks.
+        """
+        if self.test is None:
+            return self._all_held_out, (0, 1)
+        own = store_of(self.test, rank_sample_indices(self.test, self.transport), self.model.device)
+        return (
+            (self._all_held_out, (self.transport.rank, self.transport.size))
+            if own.on_demand
+            else (own, (0, 1))
+        )
+
+    def _share_by_person(self) -> tuple[PartyStore, Integers]:
+        """Return this rank's test samples and their people, with no person on two ranks (collective)."""
+        if self.test is None:
+            of_parties = [self._people_of(party, self._share) for party in self._share.party_ids]
+            return self._share, np.concatenate([np.zeros(0, np.int64), *of_parties])
+        people = self.people.test(len(self.test))
+        first = self.transport.rank == 0
+        clustered = np.array([int(first and Census.of(people).clustered)])
+        if not self.targets or not self.pooling.add(clustered)[0]:
+            return self._share, np.arange(int(self._share.counts.sum()))
+        whole, rows = self._all_held_out, slice(None if first else 0)
+        return PartyStore(whole.x[rows], whole.y[rows], (0,), [len(people[rows])]), people[rows]
+
+    def _people_of(self, party: int, store: PartyStore) -> Integers:
+        return self.people.judged(party, store.samples(party))
+
+    @cached_property
+    def _all_held_out(self) -> PartyStore:
+        """All test samples that this rank knows, as they were at the start of the run."""
+        if self.test is None:
+            return copy(self.store)
+        return store_of(self.test, np.arange(len(self.test)), self.model.device)
+
+    def _shared_sums(self) -> tuple[Values, dict[str, float] | None]:
+        """Return this rank's sums (3, 2) for the loaded model, and the user's metrics over all ranks."""
+        metrics = self.metrics
+        if metrics is None or self.pooling.withheld:
+            return self._measure.total(self._share, self._part), None
+        if metrics.replicated:
+            self._measure.total(self._all_held_out, observe=metrics.observe)
+        sums = self._measure.total(self._share, self._part, None if metrics.replicated else metrics.observe)
+        return sums, metrics.compute()
+
+    @torch.no_grad()
+    def try_metrics(self) -> None:
+        """Compute the user's metrics once, so that one fails before training. Every rank must call this."""
+        if self.metrics is None or self.pooling.withheld:
+            return
+        training = self.model.module.training
+        self.model.module.eval()
+        if self.masking is not None and self.test is None:
+            self._measure.total(self._share, observe=self.metrics.observe)
+            self.metrics.try_locally(self.pooling.census.people // self.masking.least)
+        else:
+            self._shared_sums()
+        self.model.module.train(training)
+
+    @torch.no_grad()
+    def __call__(self) -> Scores:
+        """Score the model. Every rank must call this and gets the same scores."""
+        self.model.module.eval()
+        self.buffers.enter_mean(self.transport)
+        sums, metrics = self._shared_sums()
+        rows, table, parties = self._own_scores()
+        if self.masking is None:
+            scores = self.pooling.open_scores(sums, rows, self.store, table, parties)
+        else:
+            scores = self.pooling.masked_scores(sums, rows)
+        return self._with_local(replace(scores, metrics=metrics), sums, rows, parties)
+
+    @torch.no_grad()
+    def unpooled(self) -> Scores:
+        """Score the model on this rank's samples, and sum no score over the ranks (collective)."""
+        self.model.module.eval()
+        self.buffers.enter_mean(self.transport)
+        sums = self._measure.total(self._share, self._part)
+        rows, _, parties = self._own_scores()
+        return self._with_local(Scores(float("nan"), None, None, repeated=True), sums, rows, parties)
+
+    def _own_scores(self) -> tuple[list[TargetRows], Values | None, list[PartyScores]]:
+        """Return this rank's predictions for the targets, and its parties' sums and scores, if any."""
+        rows = self._rows(self._target_share.x, self._target_share.y, self._people) if self.targets else []
+        if not (self.spread and (self.loss.classifies or self.store.names)):
+            return rows, None, []
+        table = self._own_table()
+        return rows, table, self._party_scores(table) if self.local or self.targets else []
+
+    def _with_local(
+        self, scores: Scores, sums: Values, rows: Sequence[TargetRows], parties: Sequence[PartyScores]
+    ) -> Scores:
+        local = None
+        if self.local:
+            own = parties if self.spread else self._site_scores(sums, rows)
+            local = LocalScores(own, self.party_scores_on, self.targets, rows, self.pooling.censuses)
+        return replace(scores, party_scores_on=self.party_scores_on, local=local)
+
+    def _party_scores(self, table: Values) -> list[PartyScores]:
+        """Score each hosted party that has a name and samples with its own model, given its sums."""
+        found = []
+        for party, sums in zip(self._each_own_model(), table, strict=True) if self.store.names else ():
+            people = self._people_of(party, self.store)
+            rows = self._rows(*self.store[party], people) if self.targets else []
+            found.append(PartyScores.of(self.store.names[party], sums, self.targets, rows, people))
+        return found
+
+    def _site_scores(self, sums: Values, rows: Sequence[TargetRows]) -> list[PartyScores]:
+        """Return the scores of all hosted parties as one, if this rank's test samples are theirs."""
+        share = self._share
+        if self.test is not None or not share.counts.any():
+            return []
+        name = ", ".join(share.names[party] for party in share.party_ids)
+        return [PartyScores.of(name, sums, self.targets, rows, self._people)]
+
+    def _each_own_model(self) -> Iterator[int]:
+        """Yield each hosted party that has samples while its model is loaded, then restore the shared one."""
+        parties = np.asarray(self.store.party_ids, int)[self.store.counts > 0].tolist()
+        if not (self.model.has_local_state or self.own):
+            yield from parties
+            return
+        shared = self.model.values.clone()
+        for party in parties:
+            self.model.load(self.own.get(party, {}).get("model", shared))
+            self.buffers.enter(party)
+            yield party
+        self.model.load(shared)
+
+    def _rows(self, x: Tensor, y: Tensor, people: Integers) -> list[TargetRows]:
+        """Return the loaded model's predictions for each target."""
+        width = 2 if len(self.targets) == 1 and self.targets[0].positive else len(self.targets)
+        outputs = [*self._measure.outputs(x)] if len(x) else [x.new_zeros(0, width)]
+        return target_rows(self.targets, torch.cat(outputs), y, people)
+
+    def module(self) -> nn.Module:
+        """Return the evaluated module. Every rank must call this."""
+        return self.model.module
+
+    def _own_sums(self) -> Values:
+        """Return the sum and count (B, 2) of each party's hits, or of its losses for regression."""
+        return self._own_table()[:, int(self.loss.classifies)]
+
+    def _own_table(self) -> Values:
+        """Return the sums (B, 3, 2) of each hosted party that has samples, with its own model."""
+        store, occupied = self.store, self.store.counts > 0
+        if not (self.model.has_local_state or self.own) and occupied.any():
+            if reads_batches(self.model, store):
+                return self._measure.by_parties(store, list(self._each_own_model()))
+            return np.add.reduceat(self._measure.samples(store.x, store.y), store.starts[occupied])
+        found = [self._measure.by_parties(store, [party])[0] for party in self._each_own_model()]
+        return np.array(found).reshape(-1, 3, 2)
+
+
+@dataclass(eq=False)
+class ConsensusEvaluator(Evaluator):
+    """Evaluates the consensus model of a gossip run: the mean of all parties' models.
+
+    With ``spread``, each party's own model is also scored on its own samples and on all test samples that its
+    rank knows. Per rank, the mean sends 2(P-1)/P * 4n bytes as "measuring",
+    and the sums of the scores count as "control".
+
+    Attributes:
+        parties: The number of parties on all ranks.
+    """
+
+    parties: int
+
+    def _held_out_share(self) -> tuple[PartyStore, tuple[int, int]]:
+        if not self.spread or self.test is None or self._all_held_out.on_demand:
+            return super()._held_out_share()
+        # The spread needs all test samples on every rank, so this rank's share is a view of them.
+        whole, ranks, rank = self._all_held_out, self.transport.size, self.transport.rank
+        x, y = (part.tensor_split(ranks)[rank] for part in (whole.x, whole.y))
+        return PartyStore(x, y, (0,), [len(x)], held_out=True), (0, 1)
+
+    @torch.no_grad()
+    def __call__(self, rows: Tensor) -> Scores:  # type: ignore[override]
+        """Score the hosted parties' models, ``rows`` (B, n) in the order of the store's ``party_ids``.
+
+        The model is left with the consensus values. Every rank must call this and gets the same scores.
+        """
+        mean = self.mean(rows)
+        differences = (row[chunk] - mean[chunk] for row in rows for chunk in self._chunks())
+        norms = [torch.linalg.vector_norm(one, dtype=torch.float64).to(mean.device) for one in differences]
+        squares = sum(norm**2 for norm in torch.stack(norms).tolist()) if norms else 0.0
+        self.model.module.eval()
+        sums_of_own, scores = self._own_models(rows)
+        groups = [ratios(sums_of_own), *scores]
+        self.model.load(mean)
+        self.buffers.enter_mean(self.transport)
+        shared, metrics = self._shared_sums()
+        sums = np.append(shared, squares)
+        sums, (own, model_accuracy, model_loss) = self._measure.together(sums, groups)
+        loss, accuracy, f1 = scores_of(sums[:-1].reshape(3, 2))
+        distance = float(np.sqrt(sums[-1] / self.parties))
+        by_party = self._measure.by_party(self.store, sums_of_own) if self.spread else None
+        own = own if self.loss.classifies else None
+        on = self.party_scores_on
+        return Scores(
+            loss, accuracy, own, distance, model_accuracy, model_loss, f1, by_party, None, on, metrics
+        )
+
+    @torch.no_grad()
+    def mean(self, rows: Tensor) -> Tensor:
+        """Return the mean (n,) of all ranks' ``rows`` (B, n), identical on every rank (collective)."""
+        mean = self.model.layout.empty()
+        for chunk in self._chunks():
+            total = torch.zeros_like(mean[chunk], dtype=torch.float64)
+            for row in rows[:, chunk]:
+                total += row
+            mean[chunk].copy_(total.div_(self.parties))
+        self._measure.reduce(mean, "measuring", message=CONSENSUS_MODEL)
+        return mean
+
+    def _chunks(self) -> list[slice]:
+        """Divide the model's elements so that float64 temporaries stay small compared with the rows."""
+        size = max(_MIN_CHUNK * len(self.store.party_ids), _MIN_CHUNK, self.model.n // _MAX_CHUNKS)
+        return [slice(start, start + size) for start in range(0, self.model.n, size)]
+
+    def _own_models(self, rows: Tensor) -> tuple[Values, list[Values]]:
+        """Score each hosted party's own model.
+
+        Returns:
+            The sum and count (B, 2) of hits, or of losses for regression, on each non-empty party's own
+            samples; and the models' accuracies and losses on the test samples.
+        """
+        own, groups = np.zeros((0, 2)), ([], [])  # type: tuple[Values, tuple[list[float], list[float]]]
+        which = int(self.loss.classifies)
+        for party, count, row in zip(self.store.party_ids, self.store.counts, rows, strict=True):
+            if not self.spread:
+                break
+            self.model.load(row)
+            self.buffers.enter(party)
+            if count:
+                own = np.vstack([own, self._measure.by_parties(self.store, [party])[0, which]])
+            loss, accuracy, _ = scores_of(self._measure.total(self._all_held_out))
+            for group, value in zip(groups, (accuracy, loss), strict=True):
+                if value is not None:
+                    group.append(value)
+        return own, [np.array(group) for group in groups]

@@ -1,0 +1,301 @@
+"""Computes per-sample losses and accuracies for evaluation, and reduces them over the ranks."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.comm.gate import MessageKind, declare
+from hpc_fl.comm.gate.kinds.scores import SITE_SCORES
+from hpc_fl.comm.transport import Buffer, ReduceOp, Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import logits_of, read_output
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.source import Int64Array, Source
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import ModelError
+from hpc_fl.training.batching.rows import Rows
+from hpc_fl.training.objectives.losses import IGNORED, BinaryCrossEntropy, Loss
+from hpc_fl.training.objectives.objective import (
+    loss_weight,
+    naming_failures,
+    party_name,
+    reads_batches,
+    standard_loss,
+    summed_loss,
+)
+
+Values = NDArray[np.float64]
+Spread = Mapping[str, float]
+"""``min``, ``mean``, ``max`` and ``std`` (of the whole population) over parties, and ``worst_tenth``, the
+mean of the lowest tenth of them.
+"""
+
+Observer = Callable[[Tensor, Tensor], None]
+"""Receives the float32 logits and the targets of each evaluation batch."""
+
+Sum = Callable[[NDArray[Any]], NDArray[Any]]
+"""Returns the sum of an int64 or float64 array over the ranks (collective)."""
+
+_TENTH: Final = 10
+BATCH_BYTES: Final = 8 << 20
+"""The target size of the largest activation of an evaluation batch, chosen to stay in the cache."""
+
+
+def read_samples(source: Source, indices: Int64Array, device: torch.device) -> tuple[Tensor, Tensor]:
+    """Read the samples at ``indices`` as tensors (x, y) on ``device``."""
+    x, y = (torch.from_numpy(array).to(device) for array in source.rows(indices))
+    return x, y
+
+
+def rank_sample_indices(source: Source, transport: Transport) -> Int64Array:
+    """Return the indices of this rank's contiguous share of the samples."""
+    return np.array_split(np.arange(len(source)), transport.size)[transport.rank]
+
+
+class Measure:
+    """Evaluates the model in ``model.values``. The caller puts the module into evaluation mode.
+
+    ``fits`` is a batch size that is known to fit into memory, such as that of training. Samples that
+    are read on demand are scored in batches of at most that size.
+    """
+
+    def __init__(
+        self, model: FlatModel, loss: Loss, transport: Transport, ledger: Ledger, fits: int = 1
+    ) -> None:
+        self._model, self._loss, self._fits = model, loss, fits
+        self._transport, self._ledger = transport, ledger
+        self._activation_bytes: int | None = None
+
+    def total(
+        self, store: PartyStore, part: tuple[int, int] = (0, 1), observe: Observer | None = None
+    ) -> Values:
+        """Return the sums (3, 2) of :func:`score_terms` over all samples in ``store``.
+
+        Of a store that is read on demand, only the batches of ``part``, (rank, ranks), are scored.
+        """
+        if not reads_batches(self._model, store):
+            return self.samples(store.x, store.y, observe).sum(0)  # type: ignore[no-any-return]
+        return self._scan(store, store.party_ids, part, observe).sum(0)  # type: ignore[no-any-return]
+
+    def by_parties(self, store: PartyStore, parties: Sequence[int]) -> Values:
+        """Return the sums (B, 3, 2) of :func:`score_terms` over each party's samples."""
+        if reads_batches(self._model, store):
+            return self._scan(store, parties)
+        return np.array([self.samples(*store[party]).sum(0) for party in parties]).reshape(-1, 3, 2)
+
+    def _scan(
+        self,
+        store: PartyStore,
+        parties: Sequence[int],
+        part: tuple[int, int] = (0, 1),
+        observe: Observer | None = None,
+    ) -> Values:
+        self._model.share.gather()
+        places = {party: place for place, party in enumerate(parties)}
+        sums = torch.zeros(len(parties), 3, 2, dtype=torch.float64, device=self._model.device)
+        for party, batch in store.scan(parties, self._fits, part):
+            name = "the test set" if store.held_out and len(store) == 1 and not store.names else None
+            with naming_failures(name or party_name(store, party)):
+                self._add_terms(sums[places[party]], batch, observe)
+        found: Values = sums.cpu().numpy()
+        return found
+
+    def _add_terms(self, sums: Tensor, batch: Batch, observe: Observer | None) -> None:
+        """Add a batch to ``sums`` (3, 2). Every label counts equally, however long its batch is padded."""
+        call, loss = self._model.call, self._loss
+        with call.scoring(self._model.module):
+            returned = self._model.run(batch.inputs, batch.targets)
+        if weight := loss_weight(call, loss, batch):
+            sums[0, 0] += summed_loss(call, loss, returned, batch, weight)
+            sums[0, 1] += weight
+        if not loss.classifies and observe is None:
+            return
+        if batch.targets is None or read_output(returned).logits is None:
+            raise ModelError("metrics need logits and targets, but the model or its batches have none")
+        outputs, targets = call.align(logits_of(returned), batch.targets)
+        if loss.classifies and targets.numel():
+            sums[1:] += _accuracy_and_f1_terms(loss, outputs, targets).sum(0) * targets[0].numel()
+        if observe is not None:
+            observe(outputs, targets)
+
+    def samples(self, x: Tensor, y: Tensor, observe: Observer | None = None) -> Values:
+        """Return each sample's numerator and denominator (n, 3, 2) of loss, accuracy and F1.
+
+        Pass their sum over the samples to :func:`scores_of`.
+        """
+        self._model.share.gather()
+        if not len(x):
+            return np.zeros((0, 3, 2))
+        found, first = [], 0
+        for outputs in self.outputs(x):
+            targets = y[first : first + len(outputs)]
+            found.append(score_terms(self._loss, outputs, targets))
+            if observe is not None:
+                observe(outputs, targets)
+            first += len(outputs)
+        table: Values = torch.cat(found).cpu().numpy()
+        return table
+
+    def outputs(self, x: Rows) -> Iterator[Tensor]:
+        """Yield the model's outputs for ``x``, one batch at a time."""
+        if self._activation_bytes is None:
+            self._activation_bytes = _activation_bytes(self._model, x[:2])
+        most = max(self._fits, BATCH_BYTES // self._activation_bytes)
+        # Split evenly, because a last batch of one sample is too small for some layers.
+        yield from map(self._model, x.tensor_split(-(-len(x) // most)))
+
+    def reduce(
+        self, buf: Buffer, kind: str, op: ReduceOp = "sum", message: MessageKind | None = None
+    ) -> None:
+        """Allreduce ``buf`` in place, and count a ring allreduce's bytes as ``kind`` (collective).
+
+        ``message`` replaces the kind of message with which the transport was declared.
+        """
+        self._ledger.add(kind, ring_bytes(buf.nbytes, self._transport.size))
+        (self._transport if message is None else declare(self._transport, message)).allreduce(buf, op)
+
+    def sum(self, values: NDArray[Any]) -> NDArray[Any]:
+        """Return the unmasked sum of an array over the ranks, counted as "control" (collective)."""
+        total = np.array(values, order="C")
+        self.reduce(total.reshape(-1), "control")
+        return total
+
+    def by_party(self, store: PartyStore, sums: Values) -> dict[str, float] | None:
+        """Return each party's mean score by name, over all ranks, or None if the parties have no names.
+
+        ``sums`` (B, 2) holds a sum and a count for each hosted party that has samples in ``store``. Every
+        rank must call this and gets the same result.
+        """
+        if not store.names:
+            return None
+        found = np.zeros((2, len(store.names)))
+        found[:, np.asarray(store.party_ids, int)[store.counts > 0]] = sums.T
+        self.reduce(found, "control", message=SITE_SCORES)
+        return {name: float(sum_ / n) for name, sum_, n in zip(store.names, *found, strict=True) if n}
+
+    def together(self, sums: Values, groups: Sequence[Values]) -> tuple[Values, list[Spread | None]]:
+        """Sum ``sums`` over the ranks, and summarise each group of per-party values over all parties.
+
+        Every rank must call this and gets the same result.
+
+        Args:
+            sums: This rank's part of the sums.
+            groups: For each metric, one value per hosted party that has one.
+
+        Returns:
+            The total sums, and each group's :data:`Spread`, or None if no party has a value.
+        """
+        moments = [np.array([v.sum(), np.square(v).sum(), len(v)]) for v in groups]
+        message = np.concatenate([sums, *moments])
+        self.reduce(message, "control")
+        moments = np.split(message[len(sums) :], len(groups))
+        if not any(count for _, _, count in moments):
+            return message[: len(sums)], [None] * len(groups)
+        highest = np.array([v.max(initial=-np.inf) for v in groups])
+        self.reduce(highest, "control", "max")
+        lowest = self._lowest(groups, [-(-int(count) // _TENTH) for _, _, count in moments])
+        return message[: len(sums)], [
+            _summarise(*each) for each in zip(moments, lowest, highest.tolist(), strict=True)
+        ]
+
+    def _lowest(self, groups: Sequence[Values], numbers: Sequence[int]) -> list[Values]:
+        """Return the ``numbers[i]`` lowest values of group i over all ranks, sorted (collective)."""
+        mine = [np.sort(v)[:n] for v, n in zip(groups, numbers, strict=True)]
+        padded = [np.append(v, np.full(n - len(v), np.inf)) for v, n in zip(mine, numbers, strict=True)]
+        message = np.concatenate(padded)
+        table = np.empty((self._transport.size, len(message)))
+        self._transport.allgather(message, table)
+        self._ledger.add("control", (self._transport.size - 1) * message.nbytes)
+        parts = np.split(table, np.cumsum(numbers)[:-1], axis=1)
+        return [np.sort(part, axis=None)[:n] for part, n in zip(parts, numbers, strict=True)]
+
+
+def ring_bytes(nbytes: int, ranks: int) -> int:
+    """Return the bytes that one rank sends in a ring allreduce of a buffer of ``nbytes``."""
+    return -(-2 * (ranks - 1) * nbytes // ranks)
+
+
+def _activation_bytes(model: FlatModel, x: Tensor) -> int:
+    """Return the bytes per sample of the largest input or layer output, found by a forward pass."""
+    found = [x.nbytes]
+    handles = [
+        layer.register_forward_hook(
+            lambda _layer, _given, made: found.append(made.nbytes if isinstance(made, Tensor) else 0)
+        )
+        for layer in model.module.modules()
+    ]
+    gpus = [device for device in model.devices if device.type == "cuda"]
+    with torch.random.fork_rng(devices=gpus):
+        model(x)
+    for handle in handles:
+        handle.remove()
+    return max(1, max(found) // len(x))
+
+
+def score_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return each sample's numerator and denominator (b, 3, 2) of loss, accuracy and F1, in float64."""
+    found = torch.zeros(len(targets), 3, 2, dtype=torch.float64, device=outputs.device)
+    shares = loss.shares(targets)
+    found[:, 0, 0] = loss.per_sample(outputs, targets)
+    found[:, 0, 1] = 1.0 if shares is None else shares
+    if loss.classifies:
+        found[:, 1:] = _accuracy_and_f1_terms(loss, outputs, targets)
+    return found
+
+
+def ratios(sums: Values) -> Values:
+    """Return sum / count for each row of ``sums`` (B, 2) whose count is positive."""
+    total, number = sums[sums[:, 1] > 0].T
+    found: Values = total / number
+    return found
+
+
+def _accuracy_and_f1_terms(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return each sample's numerator and denominator (b, 2, 2) of accuracy and F1.
+
+    For class targets (b, ...) the prediction is the argmax of the outputs (b, ..., C) or (b, C, ...). For
+    binary targets, each of which has one output, it is the labels whose output is above 0.
+    """
+    if targets.dim() < outputs.dim() and not isinstance(standard_loss(loss), BinaryCrossEntropy):
+        counted = targets != IGNORED
+        right = (outputs.argmax(1 if loss.classes_first else -1) == targets) & counted
+        columns = [right, counted, torch.zeros_like(right), torch.zeros_like(right)]
+    else:
+        predicted, actual = outputs.reshape(targets.shape) > 0, targets > 0.5
+        both, either = 2 * (predicted & actual), predicted.int() + actual.int()
+        columns = [predicted == actual, torch.ones_like(actual), both, either]
+    parts = [column.double().reshape(len(targets), -1).mean(1) for column in columns]
+    return torch.stack(parts, 1).view(-1, 2, 2)
+
+
+def scores_of(sums: Values) -> tuple[float, float | None, float | None]:
+    """Return loss, accuracy and micro F1 from the summed table (3, 2) of :func:`score_terms`.
+
+    Accuracy and F1 are None if they do not apply.
+    """
+    loss, accuracy, f1 = (float(part / whole) if whole else None for part, whole in sums)
+    return 0.0 if loss is None else loss, accuracy, f1
+
+
+def spread_of(values: Values) -> Spread | None:
+    """Return the :data:`Spread` of values that are all at hand, or None if there are none."""
+    moments = np.array([values.sum(), np.square(values).sum(), len(values)])
+    return _summarise(
+        moments, np.sort(values)[: -(-len(values) // _TENTH)], float(values.max(initial=-np.inf))
+    )
+
+
+def _summarise(moments: Values, lowest: Values, high: float) -> Spread | None:
+    total, squares, count = (float(moment) for moment in moments)
+    if not count:
+        return None
+    mean = total / count
+    # MPI's maximum with a NaN depends on the order of reduction, whereas the sum is NaN on every rank.
+    low, worst, high = (mean,) * 3 if np.isnan(mean) else (float(lowest[0]), float(lowest.mean()), high)
+    std = float(np.sqrt(np.maximum(squares / count - mean * mean, 0.0)))
+    return {"min": low, "mean": mean, "max": high, "std": std, "worst_tenth": worst}

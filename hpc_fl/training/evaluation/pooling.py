@@ -1,0 +1,125 @@
+"""Combines the ranks' evaluation sums into the scores of a global model, with or without masks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from hpc_fl.comm.control import allgather_json
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.scores import SITE_SCORES
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.sites.scores.masking import Masking
+from hpc_fl.training.evaluation.auroc_interval import Census
+from hpc_fl.training.evaluation.binary_metrics import Integers
+from hpc_fl.training.evaluation.measure import Measure, Values, ratios, scores_of
+from hpc_fl.training.evaluation.scores import PartyScores, Scores
+from hpc_fl.training.evaluation.targets import (
+    Target,
+    TargetRows,
+    add_party_areas,
+    areas_of,
+    exact_scores,
+    target_censuses,
+    target_record,
+)
+
+
+@dataclass(eq=False)
+class Pooling:
+    """Turns each rank's sums into the scores of all ranks. Every rank must make the same calls.
+
+    Attributes:
+        measure: Reduces without masks.
+        transport: The ranks that evaluate together.
+        ledger: Counts the bytes that are sent.
+        targets: A table's targets.
+        classifies: Whether the task has an accuracy.
+        masking: Set if the sites hide their data from each other. No party's scores are then sent.
+        census: The test samples of all ranks, once :meth:`count` has run.
+        censuses: Those samples by class, for each target.
+    """
+
+    measure: Measure
+    transport: Transport
+    ledger: Ledger
+    targets: Sequence[Target]
+    classifies: bool
+    masking: Masking | None
+
+    def __post_init__(self) -> None:
+        self.add = self.measure.sum if self.masking is None else self.masking.add
+        self.census, self.censuses = Census(0, 0), list[Census]()
+
+    def count(self, share: PartyStore, people: Integers) -> None:
+        """Count the test samples of all ranks, given this rank's and their people."""
+        if self.targets or self.masking is not None:
+            by_class = target_censuses(self.targets, share.y, people) if self.targets else []
+            mine = [Census.of(people), *by_class]
+            self.census, *self.censuses = (Census(*counts) for counts in self.add(np.array(mine)).tolist())
+
+    @property
+    def withheld(self) -> str | None:
+        """The overall scores that are withheld, with the reason, or None."""
+        if self.masking is None:
+            return None
+        return self.masking.withheld(self.census, self.targets, self.censuses)
+
+    @property
+    def withholds_all(self) -> bool:
+        """Whether there is no score of all sites together."""
+        return self.masking is not None and self.masking.hides_all(self.census)
+
+    def masked_scores(self, sums: Values, rows: Sequence[TargetRows]) -> Scores:
+        """Combine the ranks' sums (3, 2) and their predictions for each target under masks."""
+        assert self.masking is not None
+        if self.withholds_all:
+            return Scores(float("nan"), None, None, withheld=self.withheld)
+        found = [self.masking.scores(*one) for one in zip(self.targets, rows, self.censuses, strict=True)]
+        loss, accuracy, f1 = scores_of(self.add(sums))
+        told = target_record(self.targets, found) or None
+        return Scores(loss, accuracy, None, f1=f1, told=told, withheld=self.withheld)
+
+    def open_scores(
+        self,
+        sums: Values,
+        rows: Sequence[TargetRows],
+        store: PartyStore,
+        table: Values | None,
+        parties: Sequence[PartyScores],
+    ) -> Scores:
+        """Combine the ranks' sums, predictions and parties' scores without masks.
+
+        Args:
+            sums: This rank's sums (3, 2).
+            rows: Its predictions for each target.
+            store: The samples on which its parties were scored.
+            table: The sums (B, 3, 2) of those parties that have samples, or None if no party is scored.
+            parties: Their scores, if there are targets.
+        """
+        found = [exact_scores(*one, self.add) for one in zip(self.targets, rows, self.censuses, strict=True)]
+        own = np.zeros((0, 2)) if table is None else table[:, int(self.classifies)]
+        total, (accuracies,) = self.measure.together(sums.ravel(), [ratios(own)])
+        by_party = None if table is None else self.measure.by_party(store, own)
+        if by_party and any(target.positive for target in self.targets):
+            mine = {party.name: areas_of(party.targets) for party in parties}
+            ranks = allgather_site_scores(self.transport, self.ledger, mine)
+            areas = {name: of_party for of_rank in ranks for name, of_party in of_rank.items()}
+            add_party_areas(found, {name: areas[name] for name in by_party})
+        loss, accuracy, f1 = scores_of(total.reshape(sums.shape))
+        told = target_record(self.targets, found) or None
+        return Scores(
+            loss, accuracy, accuracies if self.classifies else None, f1=f1, by_party=by_party, told=told
+        )
+
+
+def allgather_site_scores(transport: Transport, ledger: Ledger, value: object) -> list[Any]:
+    """Return every rank's JSON ``value``, which is sent without masks, in the order of ranks (collective)."""
+    ledger.add("control", (transport.size - 1) * len(json.dumps(value)))
+    return allgather_json(declare(transport, SITE_SCORES), value)

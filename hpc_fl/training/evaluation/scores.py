@@ -1,0 +1,126 @@
+"""The result of an evaluation: the scores that all ranks share, and those that stay on this rank."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+import numpy as np
+
+from hpc_fl.training.evaluation.auroc_interval import Census
+from hpc_fl.training.evaluation.binary_metrics import BinaryRows, Integers
+from hpc_fl.training.evaluation.measure import Spread, Values, scores_of
+from hpc_fl.training.evaluation.targets import Target, TargetRows, exact_scores
+
+_NOT_RECORDED: Final = ("told", "party_scores_on", "local", "repeated")
+
+
+@dataclass(frozen=True)
+class PartyScores:
+    """The scores of one hosted party on its own samples.
+
+    Attributes:
+        name: The party's name.
+        loss: The loss.
+        accuracy: The accuracy; None for regression.
+        people: The codes of the distinct people among the samples.
+        targets: Each target's further scores.
+        censuses: Each target's numbers of rows and people.
+    """
+
+    name: str
+    loss: float
+    accuracy: float | None
+    people: Integers
+    targets: Sequence[Mapping[str, Any]] = ()
+    censuses: Sequence[Census] = ()
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        sums: Values,
+        targets: Sequence[Target],
+        rows: Sequence[TargetRows],
+        people: Integers,
+    ) -> PartyScores:
+        """Score a party from its sums (3, 2), its predictions for each target, and its samples' people."""
+        loss, accuracy, _ = scores_of(sums)
+        censuses = [Census.of(people, one.labels if isinstance(one, BinaryRows) else None) for one in rows]
+        return cls(
+            name, loss, accuracy, np.unique(people), [*map(exact_scores, targets, rows, censuses)], censuses
+        )
+
+
+@dataclass(frozen=True)
+class LocalScores:
+    """The part of an evaluation that was not sent.
+
+    Attributes:
+        parties: The scores of the hosted parties that have samples.
+        scores_on: Whether those are test samples or training samples.
+        targets: The table's targets.
+        rows: This rank's predictions for each target, on its part of the test samples.
+        censuses: The test samples of all ranks, for each target.
+    """
+
+    parties: Sequence[PartyScores]
+    scores_on: Literal["train", "test"]
+    targets: Sequence[Target] = ()
+    rows: Sequence[TargetRows] = ()
+    censuses: Sequence[Census] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Scores:
+    """The result of one evaluation.
+
+    If every party has its own model, ``loss`` and ``accuracy`` are those of the consensus model, their mean.
+
+    Attributes:
+        loss: The loss on the test samples.
+        accuracy: The accuracy on the test samples; None for regression.
+        party_accuracy: The spread over parties of each party's accuracy on its own samples.
+        consensus_distance: sqrt(1/N sum_i ||x_i - mean||^2). Kong, Lin, Koloskova, Jaggi, Stich: Consensus
+            Control for Decentralized Deep Learning, ICML 2021.
+        model_accuracy: The spread over parties of their own models' accuracy on the shared test samples.
+        model_loss: The same spread for the loss.
+        f1: The micro F1 score of a multi-label task.
+        by_party: Each named party's accuracy on its own samples, or its loss for regression.
+        told: Further scores of a table's targets; see :mod:`hpc_fl.training.evaluation.targets`.
+        party_scores_on: Whether the parties' own samples are test samples or training samples.
+        metrics: The values of the user's metrics by name.
+        withheld: Why scores of all sites together are missing, under secure aggregation.
+        withheld_by_party: Why scores of a party are missing, by its name.
+        repeated: Whether nothing was summed, because other sites have already evaluated this round.
+        local: What only this rank knows, under ``data.local``. All other attributes are equal on all ranks.
+    """
+
+    loss: float
+    accuracy: float | None
+    party_accuracy: Spread | None
+    consensus_distance: float | None = None
+    model_accuracy: Spread | None = None
+    model_loss: Spread | None = None
+    f1: float | None = None
+    by_party: Mapping[str, float] | None = None
+    told: Mapping[str, Any] | None = None
+    party_scores_on: Literal["train", "test"] = "train"
+    metrics: Mapping[str, float] | None = None
+    withheld: str | None = None
+    withheld_by_party: Mapping[str, str] | None = None
+    repeated: bool = False
+    local: LocalScores | None = field(default=None, compare=False, repr=False)
+
+    def record(self) -> dict[str, Any]:
+        """Return the scores as keys of a metrics record, without those that do not apply."""
+        found = {name: getattr(self, name) for name in self.__slots__ if name not in _NOT_RECORDED}
+        return {k: v for k, v in found.items() if v is not None} | dict(self.told or {})
+
+    def party_labels(self) -> dict[str, Any]:
+        """Return the record keys that say whether the parties' scores are training or test scores."""
+        if self.party_accuracy is None:
+            return {} if self.by_party is None else {"party_scores_on": self.party_scores_on}
+        on = self.party_scores_on
+        return {"party_scores_on": on, f"party_{on}_accuracy": self.party_accuracy}

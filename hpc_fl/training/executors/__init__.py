@@ -1,0 +1,1 @@
+"""The executors, which run the local steps of a rank's parties."""

@@ -1,0 +1,228 @@
+"""Chooses the executor and the thread count with a short, cached benchmark (``executor: auto``)."""
+
+import logging
+import math
+import platform
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from hpc_fl.comm.gate import declare
+from hpc_fl.comm.gate.kinds.control import SPEED
+from hpc_fl.comm.measurement_cache import CachedMeasurement, max_over_ranks
+from hpc_fl.comm.transport import Transport
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.telemetry.log import print_and_log
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import ModelError
+from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork, step_count
+from hpc_fl.training.executors.batched import MAX_BYTES, VmapExecutor
+from hpc_fl.training.executors.loop import LoopExecutor
+
+WORTH_MEASURING: Final = 60.0
+"""The projected seconds of training below which ``vmap``, whose set-up costs about 3 s, is not tried."""
+
+_TRIAL_STEPS: Final = 10
+"""The largest number of local steps per party in a trial."""
+
+_TRIAL_PARTIES: Final = 3
+
+_TRIALS: Final = 5
+_TRIAL_SECONDS: Final = 0.2
+"""A trial is repeated ``_TRIALS`` times, or until it has taken this long."""
+_MARGIN: Final = 0.7
+"""vmap is chosen below this fraction of the loop's time. Trials are noisy, and real gains are about 2x."""
+
+_ONE_THREAD_TOLERANCE: Final = 1.03
+"""One thread is chosen if it is at most this factor slower, which leaves cores to other jobs."""
+
+_CACHE_VERSION: Final = 6
+"""Increase this when the decision rule changes, to invalidate cached choices."""
+
+
+@dataclass(frozen=True)
+class ExecutorChoice:
+    """The chosen executor, a one-line reason for the log, and ``threads`` = 1 if one thread is enough."""
+
+    name: str
+    reason: str
+    threads: int | None = None
+
+
+def measure_fastest_executor(
+    model: FlatModel,
+    store: PartyStore,
+    work: LocalWork,
+    transport: Transport,
+    *,
+    cohort: int,
+    rounds: int,
+    sparing: bool = False,
+    progress: bool = False,
+) -> ExecutorChoice:
+    """Return the faster executor for this run. Every rank must call this and gets the same choice.
+
+    The choice is cached (:class:`CachedMeasurement`), so that repeating the run gives bitwise identical
+    results.
+
+    Args:
+        model: The model. Its values are restored after the trials.
+        store: The hosted parties' samples.
+        work: The local training to time.
+        transport: The ranks.
+        cohort: The number of parties that train on one rank in one round.
+        rounds: The number of rounds of the run.
+        sparing: Also test whether one thread per rank is enough.
+        progress: Print a message when a measurement begins.
+    """
+    transport = declare(transport, SPEED)
+    cache_key = _cache_key(model, store, work, (cohort, rounds, transport.size, sparing))
+    kept = CachedMeasurement(transport, "executor", cache_key)
+    known = kept.known
+    if known is not None and (
+        known["name"] == LoopExecutor.name or _vmap_works(model, store, work, transport)
+    ):
+        return ExecutorChoice(
+            **known | {"reason": f"{known['reason']} (measured earlier, kept in {kept.path})"}
+        )
+    if progress and transport.rank == 0:
+        print_and_log(
+            __name__,
+            logging.INFO,
+            "measuring which executor is faster here: some seconds, minutes for a large model; once",
+        )
+    threads, received = _ThreadTrial(transport, torch.get_num_threads(), sparing), model.values.clone()
+    choice = _measure(model, received, store, work, threads, cohort, rounds)
+    model.load(received)
+    kept.keep(asdict(choice))
+    return choice
+
+
+def _vmap_works(model: FlatModel, store: PartyStore, work: LocalWork, transport: Transport) -> bool:
+    """Return whether vmap still works on all ranks, since the user's model or loss may have changed."""
+    refused = 0.0
+    try:
+        VmapExecutor(model, store, work)
+    except ModelError:
+        refused = 1.0
+    return max_over_ranks(transport, refused) == 0
+
+
+@dataclass(frozen=True)
+class _ThreadTrial:
+    """Compares one thread with the ``most`` threads that this rank has."""
+
+    transport: Transport
+    most: int
+    sparing: bool
+
+    def fewest(self, trial: Callable[[], float]) -> tuple[float, int | None]:
+        """Return the slowest rank's seconds for ``trial``, and 1 if one thread is enough or else None.
+
+        Every rank must call this. It leaves torch with all threads.
+        """
+        seconds = trial()
+        one_thread = seconds if self.sparing else math.inf
+        if self.sparing and self.most > 1:
+            torch.set_num_threads(1)
+            one_thread = trial()
+            torch.set_num_threads(self.most)
+        all_threads, one_thread = (
+            max_over_ranks(self.transport, seconds),
+            max_over_ranks(self.transport, one_thread),
+        )
+        return (one_thread, 1) if one_thread <= _ONE_THREAD_TOLERANCE * all_threads else (all_threads, None)
+
+
+def _measure(
+    model: FlatModel,
+    received: Tensor,
+    store: PartyStore,
+    work: LocalWork,
+    threads: _ThreadTrial,
+    cohort: int,
+    rounds: int,
+) -> ExecutorChoice:
+    """Time the executors, training from ``received``. This overwrites the model's values."""
+    parties = store.party_ids[: max(1, cohort)]
+    per_party = float(step_count(work).total(store.counts, store.party_ids).mean()) if parties else 0.0
+    trial = _with_steps(work, min(_TRIAL_STEPS, round(per_party)))
+    steps = rounds * cohort * per_party
+    loop = LoopExecutor(model, store, trial, LocalBuffers(model))
+    loop_seconds, loop_threads = threads.fewest(
+        lambda: steps * _time_executor(loop, parties[:_TRIAL_PARTIES], received)[1]
+    )
+    if loop_seconds < WORTH_MEASURING:
+        reason = f"local training takes about {loop_seconds:.1f} s in all: little to gain from vmap"
+        return ExecutorChoice("loop", reason, loop_threads)
+    if model.n * 4 * 2 > MAX_BYTES:
+        reason = "two models of this size do not fit a group: vmap would train one at a time"
+        return ExecutorChoice("loop", reason, loop_threads)
+    preparation, problem = math.inf, "the model cannot be batched on another rank"
+    try:
+        vmap = VmapExecutor(model, store, trial)
+        preparation = _time_executor(vmap, parties, received)[0]
+    except ModelError as error:
+        problem = str(error).partition(";")[0]  # drop the advice to use loop, which now happens anyway
+    if not math.isfinite(max_over_ranks(threads.transport, preparation)):
+        return ExecutorChoice("loop", problem, loop_threads)
+    vmap_seconds, vmap_threads = threads.fewest(
+        lambda: preparation + steps * _time_executor(vmap, parties, received)[1]
+    )
+    reason = f"local training would take {loop_seconds:.3g} s by loop, {vmap_seconds:.3g} s by vmap"
+    faster = vmap_seconds < _MARGIN * loop_seconds
+    return ExecutorChoice("vmap" if faster else "loop", reason, vmap_threads if faster else loop_threads)
+
+
+def _with_steps(work: LocalWork, steps: int) -> LocalWork:
+    """Return ``work`` with the same number of local steps for every party."""
+    return replace(work, steps=replace(work.steps, steps=max(1, steps), each=None))
+
+
+def measure_steps_per_second(model: FlatModel, store: PartyStore, work: LocalWork) -> float:
+    """Measure this rank's local steps per second with the loop executor, or infinity if it hosts no party."""
+    received = model.values.clone()
+    executor = LoopExecutor(model, store, _with_steps(work, _TRIAL_STEPS), LocalBuffers(model))
+    seconds = _time_executor(executor, store.party_ids[:_TRIAL_PARTIES], received)[1]
+    model.load(received)
+    return 1 / seconds if seconds else math.inf
+
+
+def _time_executor(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[float, float]:
+    """Return the one-off warm-up seconds, and the seconds per party and step in the fastest of a few runs."""
+    if not parties:
+        return 0.0, 0.0
+    first, steps = _run(executor, parties, received)
+    runs = [_run(executor, parties, received)[0]]
+    while len(runs) < _TRIALS and sum(runs) < _TRIAL_SECONDS:
+        runs.append(_run(executor, parties, received)[0])
+    return max(0.0, first - min(runs)), min(runs) / max(1, steps)
+
+
+def _run(executor: Executor, parties: Sequence[int], received: Tensor) -> tuple[float, int]:
+    """Return the seconds and the local steps of one trial, including the work that it queued on a GPU."""
+    start = time.perf_counter()
+    steps = sum(int(trained.steps.sum()) for trained in executor.train(parties, received, 0))
+    if received.is_cuda:
+        torch.cuda.synchronize(received.device)
+    return time.perf_counter() - start, steps
+
+
+def _cache_key(model: FlatModel, store: PartyStore, work: LocalWork, run: tuple[int, ...]) -> dict[str, Any]:
+    """Return everything that the cached choice depends on."""
+    return {
+        "rule": (_CACHE_VERSION, WORTH_MEASURING),
+        "shapes": [s.shape for s in model.segments],
+        "module": repr(model.module),
+        "steps": asdict(work.steps),
+        "optimizer": repr(work.optimizer),
+        "loss": type(work.loss).__name__,
+        "clip": work.clip_norm,
+        "samples": store.counts.tolist(),
+        "run": (*run, torch.get_num_threads(), str(model.device)),
+        "machine": (platform.node(), platform.machine(), torch.__version__),
+    }

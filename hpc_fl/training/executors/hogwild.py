@@ -1,0 +1,128 @@
+"""Threads that step over one model in shared memory, without locks.
+
+Recht, Re, Wright, Niu: Hogwild!: A Lock-Free Approach to Parallelizing Stochastic Gradient Descent, NeurIPS
+2011. Each thread takes the next batch, reads the parameters as they are, and adds its step to them as they
+are then: steps of others may come between. So two runs differ.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from threading import Lock
+
+import torch
+from torch import Tensor
+
+from hpc_fl.core.rng import key
+from hpc_fl.training.batching.feed import StepBatch, TensorFeed
+from hpc_fl.training.determinism import seed_generators
+from hpc_fl.training.executor import StepHook, Trained
+from hpc_fl.training.executors.loop import LoopExecutor
+from hpc_fl.training.objectives.losses import batch_loss
+from hpc_fl.training.objectives.objective import OwnLoss, loss_weight, mean_loss
+from hpc_fl.training.seeding import Stream
+
+
+class HogwildExecutor(LoopExecutor):
+    """Trains one party at a time with lock-free plain SGD on all of this rank's torch threads.
+
+    Each thread holds the gradients and activations of one batch.
+    """
+
+    name = "hogwild"
+
+    def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
+        model, work, round_ = self._model, self._work, feed.round_
+        seed_generators(key(work.seed, Stream.LOCAL, round_, party_id), model.devices)
+        plan = feed.plan(party_id)
+        model.load(received)
+        self._buffers.enter(party_id)
+        steps = range(int(plan.steps[0]))
+        batch_of, lock = feed.steps(party_id, plan), Lock()
+        pending = ((batch_of(step), work.optimizer.learning_rate(round_, step)) for step in steps)
+        ids, shared = (party_id,), slice(model.shared)
+        params, start = model.params[shared].unsqueeze(0), received[shared].unsqueeze(0)
+        if hook is not None:
+            hook.start(ids, start)
+            hook.project(ids, params, start)
+        stream = torch.cuda.current_stream(model.device) if model.device.type == "cuda" else None
+
+        def next_step() -> tuple[StepBatch, float] | None:
+            with lock:
+                return next(pending, None)
+
+        def take_steps(_: int) -> Tensor:
+            if stream is not None:  # A new thread starts on the default stream of GPU 0.
+                torch.cuda.set_stream(stream)
+            total = torch.zeros(1, dtype=torch.float64, device=model.device)
+            for batch, rate in iter(next_step, None):
+                if (loss := self._loss(batch)) is None:
+                    continue
+                found = torch.autograd.grad(loss, model.parameters, allow_unused=True)
+                if hook is not None:
+                    grads = self._flattened(found)
+                    hook.gradient(ids, params, grads[shared].unsqueeze(0), start)
+                    found = tuple(segment.of(grads) for segment in model.segments)
+                self._add(found, rate)
+                if hook is not None:
+                    hook.project(ids, params, start)
+                total += loss.detach()
+            return total
+
+        total = _sum_over_threads(take_steps)
+        if hook is not None:
+            hook.end(ids, params, start)
+        valid = not plan.steps[0] or self._buffers.leave(party_id)
+        model.collect_buffers()
+        update = model.values.sub_(received)
+        loss = (total / max(1, int(plan.steps[0]))).float()
+        if not valid:
+            loss.fill_(torch.nan)
+        samples = self._weight(feed.store, party_id)
+        return Trained((party_id,), update.unsqueeze(0), loss, samples, plan.steps)
+
+    def _loss(self, samples: StepBatch) -> Tensor | None:
+        """Return the loss of a step's samples, or None if a model's own loss has no label to average."""
+        model, loss = self._model, self._work.loss
+        if not self._batched:
+            return batch_loss(loss, model(samples[0]), samples[1])
+        ((batch,),) = samples
+        if isinstance(loss, OwnLoss) and not loss_weight(model.call, loss, batch):
+            return None
+        return mean_loss(model.call, loss, model.run(batch.inputs, batch.targets), batch.targets)
+
+    def _flattened(self, gradients: tuple[Tensor | None, ...]) -> Tensor:
+        """Return a thread's gradients as one new tensor, with zeros for unused parameters."""
+        flat = torch.zeros_like(self._model.params)
+        for segment, part in zip(self._model.segments, gradients, strict=True):
+            if part is not None:
+                segment.of(flat).copy_(part)
+        return flat
+
+    @torch.no_grad()
+    def _add(self, gradients: tuple[Tensor | None, ...], rate: float) -> None:
+        """Take an SGD step through the flat buffer.
+
+        Autograd would reject an in-place change of a parameter between another thread's two passes.
+        """
+        model = self._model
+        if self._work.clip_norm is not None:
+            norms = torch.stack([torch.linalg.vector_norm(part) for part in gradients if part is not None])
+            if norms.is_cpu:
+                rate *= min(1.0, self._work.clip_norm / max(float(norms.norm()), 1e-30))
+            else:  # Reading the norm would stall the device, so the gradients are scaled there.
+                scale = (self._work.clip_norm / norms.norm()).clamp(max=1.0)
+                gradients = tuple(None if part is None else part * scale for part in gradients)
+        for segment, part in zip(model.segments, gradients, strict=True):
+            if part is not None:
+                segment.of(model.params).add_(part, alpha=-rate)
+
+
+def _sum_over_threads(work: Callable[[int], Tensor]) -> Tensor:
+    """Run ``work`` once on each of torch's threads, with single-threaded kernels, and sum the results."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        with ThreadPoolExecutor(threads, "hpc_fl hogwild") as pool:
+            return torch.stack(list(pool.map(work, range(threads)))).sum(0)
+    finally:
+        torch.set_num_threads(threads)

@@ -1,0 +1,307 @@
+"""The executor that trains one party after another, with any model and any optimiser."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, nullcontext
+from dataclasses import dataclass
+from functools import cached_property, partial
+from math import nan
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.multidevice import parts_of
+from hpc_fl.core.rng import key
+from hpc_fl.core.slots import ModelShare
+from hpc_fl.core.state import PartyStates, State
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.training.batching.batches import BatchPlan
+from hpc_fl.training.batching.feed import BatchFeed, TensorFeed
+from hpc_fl.training.determinism import seed_generators
+from hpc_fl.training.executor import (
+    LocalBuffers,
+    LocalWork,
+    OnDemandSamples,
+    Received,
+    StepHook,
+    Trained,
+    samples_of,
+)
+from hpc_fl.training.executors.svrg import VarianceReduced
+from hpc_fl.training.objectives.losses import batch_loss, batch_weight
+from hpc_fl.training.objectives.objective import backward_batches, naming_failures, party_name, reads_batches
+from hpc_fl.training.optimizer_state import extract_optimizer_state, load_optimizer_state
+from hpc_fl.training.seeding import Stream
+
+Backward = Callable[..., Tensor]
+"""Adds the gradients of a step's samples to the parameters' ``.grad``, and returns the scalar loss.
+
+It takes (x, y), or a list of micro-batches if :func:`reads_batches` holds.
+"""
+
+Step = Callable[["LocalStepper", int], Tensor]
+"""Takes a party's local step with the given number, and returns the scalar loss of its batch."""
+
+
+class LoopExecutor:
+    """Trains one party at a time in the rank's model, so memory does not grow with the number of parties.
+
+    The generators of the CPU and of the model's GPUs are seeded for each party and round, so dropout masks
+    depend neither on the rank that hosts a party nor on whether the run was resumed.
+    """
+
+    name = "loop"
+    side_by_side = 1
+
+    def __init__(
+        self,
+        model: FlatModel,
+        store: PartyStore,
+        work: LocalWork,
+        buffers: LocalBuffers,
+        backward: Backward | None = None,
+    ) -> None:
+        self._batched = reads_batches(model, store)
+        own = (
+            partial(backward_batches, model, work.loss) if self._batched else partial(_backward, model, work)
+        )
+        self._backward: Backward = backward or own
+        self._model = model
+        self._store = store
+        self._work = work
+        self._buffers = buffers
+        self.optimizers: PartyStates = {}
+        self.leg = 0
+        """The index of the local round, if a party trains several per exchange. Each has its own order."""
+        self.part = slice(None)
+        """The steps of the round that the next calls take, where a round is trained in parts."""
+        self.before_step: Callable[[], object] = lambda: None
+
+    def train(
+        self, party_ids: Sequence[int], received: Received, round_: int, hook: StepHook | None = None
+    ) -> Iterator[Trained]:
+        self._model.module.train()
+        seed = key(self._work.seed, self.leg) if self.leg else self._work.seed
+        kind = BatchFeed if self._batched else TensorFeed
+        with closing(kind(self._store.of(party_ids), self._work, party_ids, seed, round_, self.part)) as feed:
+            for place, party_id in enumerate(party_ids):
+                values = received if isinstance(received, Tensor) else received[place]
+                with naming_failures(party_name(feed.store, party_id)) if self._batched else nullcontext():
+                    trained = self._train_one(feed, party_id, values, hook)
+                yield trained
+
+    def _train_one(self, feed: TensorFeed, party_id: int, received: Tensor, hook: StepHook | None) -> Trained:
+        model, work, round_ = self._model, self._work, feed.round_
+        part = [self.part.start] if self.part.start else []
+        seed_generators(key(feed.seed, Stream.LOCAL, round_, party_id, *part), model.devices)
+        plan = feed.plan(party_id)
+        model.load(received)
+        self._buffers.enter(party_id)
+        take_step = self._steps_of(feed, party_id, plan)
+        steps = range(int(plan.steps[0]))[self.part]
+        stepper = LocalStepper(
+            model, work, party_id, received, round_, hook, self.optimizers.get(party_id, {}), steps.start
+        )
+        total = torch.zeros((), device=model.device)
+        for step in steps:
+            self.before_step()
+            total += take_step(stepper, step)
+        # A party without samples has not trained, and is not in the mean of those that have.
+        valid = not plan.steps[0] or self._buffers.leave(party_id)
+        model.collect_buffers()
+        if work.keep_optimizer and plan.steps[0]:
+            self.optimizers[party_id] = stepper.remembered()
+        update = stepper.update()
+        if model.share.ranks > 1:  # All ranks that hold a party's layers must agree on its exclusion.
+            invalid = ~_is_finite(update) | (not valid)
+            valid = model.share.together(invalid.float()).item() == 0
+        if not valid:
+            total.fill_(nan)
+        loss, samples = (total / max(1, len(steps))).reshape(1), self._weight(feed.store, party_id)
+        return Trained((party_id,), update.unsqueeze(0), loss, samples, np.array([len(steps)]))
+
+    def _steps_of(self, feed: TensorFeed, party_id: int, plan: BatchPlan) -> Step:
+        """Return the local step of a party, whose values the model holds."""
+        backward, batch_of = self._backward, feed.steps(party_id, plan)
+        if self._work.variance_reduced and plan.steps[0]:
+            backward = VarianceReduced(self._model, backward, feed.epoch(party_id))
+
+        def take(stepper: LocalStepper, step: int) -> Tensor:
+            batch = batch_of(step)
+            loss = backward(*batch)
+            stepper.step(loss, partial(backward, *batch))
+            return loss
+
+        return take
+
+    def _weight(self, store: PartyStore, party_id: int) -> NDArray[np.int64] | NDArray[np.float64]:
+        """Return the number of samples by which the party's update is weighted, with shape (1,)."""
+        return (
+            self._on_demand_samples(party_id)
+            if store.on_demand
+            else samples_of(store, self._work.loss, [party_id])
+        )
+
+    @cached_property
+    def _on_demand_samples(self) -> OnDemandSamples:
+        return OnDemandSamples(self._store, self._work.loss, self._work.steps.batch_size)
+
+
+def _is_finite(values: Tensor) -> Tensor:
+    """Return whether all values are finite. Testing only the extremes needs no temporary of their size."""
+    extremes = [extreme.to(values.device) for part in parts_of(values) for extreme in torch.aminmax(part)]
+    return torch.stack(extremes).isfinite().all()
+
+
+def _backward(model: FlatModel, work: LocalWork, x: Tensor, y: Tensor) -> Tensor:
+    parts = max(1, min(work.accumulate, len(y) // work.steps.smallest))
+    if parts == 1:
+        found = batch_loss(work.loss, model(x), y)
+        found.backward()  # type: ignore[no-untyped-call]
+        return found.detach()
+    total, weight = torch.zeros((), device=y.device), batch_weight(work.loss, y)
+    for samples, targets in zip(x.tensor_split(parts), y.tensor_split(parts), strict=True):
+        found = work.loss.per_sample(model(samples), targets).sum() / weight
+        found.backward()  # type: ignore[no-untyped-call]
+        total += found.detach()
+    return total
+
+
+@dataclass(eq=False)
+class LocalStepper:
+    """Applies the strategy's hook, gradient clipping and the optimiser after each backward pass."""
+
+    model: FlatModel
+    work: LocalWork
+    party: int
+    received: Tensor
+    round_: int
+    hook: StepHook | None
+    optimizer_state: State
+    taken: int
+
+    @torch.no_grad()
+    def __post_init__(self) -> None:
+        model, work = self.model, self.work
+        # The flat gradient costs one more pass over memory, so it is gathered only if something needs it.
+        plain = self.hook is None and work.clip_norm is None and not work.gradient_only and model.plain
+        self._gathers = not plain
+        self._leaves = self._master_leaves() if self._gathers else list(model.parameters)
+        lr = work.optimizer.learning_rate(self.round_)
+        self._optimizer = work.optimizer.stepper(self._leaves, lr, model.hidden)
+        load_optimizer_state(self._optimizer, self._leaves, self.optimizer_state)
+        if self.hook is not None:
+            self.hook.start((self.party,), self._row(self.received))
+            self._publish()
+
+    def _publish(self) -> None:
+        """Let the hook constrain the float32 values, then copy them to parameters of other types."""
+        if self.hook is not None:
+            self.hook.project((self.party,), self._row(self.model.params), self._row(self.received))
+        self.model.publish()
+
+    def _row(self, values: Tensor) -> Tensor:
+        """Return the shared part of ``values`` in the shape that a hook takes, (1, shared)."""
+        return values[: self.model.shared].unsqueeze(0)
+
+    def _master_leaves(self) -> list[Tensor]:
+        """Return the float32 values as leaves, one per parameter, because some may have no gradient.
+
+        Plain SGD treats a missing gradient like zeros, so it gets a single leaf.
+        """
+        model = self.model
+        self._whole = self.work.optimizer.plain_sgd
+        leaves = [model.params] if self._whole else [segment.of(model.params) for segment in model.segments]
+        return [leaf.detach().requires_grad_() for leaf in leaves]
+
+    @torch.no_grad()
+    def step(self, loss: Tensor, again: Callable[[], Tensor] | None = None) -> None:
+        """Take an optimiser step after a backward pass.
+
+        Args:
+            loss: The loss of that backward pass.
+            again: Repeats the backward pass at the current parameters. Only L-BFGS needs it.
+        """
+        self._take_gradients()
+        if not self.work.gradient_only:
+            self.work.optimizer.set_rate(self._optimizer, self.round_, self.taken)
+            self.taken += 1
+            self._optimizer.step(self._closure(loss, again))
+            if self._gathers:
+                self._publish()
+        if not self._gathers:
+            self.model.clear_grads()
+
+    def _take_gradients(self) -> None:
+        """Apply the hook and clipping to the flat gradient, if one is used, and pass it to the optimiser."""
+        if not self._gathers:
+            return
+        model, work = self.model, self.work
+        grads = model.collect_grads()
+        if self.hook is not None:
+            rows = self._row(model.params), self._row(grads), self._row(self.received)
+            self.hook.gradient((self.party,), *rows)
+        if work.clip_norm is not None:
+            clip_rows_(grads.unsqueeze(0), work.clip_norm, model.share)
+        for leaf, grad in zip(self._leaves, self._leaf_gradients(grads), strict=True):
+            leaf.grad = grad
+
+    def _leaf_gradients(self, grads: Tensor) -> Sequence[Tensor | None]:
+        """Return a view of the flat gradient for each leaf, or None for a leaf that must not move."""
+        model = self.model
+        if self._whole:
+            return [grads]
+        if self.hook is not None:  # A hook may have written a gradient for a parameter that had none.
+            return model.grads_by_parameter()
+        pairs = zip(model.segments, model.has_grad, strict=True)
+        return [segment.of(grads) if has_grad else None for segment, has_grad in pairs]
+
+    def _closure(self, loss: Tensor, again: Callable[[], Tensor] | None) -> Callable[[], Tensor] | None:
+        """Return the closure for an optimiser that evaluates several points in a step."""
+        if again is None or not self.work.optimizer.searches:
+            return None
+        known = [loss]
+
+        def evaluate() -> Tensor:
+            if known:
+                return known.pop()
+            with torch.no_grad():
+                self._publish()
+            self.model.clear_grads()
+            found = again()
+            with torch.no_grad():
+                self._take_gradients()
+            return found
+
+        return evaluate
+
+    def remembered(self) -> dict[str, Tensor]:
+        """Return the optimiser's state for the party's next round."""
+        return extract_optimizer_state(self._optimizer, self._leaves)
+
+    @torch.no_grad()
+    def update(self) -> Tensor:
+        """End the local work and return the update (n,), which overwrites the model's own buffer."""
+        if self.hook is not None:
+            self.hook.end((self.party,), self._row(self.model.params), self._row(self.received))
+        values = self.model.values.sub_(self.received)
+        if self.work.gradient_only:
+            torch.neg(self.model.grads, out=values[: self.model.trainable])
+        return values
+
+
+@torch.no_grad()
+def clip_rows_(grads: Tensor, norm: float, share: ModelShare | None = None) -> None:
+    """Clip each row in place.
+
+    Args:
+        grads: The gradients, of shape (B, n).
+        norm: The largest L2 norm of a row.
+        share: Sums the squared norms over ranks, if other ranks hold the rest of each row.
+    """
+    norms = torch.linalg.vector_norm(grads, dim=1, keepdim=True)
+    if share is not None and share.ranks > 1:
+        norms = share.together(norms.double().square()).sqrt().float()
+    grads.mul_(torch.where(norms > norm, norm / norms, torch.ones_like(norms)))

@@ -1,0 +1,297 @@
+"""Losses, one value per sample, with the gradient at the model's output in closed form.
+
+Per-sample losses let a batch carry weights: incomplete batches, and many parties in one product. The closed
+form saves the executor that trains many parties at once a third of its operations (no graph through the
+loss).
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import prod
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F  # noqa: N812 - torch's own idiom
+
+from hpc_fl.errors import ModelError
+from hpc_fl.training.batching.upload import upload
+
+IGNORED: Final = -100
+"""The label of a position that does not count (padding), as in torch."""
+
+
+class Loss(ABC):
+    """A loss over outputs (..., b, *out) and targets (..., b, *target), with parties as leading dimensions.
+
+    A subclass must define :meth:`per_sample`, which autograd differentiates. It may add a closed-form
+    gradient through :meth:`prepare`, :meth:`gradient` and :meth:`value`.
+    """
+
+    classifies: bool = False
+    """Whether the task is classification, so that accuracy can be measured."""
+    classes_first: bool = False
+    """Whether class scores are (b, C, ...), as torch's losses take them, and not (b, ..., C)."""
+
+    @abstractmethod
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return each sample's loss (b,): the mean over its positions, with :data:`IGNORED` labels as 0."""
+
+    def shares(self, targets: Tensor) -> Tensor | None:
+        """Return the fraction (b,) of each sample's positions that is not ignored, or None if none can be.
+
+        A batch's loss is the sum of :meth:`per_sample` divided by the sum of these fractions.
+        """
+        return None
+
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...] | None:
+        """Precompute the closed form's inputs from targets (..., b, *target) and sample weights (..., b).
+
+        Leading dimensions are kept. None means that the loss has no closed form.
+        """
+        return None
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        """Return an intermediate for :meth:`value`, and the weighted loss's gradient at ``outputs``.
+
+        Both have the shape (B, b, *out) of ``outputs``. ``prepared`` comes from :meth:`prepare`.
+        """
+        raise ModelError(f"{type(self).__name__} has no closed form: its per_sample() is differentiated")
+
+    def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
+        """Return each party's weighted loss (B,), summed over S steps in one call.
+
+        ``kept`` (S, B, b, *out) stacks the intermediates of :meth:`gradient`, and ``prepared`` its inputs.
+        """
+        raise ModelError(f"{type(self).__name__} has no closed form: its values are per_sample()'s")
+
+
+_SMALLEST_SHARE: Final = 1e-12
+"""A lower bound for denominators, so that a batch whose labels are all ignored has loss 0 and not 0/0."""
+
+
+def batch_loss(loss: Loss, outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return a batch's mean loss over all positions that are not ignored, as torch reduces it."""
+    losses, shares = loss.per_sample(outputs, targets), loss.shares(targets)
+    return losses.mean() if shares is None else losses.sum() / batch_weight(loss, targets)
+
+
+def batch_weight(loss: Loss, targets: Tensor) -> Tensor | int:
+    """Return the denominator that turns the sum of :meth:`Loss.per_sample` into the batch's mean loss."""
+    shares = loss.shares(targets)
+    return len(targets) if shares is None else shares.sum().clamp(min=_SMALLEST_SHARE)
+
+
+def _mean_over_positions(values: Tensor, dims: int) -> Tensor:
+    """The mean over all but the first ``dims`` dimensions."""
+    return values.flatten(dims).mean(-1) if values.dim() > dims else values
+
+
+class CrossEntropy(Loss):
+    """Softmax cross-entropy: logits (b, ..., C), classes in the last dimension; int64 targets (b, ...)."""
+
+    classifies = True
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        if outputs.shape[:-1] != targets.shape:
+            raise ValueError("one target for each position is expected")
+        losses = F.cross_entropy(
+            outputs.flatten(0, -2), targets.flatten(), reduction="none", ignore_index=IGNORED
+        )
+        return _mean_over_positions(losses.view(targets.shape), 1)
+
+    def shares(self, targets: Tensor) -> Tensor | None:
+        return _mean_over_positions((targets != IGNORED).float(), 1) if targets.dim() > 1 else None
+
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
+        if targets.dim() > weights.dim():
+            counted = targets != IGNORED
+            shares = weights * _mean_over_positions(counted.to(weights.dtype), weights.dim())
+            counting = shares.sum(-1, keepdim=True).clamp(min=_SMALLEST_SHARE)
+            weights = weights * (weights.sum(-1, keepdim=True) / counting)
+            weights = _expand_weights(weights / prod(targets.shape[weights.dim() :]), targets) * counted
+            targets = targets.clamp(min=0)
+        spread = weights.unsqueeze(-1)
+        return targets.unsqueeze(-1), spread, -spread
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        index, weight, minus_weight = prepared
+        log_p = torch.log_softmax(outputs, -1)
+        return log_p, log_p.exp().mul_(weight).scatter_add_(-1, index, minus_weight)
+
+    def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
+        index, _, minus_weight = prepared
+        return _sum_per_party(kept.gather(-1, index).mul_(minus_weight))
+
+
+class ClassesFirstCrossEntropy(CrossEntropy):
+    """Softmax cross-entropy in torch's layout, as for segmentation: logits (b, C, ...), targets (b, ...)."""
+
+    classes_first = True
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return super().per_sample(outputs.movedim(1, -1), targets)
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        log_p, gradient = super().gradient(outputs.movedim(2, -1), *prepared)
+        return log_p, gradient.movedim(-1, 2)
+
+
+def scores_classes(outputs: Tensor, targets: Tensor, dim: int) -> bool:
+    """Return whether the outputs have the shape of integer targets, plus several classes in ``dim``."""
+    if targets.is_floating_point() or not targets.dim() or outputs.dim() != targets.dim() + 1:
+        return False
+    return outputs.shape[dim] > 1 and outputs.select(dim, 0).shape == targets.shape
+
+
+class BalancedCrossEntropy(CrossEntropy):
+    """Cross-entropy weighted by inverse class frequency, given the sample ``counts`` (C,) of the classes.
+
+    ``plain`` is the unweighted loss, which evaluation uses.
+    """
+
+    def __init__(self, counts: Tensor) -> None:
+        present = counts > 0
+        self._weights = torch.where(
+            present, counts.sum() / (present.sum() * counts.clamp(min=1)), 0.0
+        ).float()
+        self._weights_on = {self._weights.device: self._weights}
+        self.plain = LOSSES["cross_entropy"]
+
+    def _class_weights(self, targets: Tensor) -> Tensor:
+        if targets.device not in self._weights_on:
+            self._weights_on[targets.device] = upload(self._weights.cpu(), targets.device)
+        return self._weights_on[targets.device][targets]
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return super().per_sample(outputs, targets) * self._class_weights(targets)
+
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
+        return super().prepare(targets, weights * self._class_weights(targets))
+
+
+class MeanSquaredError(Loss):
+    """Mean over the outputs of (output - target)^2. Their shapes may differ in dimensions of size 1."""
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return _mean_over_positions((outputs - _match_shape(targets, outputs)).square(), 1)
+
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
+        return targets, weights
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        targets, weights = prepared
+        difference = outputs - _match_shape(targets, outputs)
+        return difference, difference * self._output_weights(difference, weights).mul(2.0)
+
+    def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
+        return _sum_per_party(kept.square().mul_(self._output_weights(kept, prepared[1])))
+
+    @staticmethod
+    def _output_weights(difference: Tensor, weights: Tensor) -> Tensor:
+        """The weight of each output in its party's loss."""
+        outputs = prod(difference.shape[weights.dim() :])
+        return _expand_weights(weights / outputs, difference)
+
+
+def one_output_each(outputs: Tensor, targets: Tensor) -> bool:
+    """Return whether the shapes of outputs and targets differ at most in dimensions of size 1."""
+    one, other = ([size for size in part.shape if size != 1] for part in (outputs, targets))
+    return one == other
+
+
+def _match_shape(targets: Tensor, outputs: Tensor) -> Tensor:
+    if not one_output_each(outputs, targets):
+        raise ValueError("one target for each output is expected")
+    return targets.reshape(outputs.shape)
+
+
+class BinaryCrossEntropy(Loss):
+    """Binary cross-entropy, averaged over k labels: a logit for each target in [0, 1], as in (b, k)."""
+
+    classifies = True
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return _mean_over_positions(_binary_cross_entropy(outputs, targets), 1)
+
+    def prepare(self, targets: Tensor, weights: Tensor) -> tuple[Tensor, ...]:
+        return targets.float(), _expand_weights(weights / prod(targets.shape[weights.dim() :]), targets)
+
+    def gradient(self, outputs: Tensor, *prepared: Tensor) -> tuple[Tensor, Tensor]:
+        targets, weights = (_match_shape(one, outputs) for one in prepared)
+        return outputs, outputs.sigmoid().sub(targets).mul(weights)
+
+    def value(self, kept: Tensor, *prepared: Tensor) -> Tensor:
+        targets, weights = (_match_shape(one, kept) for one in prepared)
+        return _sum_per_party(_binary_cross_entropy(kept, targets).mul_(weights))
+
+
+def _binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
+    targets = _match_shape(targets, outputs).to(outputs.dtype)
+    return F.binary_cross_entropy_with_logits(outputs, targets, reduction="none")
+
+
+def _sum_per_party(values: Tensor) -> Tensor:
+    """The sum of (S, B, ...) over all but the parties, (B,)."""
+    return values.sum((0, *range(2, values.dim())))
+
+
+def _expand_weights(weights: Tensor, like: Tensor) -> Tensor:
+    """``weights`` (..., b) expanded to the shape of ``like`` (..., b, *rest)."""
+    return weights.reshape(*weights.shape, *(1,) * (like.dim() - weights.dim())).expand(like.shape)
+
+
+class Hinge(Loss):
+    """The multi-class hinge loss of a support vector machine, as torch's ``multi_margin_loss``."""
+
+    classifies = True
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return F.multi_margin_loss(outputs, targets, reduction="none")
+
+
+@dataclass(eq=False)
+class CustomLoss(Loss):
+    """A user's function (outputs (b, ...), targets (b, ...)) -> (b,): one loss a sample, no reduction.
+
+    Attributes:
+        function: The function.
+        classifies: See :class:`Loss`.
+        classes_first: See :class:`Loss`.
+        flat_targets: Whether the function gets targets (b, 1) as (b,).
+        notice: Why it gets that shape, if the user may expect the other one.
+    """
+
+    function: Callable[[Tensor, Tensor], Tensor]
+    classifies: bool = False
+    classes_first: bool = False
+    flat_targets: bool = False
+    notice: str = ""
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        losses = self.function(outputs, targets.squeeze(1) if self.flat_targets else targets)
+        # In a batch of one, squeeze() removes the batch's dimension too.
+        if losses.shape == (len(outputs), 1) or (len(outputs) == 1 and not losses.dim()):
+            return losses.reshape(len(outputs))
+        if losses.shape != outputs.shape[:1]:
+            raise ModelError(
+                f"the loss function returned shape {tuple(losses.shape)} for a batch of {outputs.shape[0]}: "
+                "return one loss per sample (reduction='none', then the mean over a sample's own positions)"
+            )
+        return losses
+
+
+LOSSES: Final[dict[str, Loss]] = {
+    "cross_entropy": CrossEntropy(),
+    "hinge": Hinge(),
+    "mse": MeanSquaredError(),
+    "bce": BinaryCrossEntropy(),
+}
+"""Losses by the names that a configuration uses."""
+
+CLASSES_FIRST: Final = ClassesFirstCrossEntropy()
+"""The loss ``cross_entropy`` for logits (b, C, ...)."""
+
+ONE_CLASS: Final = ("cross_entropy", "hinge")
+"""The names of the losses for single-label classification."""

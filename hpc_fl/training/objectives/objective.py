@@ -1,0 +1,123 @@
+"""The loss of batches whose shapes may vary, computed by the model itself or from its logits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from hpc_fl.core.flat import FlatModel
+from hpc_fl.core.forward import ModelCall, logits_of, read_output
+from hpc_fl.data.batch import Batch
+from hpc_fl.data.stores.parties import PartyStore
+from hpc_fl.errors import HpcFlError, ModelError
+from hpc_fl.training.objectives.losses import (
+    CLASSES_FIRST,
+    IGNORED,
+    LOSSES,
+    CrossEntropy,
+    CustomLoss,
+    Loss,
+    batch_loss,
+)
+
+
+class OwnLoss(Loss):
+    """Stands for the mean loss that a model computes itself, as its :class:`ModelCall` describes it."""
+
+    def __init__(self, task: str | None, classes_first: bool = False) -> None:
+        self.classes_first = classes_first and task == "cross_entropy"
+        self.standard = CLASSES_FIRST if self.classes_first else None if task is None else LOSSES[task]
+        self.classifies = self.standard is not None and self.standard.classifies
+
+    def per_sample(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the corresponding built-in loss, for logits that no single model has produced."""
+        if self.standard is None:
+            raise ModelError("the model's own loss cannot be computed from logits alone: set training.loss")
+        return self.standard.per_sample(outputs, targets)
+
+    def shares(self, targets: Tensor) -> Tensor | None:
+        return None if self.standard is None else self.standard.shares(targets)
+
+
+def standard_loss(loss: Loss) -> Loss:
+    """Return the built-in loss that a model's own loss corresponds to, and otherwise ``loss`` itself."""
+    return loss.standard or loss if isinstance(loss, OwnLoss) else loss
+
+
+def reads_batches(model: FlatModel, store: PartyStore) -> bool:
+    """Return whether samples pass through the model as :class:`Batch` objects, not as slices of tensors."""
+    return store.on_demand or not model.call.plain
+
+
+def loss_weight(call: ModelCall, loss: Loss, batch: Batch) -> int:
+    """Return the number of labels or samples over which a batch's loss is the mean."""
+    if batch.targets is None or isinstance(loss, CustomLoss):
+        return len(batch)
+    targets = call.predicted(batch.targets)
+    if isinstance(loss, OwnLoss) and not call.per_label:
+        return len(batch) if call.task is None else targets.numel()
+    return int((targets != IGNORED).sum()) if isinstance(loss, OwnLoss | CrossEntropy) else targets.numel()
+
+
+def mean_loss(call: ModelCall, loss: Loss, returned: object, targets: Tensor | None) -> Tensor:
+    """Return the float32 mean loss of a batch, given what the model returned for it."""
+    if not isinstance(loss, OwnLoss):
+        assert targets is not None, "only a model's own loss needs no targets"
+        return batch_loss(loss, *call.align(logits_of(returned), targets))
+    if (own := read_output(returned).loss) is None:
+        raise ModelError("the model returned no loss for a batch, although it did for the first samples")
+    return own.float()
+
+
+def summed_loss(call: ModelCall, loss: Loss, returned: object, batch: Batch, weight: int) -> Tensor:
+    """Return in float64 the sum of a batch's losses, of which :func:`loss_weight` has counted ``weight``."""
+    if isinstance(loss, OwnLoss) or batch.targets is None:
+        return mean_loss(call, loss, returned, batch.targets).double() * weight
+    outputs, targets = call.align(logits_of(returned), batch.targets)
+    positions = 1 if isinstance(loss, CustomLoss) else targets[0].numel()
+    return loss.per_sample(outputs, targets).double().sum() * positions
+
+
+def loss_shares(call: ModelCall, loss: Loss, batches: Sequence[Batch]) -> list[float]:
+    """Return the factor of each batch's mean loss in the mean loss of all of them."""
+    weights = [loss_weight(call, loss, batch) for batch in batches]
+    return [weight / max(1, sum(weights)) for weight in weights]
+
+
+def backward_batches(model: FlatModel, loss: Loss, batches: Sequence[Batch]) -> Tensor:
+    """Add the gradient of the mean loss over the micro-batches to ``.grad``, and return that loss.
+
+    A micro-batch whose labels are all ignored is skipped, because a model's own loss would be 0/0.
+    """
+    alone = len(batches) == 1 and not isinstance(loss, OwnLoss)  # Counting labels would wait for the device.
+    total = None
+    for batch, share in zip(batches, [1.0] if alone else loss_shares(model.call, loss, batches), strict=True):
+        if share:
+            found = mean_loss(model.call, loss, model.run(batch.inputs, batch.targets), batch.targets)
+            found = found if share == 1 else found * share
+            found.backward()  # type: ignore[no-untyped-call]
+            total = found.detach() if total is None else total + found.detach()
+    return torch.zeros((), device=model.device) if total is None else total
+
+
+@contextmanager
+def naming_failures(samples: str) -> Iterator[None]:
+    """Turn a failure of the model or the loss into a ModelError that says on which ``samples`` it failed."""
+    try:
+        yield
+    except (HpcFlError, torch.OutOfMemoryError):
+        raise
+    except (RuntimeError, IndexError, KeyError, TypeError, ValueError) as error:
+        reason = str(error).strip().partition("\n")[0]
+        raise ModelError(
+            f"the model or the loss failed on a batch of {samples} ({type(error).__name__}: {reason}). Check "
+            "the shapes and the labels of these samples."
+        ) from error
+
+
+def party_name(store: PartyStore, party: int) -> str:
+    """Return "party" and the party's name or number, for a message."""
+    return f"party {store.names[party] if store.names else party}"

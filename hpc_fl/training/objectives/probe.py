@@ -1,0 +1,369 @@
+"""Finds out how a module takes a batch and what its own loss means, by calling it on a few samples.
+
+Nothing here knows a model library. The parameters of ``forward`` suggest how to pass the inputs and the
+labels, and the loss's response to chosen labels shows whether they are shifted and how they are weighted.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, nullcontext, suppress
+from dataclasses import replace
+from inspect import Parameter, signature
+from math import isclose, isfinite, nan
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from hpc_fl.core.forward import PLAIN_CALL, Labelled, ModelCall, Output, read_output
+from hpc_fl.core.rng import GLOBAL_GENERATORS
+from hpc_fl.data.batch import TARGET_KEYS, Batch
+from hpc_fl.data.loading.reading import describe
+from hpc_fl.errors import DataError, ModelError
+from hpc_fl.models.preserve import preserved_buffers
+from hpc_fl.training.objectives.losses import IGNORED, LOSSES, batch_loss, scores_classes
+from hpc_fl.training.objectives.target_shapes import BROADCAST_ADVICE, BroadcastWatch, is_column
+
+_NAMED: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+_CONVOLUTIONS: Final = (
+    nn.Conv1d,
+    nn.Conv2d,
+    nn.Conv3d,
+    nn.ConvTranspose1d,
+    nn.ConvTranspose2d,
+    nn.ConvTranspose3d,
+)
+_ROUNDINGS: Final = 4
+"""Two losses count as equal within this many epsilons of the model's dtype, or within ``_TOLERANCE``."""
+_TOLERANCE: Final = 1e-4
+_NOISE: Final = 1e-6
+"""The relative difference that two calls with equal arguments may have."""
+
+
+@torch.no_grad()
+def find_call(module: nn.Module, batch: Batch) -> ModelCall:
+    """Return the convention by which ``module`` takes batches like ``batch``. The module is unchanged.
+
+    If no convention works, the most likely one is returned, and the trial forward pass reports its error.
+
+    Args:
+        module: The module.
+        batch: Two or more samples on the module's device.
+
+    Raises:
+        ModelError: If the module's loss compares each sample's output with the targets of all samples.
+    """
+    candidates = list(_candidates(module, batch))
+    if candidates == [PLAIN_CALL] and batch.targets is not None and not _may_hide_classes(module, batch):
+        return PLAIN_CALL
+    modes = {layer: layer.training for layer in module.modules()}
+    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)):
+        module.eval()
+        lazy = any(map(is_lazy, module.buffers()))  # Such buffers have no values to preserve yet.
+        with nullcontext() if lazy else preserved_buffers(module):
+            call = _first_working(module, batch, candidates)
+            if isinstance(batch.inputs, Labelled) and not call.own_loss:
+                in_training = [replace(one, trains_for_loss=True) for one in candidates]
+                call = found if (found := _first_working(module, batch, in_training)).own_loss else call
+            if call.own_loss and call.label_key is not None and is_column(batch.targets):
+                call = _without_broadcast(module, call, batch)
+            if _may_hide_classes(module, batch):
+                call = replace(call, classes_first=_convolves_classes(module, call, batch))
+            if call.own_loss:
+                call = _LossProbe(module, call, batch).described()
+            elif call.label_key is None:
+                call = replace(call, unused_labels=_why_unused(module, batch, call, candidates))
+    for layer, training in modes.items():
+        layer.training = training
+    return call
+
+
+def labels_repeat_inputs(batch: Batch) -> bool | None:
+    """Return whether the targets of pairs (x, y) are the tokens of x, as opposed to the next tokens.
+
+    Returns None if the batch does not show it: it has another form, no labels, or only runs of one token.
+    """
+    x, y = batch.inputs, batch.targets
+    if not isinstance(x, Tensor) or y is None or x.shape != y.shape or x.dim() != 2:
+        return None
+    changes = x[:, 1:] != x[:, :-1]
+    if (
+        not changes.numel()
+        or not (telling := torch.cat([changes, changes[:, -1:]], 1) & (y != IGNORED)).any()
+    ):
+        return None
+    return bool((x == y)[telling].float().mean() > 0.5)
+
+
+def _parameters(module: nn.Module) -> list[Parameter]:
+    try:
+        return list(signature(module.forward).parameters.values())
+    except ValueError:  # A compiled method may have no signature.
+        return []
+
+
+def _candidates(module: nn.Module, batch: Batch) -> Iterator[ModelCall]:
+    """Yield the conventions that the signature of ``forward`` allows, the most likely first."""
+    parameters, labelled = _parameters(module), batch.targets is not None
+    if isinstance(batch.inputs, Labelled):
+        batch, labelled = replace(batch, inputs=batch.inputs.inputs), True
+    for call, taken in _ways_to_pass_inputs(parameters, batch):
+        if labelled and (key := _label_key(parameters, batch, call, taken)) is not None:
+            yield replace(call, label_key=key, flat_labels=batch.flat_targets)
+            if is_column(batch.targets):
+                yield replace(call, label_key=key, flat_labels=not batch.flat_targets)
+        yield call
+
+
+def _ways_to_pass_inputs(parameters: Sequence[Parameter], batch: Batch) -> Iterator[tuple[ModelCall, int]]:
+    """Yield conventions without labels, each with its number of positional arguments."""
+    inputs = batch.inputs
+    if not isinstance(inputs, dict):
+        yield PLAIN_CALL, len(inputs) if isinstance(inputs, tuple) else 1
+        return
+    names = {parameter.name for parameter in parameters if parameter.kind in _NAMED}
+    others = frozenset(name for name, value in inputs.items() if not isinstance(value, Tensor))
+    if _takes_any_keyword(parameters):
+        yield PLAIN_CALL, 0
+        yield ModelCall(dropped=others - names), 0
+    if names & inputs.keys():
+        yield ModelCall(dropped=frozenset(inputs) - names), 0
+    if len(inputs) - len(others) == 1:
+        yield ModelCall("positional", others), 1
+    yield ModelCall("whole"), 1
+
+
+def _takes_any_keyword(parameters: Sequence[Parameter]) -> bool:
+    return any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters)
+
+
+def _label_key(parameters: Sequence[Parameter], batch: Batch, call: ModelCall, taken: int) -> str | None:
+    """Return the name under which the module may take the targets after ``taken`` positional arguments."""
+    if call.entries == "whole":
+        return batch.target_key or TARGET_KEYS[0]
+    given = batch.inputs.keys() if isinstance(batch.inputs, dict) and not taken else ()
+    free = {one.name: one for one in parameters[taken:] if one.kind in _NAMED and one.name not in given}
+    required = [name for name, parameter in free.items() if parameter.default is Parameter.empty]
+    known = next((name for name in (batch.target_key, *TARGET_KEYS) if name in free), None)
+    if known is None and taken and len(required) == 1:
+        return required[0]
+    return known or (TARGET_KEYS[0] if _takes_any_keyword(parameters) else None)
+
+
+def _first_working(module: nn.Module, batch: Batch, candidates: Sequence[ModelCall]) -> ModelCall:
+    """Return the first convention that works. The targets are passed only for a loss, or if they must be."""
+    if isinstance(batch.inputs, Tensor) and batch.targets is not None:
+        with suppress(Exception):
+            returned = PLAIN_CALL(module, batch.inputs.clone())
+            if isinstance(returned, Tensor) and returned.dim():
+                return PLAIN_CALL
+    for call in candidates:
+        output = _attempt(module, call, batch)
+        if output.loss is not None and (
+            batch.targets is None or output.logits is None or _loss_uses_targets(module, call, batch)
+        ):
+            return replace(call, own_loss=True)
+        if output.logits is not None:
+            without = replace(call, label_key=None, flat_labels=False)
+            needed = call.label_key is not None and _attempt(module, without, batch).logits is None
+            return call if needed else without
+    return candidates[0]
+
+
+def _without_broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> ModelCall:
+    """Return the convention whose shape of targets, (b,) or (b, 1), the module's loss does not broadcast."""
+    # In a larger batch too, since another dimension may have the size of the batch.
+    doubled = batch.map(lambda one: torch.cat([one, one]) if one.shape[:1] == (len(batch),) else one)
+    if (found := _broadcast(module, call, batch)) is None or (
+        _broadcast(module, call, doubled) is None and _attempt(module, call, doubled).loss is not None
+    ):
+        return call
+    other = replace(call, flat_labels=not call.flat_labels)
+    if _broadcast(module, other, batch) is not None or _attempt(module, other, batch).loss is None:
+        raise ModelError(f"the model's own loss cannot be used: {found}. {BROADCAST_ADVICE}")
+    return other
+
+
+def _broadcast(module: nn.Module, call: ModelCall, batch: Batch) -> str | None:
+    assert batch.targets is not None
+    watch = BroadcastWatch(batch.targets)
+    with watch:
+        _attempt(module, call, batch)
+    return watch.found
+
+
+def _may_hide_classes(module: nn.Module, batch: Batch) -> bool:
+    """Return whether logits (b, C, C, ...) of a convolution could have their classes first or last."""
+    targets = batch.targets
+    square = targets is not None and not targets.is_floating_point() and len({*targets.shape[1:]}) == 1
+    return square and any(isinstance(layer, _CONVOLUTIONS) for layer in module.modules())
+
+
+def _convolves_classes(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether the channels of the last convolution become the second dimension of square logits.
+
+    Raising its first channel changes the logits of one class at all positions, whichever way they lie.
+    """
+    layers = [one for one in module.modules() if isinstance(one, (*_CONVOLUTIONS, nn.Linear))]
+    called: list[nn.Module] = []
+    with ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_hook(lambda one, *_: called.append(one)))
+        logits = _attempt(module, call, batch).logits
+    if logits is None or batch.targets is None or not called or isinstance(called[-1], nn.Linear):
+        return False
+    if not all(scores_classes(logits, batch.targets, dim) for dim in (1, -1)):
+        return False
+    with called[-1].register_forward_hook(
+        lambda _layer, _given, made: torch.cat([made[:, :1] + 1, made[:, 1:]], 1)
+    ):
+        raised = _attempt(module, call, batch).logits
+    if raised is None:
+        return False
+    change = (raised - logits).float()
+    first, last = (float((change.select(dim, 0).mean() - change.mean()).abs()) for dim in (1, -1))
+    return first > last
+
+
+def _loss_uses_targets(module: nn.Module, call: ModelCall, batch: Batch) -> bool:
+    """Return whether the loss changes without the targets or with others, unlike an auxiliary penalty."""
+    if call.label_key is None or batch.targets is None:
+        return False
+    variants = batch.targets, None, (batch.targets == 0).to(batch.targets.dtype)
+    losses = [_attempt(module, call, replace(batch, targets=targets)).loss for targets in variants]
+    first, *others = (nan if loss is None else float(loss) for loss in losses)
+    return not all(isclose(first, other, rel_tol=_NOISE) for other in others)
+
+
+def _why_unused(module: nn.Module, batch: Batch, call: ModelCall, tried: Sequence[ModelCall]) -> str | None:
+    """Return why ``call`` leaves out ``forward``'s argument for the targets, or None if it has none."""
+    names = {parameter.name for parameter in _parameters(module)}
+    alike = (one for one in tried if (one.entries, one.dropped) == (call.entries, call.dropped))
+    if (labelled := next((one for one in alike if one.label_key in names), None)) is None:
+        return None
+    try:
+        loss = _output(module, labelled, batch).loss
+    except Exception as error:
+        return f"the model fails with {labelled.label_key!r} ({describe(error)})"
+    if loss is None:
+        return f"the model returns no loss for {labelled.label_key!r} in evaluation mode"
+    if not _loss_uses_targets(module, labelled, batch):
+        return None  # The trial forward pass reports this loss as unused.
+    return f"the model returns a plain tensor without {labelled.label_key!r} (make that argument required)"
+
+
+def _output(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
+    """Return the module's output for a copy of the batch. Every such call draws the same random numbers."""
+    batch = batch.map(torch.clone)
+    with GLOBAL_GENERATORS, torch.random.fork_rng(devices=_gpus(batch)), call.scoring(module):
+        return read_output(call(module, batch.inputs, batch.targets))
+
+
+def _gpus(batch: Batch) -> list[torch.device]:
+    return list({tensor.device for tensor in batch.tensors() if tensor.is_cuda})
+
+
+def _attempt(module: nn.Module, call: ModelCall, batch: Batch) -> Output:
+    """Like :func:`_output`, but return an empty output if the call fails."""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # They would be about calls that the run never makes.
+            return _output(module, call, batch)
+    except Exception:
+        return Output(None, None)
+
+
+class _LossProbe:
+    """Describes the own loss of a module that is in evaluation mode."""
+
+    def __init__(self, module: nn.Module, call: ModelCall, batch: Batch) -> None:
+        self._module, self._call, self._batch = module, call, batch
+        self._output = _attempt(module, call, batch)
+        dtypes = {p.dtype for p in module.parameters() if p.is_floating_point()} or {torch.float32}
+        self._tolerance = max(_TOLERANCE, *(_ROUNDINGS * torch.finfo(dtype).eps for dtype in dtypes))
+
+    def described(self) -> ModelCall:
+        """Return the convention with the task, the shift and the weighting of the loss."""
+        call, targets = self._call, self._batch.targets
+        if targets is None or call.label_key is None:
+            return replace(call, additive=self._is_mean(targets, [1, len(self._batch) - 1]))
+        call = replace(call, task=self._task(targets))
+        if call.task == "cross_entropy" and (logits := self._output.logits) is not None:
+            first = call.classes_first or not scores_classes(logits, targets, -1)
+            call = replace(call, classes_first=first)
+            # Labels that differ from each other reveal class weights, which equal ones would hide.
+            places = torch.arange(targets.numel(), device=targets.device).view(targets.shape)
+            targets = places % logits.shape[1 if first else -1]
+        if targets.is_floating_point() or call.task in ("bce", "mse"):
+            return replace(call, additive=self._is_mean(targets, [1, len(targets) - 1]))
+        if not isfinite(self._loss(targets, (0, 1)) + self._loss(targets, (1, len(targets)))):
+            targets = targets.clamp(min=0)  # A sample without labels would show nothing.
+        call = replace(call, shifted=targets.dim() == 2 and self._shifts(targets))
+        if call.shifted and self._already_shifted():
+            return ModelCall(preshifted=True)
+        return self._weighted(call, targets)
+
+    def _loss(self, targets: Tensor | None, rows: tuple[int, int] | None = None) -> float:
+        """Return the loss with other targets, of all samples or of a range. NaN if the module fails."""
+        batch = replace(self._batch, targets=targets)
+        try:
+            loss = _attempt(self._module, self._call, batch if rows is None else batch.narrow(*rows)).loss
+        except DataError:
+            return nan
+        return nan if loss is None else float(loss)
+
+    def _task(self, targets: Tensor) -> str | None:
+        """Return the built-in loss whose notion of a prediction applies to the logits, if there is one."""
+        logits, loss = self._output
+        if logits is None or loss is None:
+            return None
+        if any(scores_classes(logits, targets, dim) for dim in (1, -1)):
+            return "cross_entropy"
+        for name in ("mse", "bce") if logits.numel() == targets.numel() else ():
+            standard = batch_loss(LOSSES[name], logits.float(), targets.reshape(logits.shape).float())
+            if isclose(float(standard), float(loss), rel_tol=self._tolerance):
+                return name
+        return None
+
+    def _shifts(self, targets: Tensor) -> bool:
+        """Return whether the loss ignores the first label of each sample, which a shift discards."""
+        logits = self._output.logits
+        if targets.shape[1] < 2:
+            return False
+        first, rest = torch.full_like(targets, IGNORED), targets.clone()
+        first[:, 0], rest[:, 0] = targets[:, 0].clamp(min=0), IGNORED
+        if isfinite(self._loss(rest)):
+            return not self._loss(first) > 0  # A mean over no labels is NaN, or 0 if it is guarded.
+        if logits is None or logits.shape[:-1] != targets.shape or self._call.classes_first:
+            return False
+        # The module cannot ignore labels, so its loss is compared with both readings.
+        own, loss = self._loss(targets), LOSSES["cross_entropy"]
+        readings = (replace(self._call, shifted=one).align(logits, targets) for one in (False, True))
+        as_given, shifted = (abs(float(batch_loss(loss, *reading)) - own) for reading in readings)
+        return shifted < as_given
+
+    def _already_shifted(self) -> bool:
+        """Return whether (x, y) pairs hold the next tokens as targets, which must not be shifted again."""
+        x, y = self._batch.inputs, self._batch.targets
+        paired = isinstance(x, Tensor) and y is not None and x.shape == y.shape
+        return paired and not labels_repeat_inputs(self._batch)
+
+    def _weighted(self, call: ModelCall, targets: Tensor) -> ModelCall:
+        """Return ``call`` with the weights that combine the losses of two parts into that of the batch."""
+        uneven = targets.clone()
+        if targets.dim() > 1:
+            uneven[0].view(-1)[2:] = IGNORED
+        targets = uneven if isfinite(self._loss(uneven)) else targets
+        counted = call.predicted(targets) != IGNORED
+        if self._is_mean(targets, [int(counted[:1].sum()), int(counted[1:].sum())]):
+            return replace(call, per_label=True)
+        by_sample = self._is_mean(targets, [1, len(targets) - 1])
+        return replace(call, per_label=not by_sample, additive=by_sample)
+
+    def _is_mean(self, targets: Tensor | None, weights: Sequence[int]) -> bool:
+        """Return whether the batch's loss is the weighted mean of the first sample's and the others'."""
+        parts = self._loss(targets, (0, 1)), self._loss(targets, (1, len(self._batch)))
+        total = sum(weight * part for weight, part in zip(weights, parts, strict=True) if weight)
+        return isclose(total / max(1, sum(weights)), self._loss(targets), rel_tol=self._tolerance)

@@ -1,0 +1,81 @@
+"""The buffers that ``hpc-fl plan`` predicts for a rank are those that a run allocates."""
+
+import gc
+import warnings
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from laws.training_laws import config
+from typer.testing import CliRunner
+
+from hpc_fl.cli import app
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.comm.transport import Transport
+from hpc_fl.engine import assemble
+from hpc_fl.engine.session import Session
+
+RANKS, PARTIES, N = 2, 4, 164_003
+MODEL = {"name": "mlp", "hidden": [400, 400]}
+TRAINING = {"steps": 2, "batch_size": 4, "executor": "loop", "optimizer": {"name": "AdamW", "lr": 0.001}}
+
+
+def buffers() -> float:
+    """All tensors in memory, in buffers of the model's size."""
+    gc.collect()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # some modules have attributes that warn when they are looked at
+        tensors = [one for one in gc.get_objects() if type(one) in (torch.Tensor, torch.nn.Parameter)]
+        tensors = [one for one in tensors if one.layout == torch.strided]
+    sizes = {one.untyped_storage().data_ptr(): one.untyped_storage().nbytes() for one in tensors}
+    return float(sum(size for size in sizes.values() if size > N)) / (4 * N)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"strategy": {"name": "diloco", "fragments": 2}},
+        {"strategy": "fedadam", "exchange": {"codec": "topk"}},
+        {"strategy": "scaffold", "exchange": {"codec": "onebit", "collective": "allgather"}},
+        {"exchange": {"codec": "topk", "error_feedback": {"local": True}}},
+        {"strategy": "noloco", "exchange": {"topology": "ring"}},
+    ],
+    ids=str,
+)
+def test_a_rank_has_the_buffers_that_the_plan_names(tmp_path: Path, changes: dict[str, Any]) -> None:
+    chosen = config(parties=PARTIES, model=MODEL, training=TRAINING, **changes)
+
+    def rank(transport: Transport) -> float:
+        session = Session(chosen, transport, run_dir=tmp_path / "run")
+        assert session.federation.model.n == N
+        session.federation.begin()
+        session.federation.step()
+        transport.barrier()
+        found = buffers() if transport.rank == 0 else 0
+        transport.barrier()
+        return found
+
+    before = buffers()
+    found = (run_ranks(RANKS, rank)[0] - before) / RANKS
+    # Between rounds there are no gradients but those in a flat buffer, and no optimisers but those kept.
+    of_training = 1 if chosen.keeps_optimizer else 3
+    each = PARTIES // RANKS
+    planned = sum(need.rank + each * need.party for need in assemble.plan_memory(chosen)[1]) - of_training
+    assert found == pytest.approx(planned, abs=0.2)
+
+
+def test_the_plan_command_prints_the_buffer_table() -> None:
+    done = CliRunner().invoke(app, ["plan", "parties=4", "strategy=diloco"])
+    assert done.exit_code == 0
+    assert "in all" in done.stdout
+
+
+def test_the_plan_counts_the_rows_that_a_paired_strategy_tracks() -> None:
+    def between_steps(**exchange: Any) -> float:
+        chosen = config(parties=PARTIES, strategy="scaffold", exchange=exchange)
+        return assemble.MemoryPlan(chosen).buffers.footprint().between
+
+    assert between_steps(transforms=[{"name": "clip", "norm": 1.0}]) == between_steps() + 2 * PARTIES

@@ -1,0 +1,126 @@
+"""Runs with pipeline parallelism: the plan, the report, and the configurations that are rejected."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from laws.stage_laws import SMALL
+from laws.training_laws import QUIET, config, params_of, run
+from rich.console import Console
+from torch import Tensor, nn
+
+from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.config import make_config
+from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.assemble import plan_stages
+from hpc_fl.engine.report import write_report
+from hpc_fl.engine.session import Session
+from hpc_fl.errors import ConfigError
+from hpc_fl.parallel import display
+
+
+def test_the_plan_lists_each_stage_and_whether_splitting_pays() -> None:
+    plan, whole = plan_stages(config(**SMALL, parallel={"stages": 2, "microbatches": 3}))
+    assert sum(sum(cost.parameters for cost in stage) for stage in plan.stages) == 5 * 9 + 9 + 80 + 63 + 24
+    assert [plan.memory(stage) > 0 for stage in range(2)] == [True, True]
+    table = display.table(plan)
+    assert table.row_count == 2
+    assert Console().measure(table).maximum < 80
+    assert [line[:9] for line in display.layers(plan)] == ["stage 0  ", "stage 1  "]
+    first, second = display.lines(display.planned(plan))
+    assert first.startswith("device 0  0")
+    assert "c" in second.removeprefix("device 1  .")
+    assert "Warning" in display.advice(plan, plan.step_seconds / 2)
+    assert "2.00x as fast" in display.advice(plan, 2 * plan.step_seconds)
+    assert whole > 0
+
+
+@pytest.mark.slow
+def test_the_report_shows_the_step_as_planned_and_as_measured(tmp_path: Path) -> None:
+    run(solo(), tmp_path / "run", **SMALL, rounds=1, parallel={"stages": 2, "microbatches": 3})
+    (event,) = (one for one in read_jsonl(tmp_path / "run" / "events.jsonl") if one["event"] == "StagesRan")
+    for step in (event["planned"], event["measured"]):
+        assert sorted(task[:3] for task in step) == sorted(
+            [device, kind, microbatch]
+            for device in range(2)
+            for kind in ("forward", "backward")
+            for microbatch in range(3)
+        )
+        assert all(0 <= begin <= end for *_, begin, end in step)
+    page = write_report(tmp_path / "run").read_text()
+    assert "device, measured" in page
+
+
+def test_stages_match_the_unsplit_model_under_autocast(tmp_path: Path) -> None:
+    training = config(**SMALL).training.model_dump() | {"autocast": "bfloat16"}
+    settings: dict[str, Any] = {**SMALL, "rounds": 1, "training": training}
+    whole = run(solo(), tmp_path / "whole", **settings)
+    divided = run(solo(), tmp_path / "divided", **settings, parallel={"stages": 2, "microbatches": 1})
+    torch.testing.assert_close(params_of(divided), params_of(whole), rtol=1e-2, atol=1e-3)
+
+
+class _Centred(nn.Module):
+    """Subtracts the mean of the batch."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x - x.mean(0)
+
+
+def contrast(outputs: Tensor, targets: Tensor) -> Tensor:
+    """A loss that compares samples."""
+    return torch.cdist(outputs, outputs).mean(1) + 0 * targets
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("what", "changes"),
+    [
+        ("the model", {}),
+        ("training.loss", {"training": {**SMALL["training"], "loss": "unit.assemble.test_stages:contrast"}}),
+    ],
+)
+def test_micro_batches_reject_models_and_losses_that_mix_samples(
+    what: str, changes: dict[str, Any], tmp_path: Path
+) -> None:
+    def make() -> nn.Module:
+        return nn.Sequential(nn.Linear(5, 8), nn.Tanh(), *([] if changes else [_Centred()]), nn.Linear(8, 3))
+
+    asked = SMALL | changes | {"rounds": 1, "telemetry": QUIET}
+    data = config().data
+    for microbatches in (2, 1):
+        whole = config(**asked, parallel={"stages": 2, "microbatches": microbatches})
+        assert whole.data == data
+        if microbatches == 1:
+            Session(whole, solo(), model=make, run_dir=tmp_path / "run").run()
+            continue
+        with pytest.raises(ConfigError, match=rf"parallel.microbatches: {what} compares the samples"):
+            Session(whole, solo(), model=make, run_dir=tmp_path / "run")
+
+
+@pytest.mark.parametrize(
+    ("changes", "says"),
+    [
+        ({"training": {"executor": "vmap"}}, "training.executor: got 'vmap'"),
+        ({"cohort": {"name": "all", "first": 2}, "parallel": {"party_ranks": 2}}, "cohort.first"),
+        (
+            {"exchange": {"transforms": [{"name": "clip", "norm": 1}]}, "parallel": {"party_ranks": 2}},
+            "transforms",
+        ),
+        ({"exchange": {"topology": "ring"}, "strategy": "adpsgd", "parallel": {"party_ranks": 2}}, "adpsgd"),
+        ({"partition": "vertical", "model": "logistic"}, "parallel.stages: got 2 with partition: vertical"),
+    ],
+)
+def test_options_incompatible_with_stages_are_rejected(changes: dict[str, Any], says: str) -> None:
+    with pytest.raises(ConfigError, match=says):
+        make_config({"parallel": {"stages": 2}, **changes})
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("aggregator", "warns"), [("geometric_median", True), ("median", False)])
+def test_a_rule_that_sees_partial_norms_is_reported(aggregator, warns, tmp_path):
+    chosen = config(**SMALL, exchange={"aggregator": aggregator}, parallel={"party_ranks": 2})
+    remarks = run_ranks(
+        2, lambda ranks: list(Session(chosen, ranks, run_dir=tmp_path / "run").site.remarks())
+    )
+    assert any("each rank's layers separately" in line for line in remarks[0]) == warns

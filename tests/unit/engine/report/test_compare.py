@@ -1,0 +1,192 @@
+"""`hpc-fl compare`: which runs are one row, what a row says, and when the exit code is 1."""
+
+import csv
+import io
+import json
+from collections.abc import Sequence
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+from laws.training_laws import config
+from rich.console import Console
+from typer.testing import CliRunner
+
+from hpc_fl.cli import app
+from hpc_fl.config import dump_config, make_config
+from hpc_fl.engine.report.comparison import Requirement, baseline_requirement, draw, table
+from hpc_fl.engine.report.groups import read_groups
+from hpc_fl.engine.session import train
+from hpc_fl.errors import ConfigError
+
+
+def leave_run(folder: Path, accuracies: Sequence[float], **settings: object) -> Path:
+    """What a run leaves that had these accuracies: a second and 100 bytes a round on each of 2 ranks."""
+    folder.mkdir(parents=True)
+    (folder / "config.yaml").write_text(dump_config(make_config({"name": folder.name, **settings})))
+    lines = [
+        {
+            "round": n,
+            "elapsed": float(n),
+            "world_size": 2,
+            "accuracy": a,
+            "bytes_sent": {"allreduce": [100, 100]},
+        }
+        for n, a in enumerate(accuracies, 1)
+    ]
+    (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    return folder
+
+
+@pytest.fixture
+def sweep(tmp_path: Path) -> Path:
+    """Two codecs, two seeds each; threads as hpc_fl may choose them."""
+    for codec, seed, last in (("identity", 0, 0.9), ("identity", 1, 0.8), ("topk", 0, 0.7), ("topk", 1, 0.5)):
+        settings = {"seed": seed, "exchange": {"codec": codec}, "comm": {"threads": seed + 1}}
+        leave_run(tmp_path / "sweep" / f"{codec}-{seed}", (0.2, last), **settings)
+    (tmp_path / "sweep" / "logs").mkdir()
+    return tmp_path / "sweep"
+
+
+@pytest.mark.slow
+def test_runs_that_differ_by_their_seed_are_one_group_in_any_order(sweep: Path) -> None:
+    runs = [path for path in sweep.iterdir() if path.name != "logs"]
+    for order in permutations(runs):
+        groups = read_groups(order)
+        found = {group.name: sorted(group.values("accuracy")) for group in groups}
+        assert found == {"codec=identity": [0.8, 0.9], "codec=topk": [0.5, 0.7]}
+    assert [group.mixed for group in groups] == [["comm.threads"]] * 2
+    assert len(read_groups([sweep], ["comm.threads"])) == 4
+
+
+def test_a_codec_that_had_nothing_to_encode_is_labelled_so(tmp_path: Path) -> None:
+    """On one rank sums do not travel: a row of this codec's name would say that it costs no accuracy."""
+    rest = {"rounds": 1, "model": "logistic", "training": {"executor": "loop"}}
+    for codec in ("identity", "onebit", "signsgd"):
+        train(config(exchange={"codec": codec}, **rest), run_dir=tmp_path / codec)
+    assert [group.name for group in read_groups([tmp_path])] == [
+        "codec=identity",
+        "codec=onebit (encodes nothing on one rank)",
+        "codec=signsgd",
+    ]
+
+
+def test_only_what_differs_is_named(tmp_path: Path) -> None:
+    one = leave_run(tmp_path / "a", [0.5], cohort={"name": "uniform", "size": 2})
+    two = leave_run(tmp_path / "b", [0.5], cohort={"name": "uniform", "size": 3})
+    assert [group.settings for group in read_groups([one, two])] == [
+        {"cohort.size": "2"},
+        {"cohort.size": "3"},
+    ]
+    assert [group.settings for group in read_groups([one])] == [{}]
+
+
+def test_the_csv_file_has_a_row_for_each_run(sweep: Path, tmp_path: Path) -> None:
+    file = tmp_path / "all.csv"
+    done = CliRunner().invoke(app, ["compare", str(sweep), "--to", "0.8", "--csv", str(file)])
+    assert done.exit_code == 0, done.output
+    with file.open() as lines:
+        rows = {Path(row["run"]).name: row for row in csv.DictReader(lines)}
+    assert {name: row["seconds_to"] for name, row in rows.items()} == {
+        "identity-0": "2.0", "identity-1": "2.0", "topk-0": "", "topk-1": ""
+    }  # fmt: skip
+    assert {float(row["bytes"]) for row in rows.values()} == {400.0}
+
+
+def test_an_unfinished_run_is_not_averaged_with_finished_ones(sweep: Path, tmp_path: Path) -> None:
+    killed = leave_run(sweep / "identity-2", (0.1,), seed=2, comm={"threads": 1})
+    (killed / "events.jsonl").write_text('{"event": "RunStarted", "rounds": 30}\n')
+    groups = read_groups([sweep])
+    found = {group.settings["rounds"]: group.values("accuracy") for group in groups if len(group.runs) != 2}
+    assert found == {"1 of 30": [0.1]}
+    file = tmp_path / "all.csv"
+    done = CliRunner().invoke(app, ["compare", str(sweep), "--csv", str(file)])
+    assert f"not finished: {killed}, round 1, in progress, or killed" in done.output
+    with file.open() as lines:
+        rows = {Path(row["run"]).name: (row["rounds"], row["rounds_done"]) for row in csv.DictReader(lines)}
+    assert (rows["identity-0"], rows["identity-2"]) == (("30", "2.0"), ("1 of 30", "1.0"))
+    assert CliRunner().invoke(app, ["compare", str(sweep), "--require", "accuracy>=0"]).exit_code == 1
+
+
+def test_a_run_that_lost_ranks_is_grouped_by_its_initial_rank_count(sweep: Path) -> None:
+    metrics = sweep / "topk-0" / "metrics.jsonl"
+    first, last = map(json.loads, metrics.read_text().splitlines())
+    metrics.write_text(f"{json.dumps(first)}\n{json.dumps(last | {'world_size': 1})}\n")
+    assert len(read_groups([sweep])) == 2
+
+
+def test_a_table_without_room_keeps_its_words_whole(tmp_path: Path) -> None:
+    several = [
+        leave_run(
+            tmp_path / name, [0.5], exchange={"codec": name}, parties=size, max_failed_rounds=size,
+            training={"batch_size": size, "epochs": size, "clip_norm": size},
+        )
+        for name, size in (("identity", 1000), ("onebit", 2000))
+    ]  # fmt: skip
+    (several[1] / "metrics.jsonl").write_text('{"round": 1, "elapsed": 1.0, "loss": 0.25}\n')
+    for width in (80, 200):
+        console = Console(width=width, record=True, file=io.StringIO())
+        console.print(table(read_groups(several), None, console))
+        words = console.export_text().split()
+        assert {"1000", "2000"} <= {word.rpartition("=")[2] for word in words}
+        assert {"0.5000", "0.2500"} <= set(words)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [
+        (["--require", "accuracy>=0.6"], 0),
+        (["--require", "accuracy >= 0.61"], 1),
+        (["--require", "seconds<=2", "--require", "bytes<400"], 1),
+        (["--baseline", "identity-1", "--tolerance", "0.21"], 0),
+        (["--baseline", "identity-0"], 1),
+    ],
+)
+def test_the_exit_code_says_whether_rows_meet_what_is_required(
+    options: list[str], code: int, sweep: Path
+) -> None:
+    options = [str(sweep / word) if (sweep / word).is_dir() else word for word in options]
+    assert CliRunner().invoke(app, ["compare", str(sweep), *options]).exit_code == code
+
+
+def test_a_missing_score_fails_every_requirement(tmp_path: Path) -> None:
+    run = leave_run(tmp_path / "a", [float("nan")])
+    (run / "metrics.jsonl").write_text('{"round": 1, "elapsed": 1.0, "loss": 0.5}\n')
+    groups = read_groups([run])
+    assert list(Requirement.parse("accuracy<1").failures(groups))
+    assert not list(Requirement.parse("loss<=0.5").failures(groups))
+    with pytest.raises(ConfigError, match="--baseline"):
+        baseline_requirement(groups, 0.1)
+    with pytest.raises(ConfigError, match="no accuracy"):
+        draw(groups, tmp_path / "x.png")
+
+
+@pytest.mark.parametrize("text", ["accuracy", "accuracy>=", "accuracy>=high", "speed>1", "accuracy=1", ""])
+def test_a_requirement_that_cannot_be_read_is_named(text: str) -> None:
+    with pytest.raises(ConfigError, match=r"--require: got '.*', expected"):
+        Requirement.parse(text)
+
+
+def test_folders_without_runs_are_refused(sweep: Path, tmp_path: Path) -> None:
+    for folder, reason in ((sweep / "logs", "holds no run"), (tmp_path / "none", "there is none")):
+        with pytest.raises(ConfigError, match=reason):
+            read_groups([folder])
+    (sweep / "topk-0" / "config.yaml").write_text("{")
+    with pytest.raises(ConfigError, match=r"topk-0: its config\.yaml"):
+        read_groups([sweep])
+
+
+def test_a_run_that_has_no_round_yet_is_named_and_meets_nothing(sweep: Path) -> None:
+    leave_run(sweep / "late", [], seed=9)
+    done = CliRunner().invoke(app, ["compare", str(sweep)])
+    assert (done.exit_code, "late has not finished a round" in done.output) == (0, True)
+    assert CliRunner().invoke(app, ["compare", str(sweep), "--require", "accuracy>=0"]).exit_code == 1
+
+
+def test_a_picture_is_drawn_and_another_suffix_refused(sweep: Path, tmp_path: Path) -> None:
+    groups = read_groups([sweep])
+    draw(groups, tmp_path / "x.svg")
+    assert "codec=topk" in (tmp_path / "x.svg").read_text()
+    with pytest.raises(ConfigError, match="cannot be written"):
+        draw(groups, tmp_path / "x.docx")

@@ -1,0 +1,66 @@
+"""Runs that began in a release keep that release's reading of their tables.
+
+tests/released/f7b0551/exports holds a table whose cells are now read differently, the columns that the
+release read from it, a run that it trained on the table, and its scores.
+"""
+
+import csv
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from numpy.testing import assert_allclose
+from typer.testing import CliRunner
+
+from hpc_fl.cli import app
+from hpc_fl.cli.app import load
+from hpc_fl.comm.threads.transport import solo
+from hpc_fl.engine.session import Session
+from hpc_fl.errors import DataError
+from hpc_fl.tables.readers import ReadOptions, read_numbers
+from hpc_fl.tables.readers.typed import open_table
+
+RELEASED = Path(__file__).parents[2] / "released/f7b0551/exports"
+
+
+def described(options):
+    table = open_table(RELEASED / "site.csv", "died", options=options)
+    return [
+        [one.name, one.kind, [*one.words], np.nan_to_num(one.values, nan=-1).tolist()]
+        for one in (*table.features, table.target)
+    ]
+
+
+def scores(path):
+    with path.open(encoding="utf-8") as file:
+        header, *rows = csv.reader(file)
+    return header, [[float(cell) for cell in row[2:]] for row in rows]
+
+
+def test_legacy_reading_gives_the_columns_of_the_release():
+    released = json.loads((RELEASED / "columns.json").read_text())
+    assert described(ReadOptions(legacy=True)) == released
+    assert all(now != then for now, then in zip(described(ReadOptions())[1:], released[1:], strict=True))
+
+
+def test_legacy_reading_does_not_take_amounts_of_money_for_a_table_of_numbers():
+    with pytest.raises(DataError, match="expected a number"):
+        read_numbers(RELEASED / "site.csv", "age", ["fee"], options=ReadOptions(legacy=True))
+
+
+@pytest.mark.slow
+def test_a_released_run_scores_and_resumes_with_the_features_that_it_began_with(tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(RELEASED, tmp_path / "copy"))
+
+    def check(expected):
+        result = CliRunner().invoke(app, ["apply", "run", "site.csv", "-o", f"new_{expected}"])
+        assert result.exit_code == 0, result.output
+        (names, found), (released_names, released) = scores(Path(f"new_{expected}")), scores(Path(expected))
+        assert names == released_names
+        assert_allclose(found, released, atol=1e-4)
+
+    check("scores_2.csv")
+    Session(load(["rounds=4"], Path("run")), solo(), run_dir=Path("run"), resume=True).run()
+    check("scores_4.csv")
