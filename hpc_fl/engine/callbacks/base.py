@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.context import Round
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.executor import StepHook, Trained
+
+if TYPE_CHECKING:  # The rounds package imports this module.
+    from hpc_fl.engine.rounds.registry import StateRegistry
 
 PartyPlacement = tuple[Sequence[int], ...]
 """The ids of the parties that each rank hosts."""

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
-from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.context import Round
 from hpc_fl.training.evaluation.evaluate import Scores
 from hpc_fl.training.executor import StepHook, Trained
 from hpc_fl.training.hooks import chain_hooks
+
+if TYPE_CHECKING:  # The rounds package imports this module.
+    from hpc_fl.engine.rounds.registry import StateRegistry
 
 C = TypeVar("C", bound=Callback)
 T = TypeVar("T")
