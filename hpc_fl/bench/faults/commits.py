@@ -83,7 +83,7 @@ class CommitReporter(logging.Handler):
 
     def install(self) -> None:
         """Report the commits of this process from now on."""
-        logger = logging.getLogger("hpc_fl.checkpoint")
+        logger = logging.getLogger("hpc_fl.elastic")
         logger.setLevel(logging.DEBUG)
         logger.addHandler(self)
 
