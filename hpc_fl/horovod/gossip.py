@@ -24,9 +24,6 @@ from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.reduce import grouped_allreduce_
 from hpc_fl.horovod.request import CollectiveRequest
 from hpc_fl.horovod.world import ProcessSet, engine_of
-from hpc_fl.optimizers.local import ranks_differing_from_root
-from hpc_fl.optimizers.neighbours import NeighbourGossip
-from hpc_fl.strategies import DPSGD
 
 TOPOLOGIES: Final = {make.__name__: make for make in (exponential, one_peer_exponential, ring, torus)}
 """The topology constructors by name. Each takes the number of ranks."""
@@ -84,6 +81,11 @@ class ParameterMixer:
             engine.run(CollectiveRequest(engine.named("gossip", None), facts, lambda: self._connect(engine)))
 
     def _connect(self, engine: Engine) -> None:
+        # These load the federated training code, which a script without a topology never needs.
+        from hpc_fl.optimizers.local import ranks_differing_from_root
+        from hpc_fl.optimizers.neighbours import NeighbourGossip
+        from hpc_fl.strategies import DPSGD
+
         transport, flat = engine.transport, self._flat()
         if ranks_differing_from_root(flat, transport):
             raise ValueError("ranks begin with different parameters; call broadcast_parameters first")

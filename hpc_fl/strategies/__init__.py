@@ -3,8 +3,9 @@
 The names are imported lazily, so that reading the strategies' specifications loads neither NumPy nor torch.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from hpc_fl.strategies.admm import ADMM
@@ -75,21 +76,4 @@ __all__ = [
     "schedule_of",
 ]
 
-_HOME: Final = {
-    **dict.fromkeys(
-        ("MODEL", "Decentralised", "LocalWorkResult", "Own", "buffers_of", "schedule_of"), "decentralised"
-    ),
-    **dict.fromkeys(("FedAdagrad", "FedAdam", "FedYogi"), "fedopt"),
-    "GradientTracking": "gradient_tracking", "QuasiGlobal": "quasi_global",
-}  # fmt: skip
-"""The module of each name that does not live in the module of its own lower-case name."""
-
-
-def __getattr__(name: str) -> Any:
-    home = f"{__name__}.{_HOME.get(name, name.lower())}"
-    try:
-        return getattr(import_module(home), name)
-    except ModuleNotFoundError as error:
-        if error.name != home:
-            raise
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}") from None
+__getattr__ = lazy_exports(__name__)

@@ -1,0 +1,31 @@
+"""The packages that speed up a training script load nothing of federated training."""
+
+import subprocess
+import sys
+
+import pytest
+
+UNRELATED = tuple(
+    f"hpc_fl.{package}." for package in ("engine", "data", "privacy", "sites", "tables", "exchange.robust")
+)
+# A module without __file__ is a placeholder of hpc_fl.released, and has loaded no code.
+PROGRAM = """
+import importlib, sys
+
+package = importlib.import_module(sys.argv[1])
+for name in package.__all__:
+    getattr(package, name)
+own = [module for name, module in sys.modules.items() if name.startswith("hpc_fl")]
+print(*(module.__name__ for module in own if "__file__" in vars(module)))
+"""
+
+
+@pytest.mark.parametrize("package", ["hpc_fl.ddp", "hpc_fl.horovod", "hpc_fl.collectives"])
+def test_public_names_load_no_federated_training_code(package: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, package], capture_output=True, text=True, check=False, timeout=120
+    )
+    assert done.returncode == 0, done.stderr
+    loaded = done.stdout.split()
+    assert package in loaded
+    assert [name for name in loaded if f"{name}.".startswith(UNRELATED)] == []
