@@ -179,7 +179,7 @@ class From2(Migration):
 class From3(Migration):
     """Some runs of format 3 lacked their privacy noise.
 
-    Its checkpoints do not record how a model was split over ranks; ``resilience.split_state`` reads them.
+    Its checkpoints do not record how a model was split over ranks; ``split.split_state`` reads them.
     """
 
     @staticmethod

@@ -1,1 +1,5 @@
-"""Tools for a cluster: Slurm jobs, the installation's checks, a cost model and a virtual cluster."""
+"""Tools for running on a cluster, none of which takes part in training.
+
+Batch jobs (``slurm``), the checks of an installation (``doctor``), forecasts of a job's speed
+(``prediction``) and a virtual cluster with slow links on one machine (``netlab``) belong here.
+"""

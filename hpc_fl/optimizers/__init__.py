@@ -1,4 +1,8 @@
-"""Distributed optimisers for data-parallel training loops that communicate in ``step()``."""
+"""Distributed optimisers for data-parallel training loops that communicate in ``step()``.
+
+DiLoCo, 1-bit Adam, gossip and the other methods that wrap a user's own loop belong here. The algorithms that
+:func:`hpc_fl.train` runs are in :mod:`hpc_fl.strategies`.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,8 @@
-"""Differential privacy, secure aggregation and homomorphic encryption."""
+"""Differential privacy, secure aggregation and homomorphic encryption.
+
+Clipping, noise, DP-SGD, privacy accounting, masks and private set intersection belong here. The rules that a
+site sets for a run are in :mod:`hpc_fl.sites.policy`.
+"""
 
 from hpc_fl.privacy.adaptive_clip import AdaptiveClip
 from hpc_fl.privacy.clip import Clip
