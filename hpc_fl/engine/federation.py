@@ -6,40 +6,31 @@ parties share a model in :mod:`hpc_fl.engine.rounds`, and optional features in :
 
 from __future__ import annotations
 
-import json
-import math
 import time
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from torch import Tensor, nn
 
 from hpc_fl.checkpoint import CheckpointStore, SeparateStores, Snapshot
-from hpc_fl.comm.control import allgather_bytes
-from hpc_fl.comm.gate import declare
-from hpc_fl.comm.gate.kinds.control import EXCLUSIONS
 from hpc_fl.comm.runtime import StopSignals
 from hpc_fl.core.telemetry.audit import Audit
-from hpc_fl.core.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, Recorder, RoundFinished
-from hpc_fl.elastic.loop import NewcomersWaitError, Verdict
-from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
+from hpc_fl.core.telemetry.events import Recorder, RoundFinished
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.callbacks import make_loop_callbacks
 from hpc_fl.engine.assemble.checkpointer import Checkpointer
 from hpc_fl.engine.callbacks.audit import AuditLogging
 from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
-from hpc_fl.engine.callbacks.commits import SENT, UNSAVED, RoundCommits
 from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.callbacks.privacy import PrivacyCallback
-from hpc_fl.engine.metrics import RoundRecords
+from hpc_fl.engine.checkpoints import RoundCheckpoints
+from hpc_fl.engine.metrics import make_records
+from hpc_fl.engine.notices import gather_causes, round_notices
 from hpc_fl.engine.rounds import Rounds
-from hpc_fl.engine.rounds.monitor import Monitor, make_monitor
-from hpc_fl.errors import CheckpointError
+from hpc_fl.engine.rounds.monitor import make_monitor
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores
-from hpc_fl.training.objectives.losses import LOSSES
 
 
 @dataclass(frozen=True)
@@ -103,19 +94,10 @@ class Federation:
         callbacks: Iterable[Callback] = (),
     ) -> None:
         self.rounds, self.model = rounds, site.model
-        measured = site.world, site.ledger, site.spans, site.counts, site.transport.size
-        per_byte = site.parties.tokens_per_byte if site.work.loss is LOSSES["cross_entropy"] else None
-        self.records = RoundRecords(
-            *measured,
-            servers=site.config.comm.servers,
-            tokens_per_byte=per_byte,
-            further_kinds=(REPLICATION, RECOVERY) if site.config.elastic.enabled else (),
-        )
+        self.records = make_records(site)
         self.checkpointer = Checkpointer(site, rounds, checkpoints)
         classifies = site.work.loss.classifies
         monitor = make_monitor(site.config.evaluate, rounds.metrics, classifies=classifies)
-        self._usual = Monitor.built_in("accuracy" if classifies else "loss")
-        self._monitor = monitor or self._usual
         configured = make_loop_callbacks(
             site.config,
             rounds,
@@ -133,10 +115,9 @@ class Federation:
         self.module: nn.Module = site.model.module
         self._config, self._transport, self._party = site.config, site.world, site.party
         self._spans, self._recorder = site.spans, recorder
-        self._commits = self.callbacks.find(RoundCommits)
-        self._unsaved: bool | None = None
-        """Whether the checkpoint that is due is the best one, or None if none is due."""
-        self._best: float | None = None
+        self._checkpoints = RoundCheckpoints(
+            site, self.checkpointer, self.callbacks, self.records, recorder, monitor
+        )
         self._elapsed = 0.0
 
     @property
@@ -158,39 +139,40 @@ class Federation:
     def run(self, signals: StopSignals) -> Outcome:
         """Run the remaining rounds, or stop earlier if a callback or a signal asks for it.
 
-        The last round is always saved in a checkpoint. It is also evaluated, unless the launcher of an
-        elastic run has asked for the stop or was lost.
-
-        Raises:
-            NewcomersWaitError: In an elastic run, after a commit, if workers wait to join.
+        The last round is always saved in a checkpoint. It is also evaluated, unless the stop came from
+        :meth:`Callback.around_checkpoint`.
         """
         began, failure, placement = time.perf_counter(), None, None
-        evaluate_every, save_every = self._config.evaluate.every, self._config.checkpoint.every
         self.begin()
-        stopped = self._commit(None, may_regroup=False, may_stop=not self._complete)
+        stopped = self._checkpoints.save_start(self.round, continues=not self._complete)
         done = self._complete or stopped is not None
         scores = self.callbacks.final_scores(self._evaluate()) if self._complete else None
+
         while not done and placement is None:
+            # 1. Train.
             cohort, mixed = self.step(stop=signals.requested is not None)
             stopped = (signals.requested or "a signal to another rank") if mixed.stop else None
             failure = self.callbacks.failure()
             done = self._complete or stopped is not None or failure is not None
-            measured = None
-            if done or self.round % evaluate_every == 0:
-                scores = measured = self._evaluate()
-                self.callbacks.after_evaluation(measured)
-                if self._complete and failure is None:
-                    scores = measured = self.callbacks.final_scores(measured)
-                    done = True
-            self.report(cohort, mixed, measured)  # before the checkpoint, so that a resume rewrites it
-            due = done or (save_every is not None and self.round % save_every == 0)
-            self._unsaved = self._is_best(measured) if due else None
-            stopped = self._commit(measured, may_regroup=not done, may_stop=not done) or stopped
-            done = done or stopped is not None
+
+            # 2. Evaluate. The scores may complete the run by reaching its target.
+            round_scores = None
+            if done or self.round % self._config.evaluate.every == 0:
+                scores = round_scores = self._evaluate_round(failed=failure is not None)
+                done = done or self._complete
+
+            # 3. Record. This precedes the checkpoint, so that no saved round lacks its record.
+            self.report(cohort, mixed, round_scores)
+
+            # 4. Checkpoint.
+            due = done or self._checkpoints.is_scheduled(self.round)
+            reason = self._checkpoints.save_round(self.round, round_scores, due=due, continues=not done)
+            stopped, done = reason or stopped, done or reason is not None
             placement = self.callbacks.after_checkpoint() if due and not done else None
+
         self.rounds.halt()
         self.callbacks.after_run()
-        self.checkpointer.finish(self.round, self._meta())
+        self.checkpointer.finish(self.round, self._checkpoints.meta())
         self.module = self.checkpointer.module
         seconds, reached = time.perf_counter() - began, self.callbacks.stop_reason()
         return Outcome(
@@ -222,6 +204,12 @@ class Federation:
         self.round += 1
         return cohort, mixed
 
+    def _evaluate_round(self, *, failed: bool) -> Scores:
+        """Evaluate the last round and tell the callbacks, which may add to the scores of a completed run."""
+        scores = self._evaluate()
+        self.callbacks.after_evaluation(scores)
+        return self.callbacks.final_scores(scores) if self._complete and not failed else scores
+
     def _evaluate(self) -> Scores:
         with self._spans("evaluate"):
             return self.rounds.evaluate()
@@ -230,7 +218,7 @@ class Federation:
         """Gather the ranks' measurements of the last round into one record, and emit it on rank 0."""
         record = self.records.make(self.round, cohort, mixed, scores)
         self.callbacks.after_record(self.round, self.records.of_round)
-        causes = self._all_causes() if mixed.left_out else {}
+        causes = gather_causes(self._transport, self.rounds.causes) if mixed.left_out else {}
         if record is None:
             return
         for name, value in self.rounds.measured().items():
@@ -238,73 +226,16 @@ class Federation:
         record |= self.callbacks.metrics()
         if (reached := self.callbacks.stop_reason()) is not None:
             record["reached"] = reached
-        if mixed.replayed:
-            self._recorder.emit(Notice(f"round {self.round} {mixed.replayed}"))
-        if mixed.left_out:
-            first = min(causes, default=mixed.left_out[0])
-            reason = causes.get(first, "its update, or the sum of its rank's, is not finite")
-            self._recorder.emit(PartyLeftOut(self.round, mixed.left_out, f"in party {first} {reason}"))
-        if not mixed.changes and (cohort or mixed.refused):
-            why = "" if mixed.left_out else "no party of its cohort has samples, or none came in time"
-            why = mixed.refused or why
-            text = f"warning: round {self.round} changed nothing, no update counted"
-            self._recorder.emit(Notice(f"{text}: {why}" if why else text))
+        for notice in round_notices(self.round, cohort, mixed, causes):
+            self._recorder.emit(notice)
         self._recorder.emit(RoundFinished(self.round, self.last, record))
-
-    def _all_causes(self) -> dict[int, str]:
-        """Return the reason for each party, of any rank, that was excluded from the last round."""
-        mine = json.dumps(list(self.rounds.causes.items())).encode()
-        texts = allgather_bytes(declare(self._transport, EXCLUSIONS), mine)
-        return {party: why for text in texts for party, why in json.loads(text)}
-
-    def _commit(self, scores: Scores | None, *, may_regroup: bool, may_stop: bool) -> str | None:
-        """Commit the round of an elastic run, and write any checkpoint that is due. Return a reason to stop.
-
-        The commit comes first, so that a fault during the checkpoint loses nothing.
-        """
-        verdict = Verdict()
-        if self._commits is not None:
-            with self._spans("checkpoint"):
-                self.callbacks.before_commit()
-                meta = self._meta() | {UNSAVED: self._unsaved, SENT: self.records.cost()[1]}
-                verdict = self._commits.commit(self.checkpointer.state(self.round, meta))
-        stop = verdict.stop if may_stop else None
-        if (stop is not None or verdict.save) and self._unsaved is None:
-            self._unsaved = self._is_best(scores)
-        if self._unsaved is not None:
-            self._checkpoint(best=self._unsaved)
-        if verdict.newcomers and may_regroup:
-            raise NewcomersWaitError
-        return stop
-
-    def _is_best(self, scores: Scores | None) -> bool:
-        """Return whether the round's checkpoint is the best so far, and if so remember its score."""
-        score = None if scores is None else self._monitor.value(scores)
-        value = None if score is None else self._monitor.sign * score
-        before = -math.inf if self._best is None else self._best  # NaN never becomes the best
-        best = self._config.checkpoint.best and value is not None and value > before
-        self._best = value if best else self._best
-        return best
-
-    def _checkpoint(self, *, best: bool) -> None:
-        began = time.perf_counter()
-        with self._spans("checkpoint"):
-            path = self.checkpointer.write(self.round, self._meta(), best=best)
-        self._unsaved = None
-        if self._commits is not None:
-            self._commits.saved()
-        self._recorder.emit(CheckpointWritten(self.round, path, best, time.perf_counter() - began))
 
     def snapshot(self) -> Snapshot:
         """Return the model and all state that the next round depends on. Every rank must call this.
 
         Unlike writing a checkpoint, this copies a model that is split over ranks to each of them.
         """
-        return self.checkpointer.snapshot(self.round, self._meta())
-
-    def _meta(self) -> dict[str, Any]:
-        best = {"best": self._best, "monitor": [self._monitor.key, self._monitor.sign]}
-        return {**best, "elapsed": self.records.elapsed, **self.callbacks.checkpoint_meta()}
+        return self.checkpointer.snapshot(self.round, self._checkpoints.meta())
 
     def restore(self, snapshot: Snapshot, warn: Callable[[str], None] = warnings.warn) -> None:
         """Continue from a checkpoint. Every rank must call this.
@@ -316,15 +247,7 @@ class Federation:
         Raises:
             CheckpointError: If the checkpoint is damaged, or belongs to parties with other names.
         """
-        self.callbacks.restore_meta(snapshot.meta)
-        best, elapsed = snapshot.meta.get("best"), snapshot.meta.get("elapsed")
-        if not isinstance(best, float | None) or not isinstance(elapsed, float):
-            raise CheckpointError(
-                f"the checkpoint of round {snapshot.round} is damaged: it has best={best!r} and "
-                f"elapsed={elapsed!r}. Remove it to resume from the one before."
-            )
-        monitor = snapshot.meta.get("monitor", [self._usual.key, self._usual.sign])
-        self._best = best if monitor == [self._monitor.key, self._monitor.sign] else None
-        self.round, self._elapsed, self._unsaved = snapshot.round, elapsed, snapshot.meta.get(UNSAVED)
+        self._elapsed = self._checkpoints.restore_meta(snapshot)
+        self.round = snapshot.round
         self.callbacks.on_resume(self.round)
         self.checkpointer.restore(snapshot, warn)

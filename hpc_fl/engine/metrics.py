@@ -14,8 +14,11 @@ from hpc_fl.comm.gate.kinds.scores import ROUND_COSTS
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import PHASES, Spans
+from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
+from hpc_fl.engine.assemble import RunContext
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.evaluation.evaluate import Scores
+from hpc_fl.training.objectives.losses import LOSSES
 
 KINDS: Final = (
     "allreduce", "shared_memory", "allgather", "gossip", "activations", "broadcast", "headers", "measuring",
@@ -189,6 +192,21 @@ class RoundRecords:
             share = f"{100 * times:.3g} % of" if times < 10 else f"{times:.3g} times"
             found["exchange sent"] = f"{share} what a dense allreduce sends, headers included"
         return found
+
+
+def make_records(site: RunContext) -> RoundRecords:
+    """Build the records of a run from its objects on this rank."""
+    is_cross_entropy = site.work.loss is LOSSES["cross_entropy"]
+    return RoundRecords(
+        site.world,
+        site.ledger,
+        site.spans,
+        site.counts,
+        peers=site.transport.size,
+        servers=site.config.comm.servers,
+        tokens_per_byte=site.parties.tokens_per_byte if is_cross_entropy else None,
+        further_kinds=(REPLICATION, RECOVERY) if site.config.elastic.enabled else (),
+    )
 
 
 def peak_megabytes(transport: Transport) -> float:

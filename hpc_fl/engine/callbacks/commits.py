@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -10,35 +11,36 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.checkpoint import Snapshot
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.elastic.loop import Attempt, Verdict
+from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.elastic.loop import Attempt, NewcomersWaitError, Verdict
 from hpc_fl.elastic.replicas import RECOVERY
-from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
+from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.errors import DeadRanksError
 from hpc_fl.training.executor import Trained
 
 UNREPORTED: Final = "unreported recovery"
 """The key, in a commit's metadata, of a recovery that no committed round has recorded yet."""
-UNSAVED: Final = "unsaved"
-"""The key, in a commit's metadata, that is set while its checkpoint is due: True for the best one so far."""
 SENT: Final = "bytes sent"
 """The key, in a commit's metadata, of the bytes that all ranks have sent so far."""
 
 
 @dataclass(eq=False)
 class RoundCommits(Callback):
-    """The commits of one session. The round loop calls :meth:`commit` first, and after each round's record.
+    """Commits the state from which a session begins, and the state after each of its rounds.
 
     Attributes:
         attempt: The generation and its replicas.
         ledger: The session's byte counts, which also get those of commits and of the last recovery.
+        spans: The session's timers, in which a commit counts as ``checkpoint``.
         droppable: Tells from its name whether a party's tensor gets no replica.
         recovery: The entry of the next record about the change of the group, if there was one.
     """
 
     attempt: Attempt
     ledger: Ledger
+    spans: Spans
     droppable: Callable[[str], bool]
     recovery: Mapping[str, Any] | None
 
@@ -48,20 +50,37 @@ class RoundCommits(Callback):
         self._recorded = False
         self.attempt.cleanup.callback(self._carry_bytes)
 
-    def commit(self, snapshot: Snapshot) -> Verdict:
-        """Commit the state after a round, or the state from which the session begins (collective)."""
+    @contextmanager
+    def around_checkpoint(self, checkpoint: PendingCheckpoint) -> Iterator[None]:
+        """Commit the round, let the loop write any checkpoint, and then admit newcomers (collective).
+
+        The commit comes first, so that a fault during the checkpoint loses nothing.
+
+        Raises:
+            NewcomersWaitError: If workers wait to join or to leave, and the run has rounds left.
+        """
+        with self.spans("checkpoint"):
+            verdict = self._commit(checkpoint)
+        checkpoint.due = checkpoint.due or verdict.save
+        checkpoint.stop = checkpoint.stop if verdict.stop is None else verdict.stop
+        yield
+        if checkpoint.due:  # It is written now, so a recovery need not write it again.
+            for commit in self.attempt.replicas.held:
+                commit.meta[UNSAVED] = None
+        if verdict.newcomers and checkpoint.continues and not checkpoint.is_start:
+            raise NewcomersWaitError
+
+    def _commit(self, checkpoint: PendingCheckpoint) -> Verdict:
+        snapshot, bytes_sent = checkpoint.prepare_commit()
         self.recovery = None if self._recorded else self.recovery
+        snapshot.meta[UNSAVED] = checkpoint.best if checkpoint.due else None
+        snapshot.meta[SENT] = bytes_sent
         snapshot.meta[UNREPORTED] = self.recovery
         verdict = self.attempt.commit(snapshot, self.droppable)
         self._uncommitted = 0
         for kind, sent in self.attempt.replicas.ledger.take().items():
             self.ledger.add(kind, sent)
         return verdict
-
-    def saved(self) -> None:
-        """Note that the last commit has its checkpoint, so that a recovery need not write that again."""
-        for commit in self.attempt.replicas.held:
-            commit.meta[UNSAVED] = None
 
     def require_group(self) -> None:
         """Raise DeadRanksError if the generation has ended, so that no time goes into a lost round."""

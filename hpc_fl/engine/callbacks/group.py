@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
+from hpc_fl.engine.callbacks.base import Callback, PartyPlacement, PendingCheckpoint
 from hpc_fl.exchange import ExchangeResult
 from hpc_fl.training.context import Round
 from hpc_fl.training.evaluation.evaluate import Scores
@@ -82,6 +83,13 @@ class CallbackGroup(Callback):
     def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
         for member in self.members:
             member.after_record(rounds_done, bytes_sent)
+
+    @contextmanager
+    def around_checkpoint(self, checkpoint: PendingCheckpoint) -> Iterator[None]:
+        with ExitStack() as stack:
+            for member in self.members:
+                stack.enter_context(member.around_checkpoint(checkpoint))
+            yield
 
     def before_commit(self) -> None:
         for member in self.members:

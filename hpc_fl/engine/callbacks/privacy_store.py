@@ -37,7 +37,7 @@ _DAMAGED: Final = (OSError, ValueError, KeyError, TypeError)
 
 
 class RunFiles(Protocol):
-    """The paths of :class:`hpc_fl.engine.rundir.RunDir` that hold the account, or show that rounds have run."""
+    """The paths of a ``RunDir`` that hold the account, or show that rounds have run."""
 
     metrics: Path
 

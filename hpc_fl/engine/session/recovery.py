@@ -25,8 +25,9 @@ from hpc_fl.elastic.replicas import Found, Replicas
 from hpc_fl.elastic.rescue import read_rescues
 from hpc_fl.engine.assemble import RunContext
 from hpc_fl.engine.assemble.models.kept_module import KeptModule
-from hpc_fl.engine.callbacks.commits import UNREPORTED, UNSAVED, RoundCommits
+from hpc_fl.engine.callbacks.commits import UNREPORTED, RoundCommits
 from hpc_fl.engine.callbacks.state_restart import STALE_STATE
+from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.engine.rounds import Rounds
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, listed
@@ -178,7 +179,7 @@ class Recovery:
             return None
         attempt, drops = self._elastic.attempt, site.config.elastic.residuals == "drop"
         commits = RoundCommits(
-            attempt, site.ledger, lambda name: drops and rounds.is_residual(name), recovery
+            attempt, site.ledger, site.spans, lambda name: drops and rounds.is_residual(name), recovery
         )
         runs_in_main_thread = site.stages is None and not site.config.in_real_time
         if runs_in_main_thread:
