@@ -138,30 +138,37 @@ class GlobalModelRounds(Rounds):
         self._total_weight = float(self.strategy.weights(self.samples * self.tokens).sum())
 
     def step(self, round_: int, *, stop: bool) -> tuple[tuple[int, ...], ExchangeResult]:
+        """Run one round: draw the cohort, train its parties, exchange their updates, and step the server."""
         self.scheduler.begin_round(round_, self.params, self._background_hook)
+
+        # 1. Draw the cohort.
         with self.spans("train"):  # in real time, this waits for parties to finish
             cohort = self.cohort(round_)
         cohort = self.selection.before(cohort, self.params)
         self.causes, weights = {}, self._weights(round_, cohort, self.samples[list(cohort)])
         total, mine = float(weights.sum()), [party for party in cohort if party in self._hosted]
-        context = round_of(self.work, round_, cohort, self.samples, weights, self._total_weight).updated(
-            agreed=self.params,
-            expected=self.cohort.expected(),
-            ages=self.scheduler.staleness(round_),
-            robust=self.exchange.robust,
-            sparse=self.exchange.sparse,
-        )
+        context = self._round_context(round_, cohort, weights)
         strategy = with_round(self.strategy, context)
         self.exchange.serve(
             context, lambda excluded: context.ended(self._senders(cohort), frozenset(excluded))
         )
-        updates = self.selection.after(self._updates(strategy, mine, round_), cohort, round_)
         before = {party: dict(self._party_state.get(party, {})) for party in mine if self.exchange.tracked}
+
+        # 2. Train this rank's parties, as a stream. These iterators are lazy, so nothing trains yet: a party
+        # (or a batch of parties that train side by side) trains when the exchange asks for the next update.
+        # The exchange sums or compresses that update and frees it before it asks again. A list here would
+        # hold one dense copy of the model for every party of the rank.
+        trained = self._local_training(strategy, mine, round_)
+        updates = self.selection.after(self._as_updates(strategy, trained, round_), cohort, round_)
+
+        # 3. Exchange. This drains the stream, so local training runs inside this call, and then communicates.
         mixed = self.exchange(updates, round_, total=total, stop=stop)
         # A party that the selection did not ask to send has trained all the same.
         self._rollback.end(mine, frozenset(mixed.counted) | self.selection.silent(cohort))
         self._reconcile(strategy, before, mixed.deliveries)
         self.local_models.arrived(mixed.buffers["update"])
+
+        # 4. Apply the aggregate to the global model.
         if mixed.changes:  # a step with zeros would still move a server optimiser that has momentum
             self._server_step(strategy, context, mixed, total)
             self.local_models.take([party for party in mine if party in mixed.counted])
@@ -169,6 +176,16 @@ class GlobalModelRounds(Rounds):
             restart.end_round(round_, self._server_state, self._party_state, replayed=bool(mixed.replayed))
         self.scheduler.end_round(round_, self.params, self._background_hook)
         return cohort, mixed
+
+    def _round_context(self, round_: int, cohort: tuple[int, ...], weights: NDArray[np.float32]) -> Round:
+        """Return what the strategy and the exchange know about the round before it is trained."""
+        return round_of(self.work, round_, cohort, self.samples, weights, self._total_weight).updated(
+            agreed=self.params,
+            expected=self.cohort.expected(),
+            ages=self.scheduler.staleness(round_),
+            robust=self.exchange.robust,
+            sparse=self.exchange.sparse,
+        )
 
     def _reconcile(self, strategy: Strategy, before: PartyStates, deliveries: Mapping[int, Delivery]) -> None:
         """Make each party's state reflect what the server applies, where the exchange altered its update."""
@@ -222,8 +239,8 @@ class GlobalModelRounds(Rounds):
         strategy = with_round(self.strategy, Round(agreed=self.params))
         return chain_hooks([strategy.hook(self._server_state, self._party_state), self.callbacks.step_hook()])
 
-    def _updates(self, strategy: Strategy, mine: Sequence[int], round_: int) -> Iterator[Updates]:
-        """Train the hosted parties of the cohort, and yield their updates as they finish."""
+    def _local_training(self, strategy: Strategy, mine: Sequence[int], round_: int) -> Iterator[Trained]:
+        """Begin the rollback of ``mine``, and return an iterator that trains them until the deadline."""
         self._seen.update(mine)
         self._rollback.begin(mine)
         hook = self._rollback.guard(strategy.hook(self._server_state, self._party_state))
@@ -231,7 +248,11 @@ class GlobalModelRounds(Rounds):
         turns = self.deadline.turns(mine, round_, self.executor.side_by_side)
         training = (self._train(strategy, turn, round_, hook) for turn in turns)
         finished = self.spans.each("train", chain.from_iterable(training))
-        for trained in self.deadline(finished) if self.deadline.early else finished:
+        return self.deadline(finished) if self.deadline.early else finished
+
+    def _as_updates(self, strategy: Strategy, training: Iterator[Trained], round_: int) -> Iterator[Updates]:
+        """Yield each result of ``training`` as weighted updates, and note why the exchange excludes any."""
+        for trained in training:
             weights = self._weights(round_, trained.party_ids, trained.samples)
             self.callbacks.on_trained(trained, self.params, weights)
             with self.spans("encode"):

@@ -52,8 +52,8 @@ class Selection:
         return drawn
 
     def after(self, updates: Iterable[Updates], cohort: tuple[int, ...], round_: int) -> Iterator[Updates]:
-        """Yield what the trained parties send."""
-        yield from updates
+        """Return what the trained parties send, as a stream that reads ``updates`` only on demand."""
+        return iter(updates)
 
     def complete(self, means: Mapping[str, Tensor], share: float) -> None:
         """Turn the senders' ``means`` into estimates for the cohort, given their share of its weight."""
