@@ -3,6 +3,8 @@
 interface.pyi        packages as classes, their dots doubled: what `__all__`, `X as X`, README and docs name
 commands.txt         command lines with every option, and those of the documentation
 configurations.yaml  every key and every value, and the files of configs/
+modules.txt          the name of every module
+train.sbatch         the job script that users copy
 examples/            docs/examples as they were
 """
 
@@ -24,10 +26,17 @@ _IMPORTS: Final = re.compile(r"^from (hpc_fl[\w.]*) import (\([^)]*\)|.*)", re.M
 _MENTIONS: Final = re.compile(r"`(hpc_fl[\w.]*)\.(\w+)[`(]")
 
 
+def modules(root: Path) -> dict[str, Path]:
+    """The files of the release at `root`, by module name."""
+    return {
+        ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in sorted(root.joinpath("hpc_fl").rglob("*.py"))
+    }
+
+
 def offered(root: Path) -> Iterator[tuple[str, str]]:
     """Modules and names in them that the release at `root` offers."""
-    for path in sorted(root.joinpath("hpc_fl").rglob("*.py")):
-        module = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+    for module, path in modules(root).items():
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
                 yield from ((module, name) for name in ast.literal_eval(node.value))
@@ -114,7 +123,9 @@ def main(commit: str) -> None:
         shutil.rmtree(folder / "examples", ignore_errors=True)  # what else is there is not written here
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(root / "docs" / "examples", folder / "examples", ignore=ignored)
+        shutil.copy(root / "slurm" / "train.sbatch", folder)
         folder.joinpath("interface.pyi").write_text(interface(root))
+        folder.joinpath("modules.txt").write_text("".join(f"{name}\n" for name in sorted(modules(root))))
         # The release itself says what it takes.
         command = [sys.executable, str(HERE / "write_settings.py"), str(folder)]
         subprocess.run(command, cwd=root, check=True, env=os.environ | {"PYTHONPATH": str(root)})
