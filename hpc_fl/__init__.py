@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         from_arrays,
         from_torch,
     )
+    from hpc_fl.engine.callbacks.base import Callback
     from hpc_fl.engine.federation import Federation, Outcome
     from hpc_fl.engine.session import Result, train
     from hpc_fl.errors import HpcFlError
@@ -46,6 +47,7 @@ _NAMES: Final = {
         "from_torch",
     ),
     "errors": ("HpcFlError",),
+    "engine.callbacks.base": ("Callback",),
     "engine.federation": ("Federation", "Outcome"),
     "core.flat": ("FlatModel",),
     "models.int8": ("load_weights",),
@@ -55,6 +57,7 @@ _NAMES: Final = {
 
 __all__ = [
     "ArraySource",
+    "Callback",
     "Config",
     "Dataset",
     "Federation",

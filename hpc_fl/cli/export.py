@@ -107,8 +107,8 @@ def apply_model(
 
 def _fitted_despite_noise(run: RunDir) -> bool:
     """Return whether a run with differential privacy fitted its preprocessing to the data."""
-    from hpc_fl.data import Preprocessor
     from hpc_fl.engine.assemble.data.data_privacy import is_private
+    from hpc_fl.tables import Preprocessor
 
     try:
         config = run.kept_config()

@@ -43,7 +43,7 @@ def site(
     from hpc_fl.sites.policy.review import SiteRules
     from hpc_fl.sites.policy.settings import SiteSettings
     from hpc_fl.sites.tls.site import SiteHub
-    from hpc_fl.tables.files import matching_files
+    from hpc_fl.tables.datasets import matching_files
 
     # Whatever can fail without the lead fails before the other sites wait for this one.
     require_packages()

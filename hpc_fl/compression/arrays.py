@@ -4,8 +4,8 @@ A CPU tensor becomes a NumPy array. A CUDA tensor, or any object with ``__cuda_a
 CuPy array (DLPack, https://dmlc.github.io/dlpack/latest). A tensor that is split across devices becomes a
 :class:`TensorArray`, and so does a CUDA tensor when CuPy is not installed.
 
-Plain CuPy operations belong inside :func:`hpc_fl.compression.backends.on_device`, which selects the buffer's GPU and
-torch's current stream.
+Plain CuPy operations belong inside :func:`hpc_fl.compression.backends.on_device`, which selects the
+buffer's GPU and torch's current stream.
 """
 
 import math

@@ -88,6 +88,7 @@ class Synthetic(DataSection):
 class Npz(DataSection):
     """Arrays x, y, x_test, y_test (and groups) of a NumPy .npz file."""
 
+    made_by = "tables:npz"
     name: Literal["npz"] = "npz"
     path: Path
     classes: Annotated[int, Field(ge=2)] | None = None
@@ -135,6 +136,7 @@ class Files(DataSection):
         columns: The column names of files without a header line.
     """
 
+    made_by = "tables:files"
     name: Literal["files"] = "files"
     train: Text | None = None
     test: Text | None = None

@@ -1,5 +1,8 @@
 """Data sets, their partition over parties, and the placement of parties on ranks.
 
+Built-in data sets, adapters for arrays and PyTorch data sets, loaders and each party's store of samples
+belong here. Reading the user's CSV, Excel, Parquet and NumPy files belongs in :mod:`hpc_fl.tables`.
+
 Cheap to import: no torch, scikit-learn or matplotlib until they are used.
 """
 
@@ -25,10 +28,6 @@ from hpc_fl.data.pytorch import from_torch
 from hpc_fl.data.source import ArraySource, ConcatSource, Dataset, Source
 from hpc_fl.data.stores.augment import Augmentation
 from hpc_fl.data.stores.parties import PartyStore, place
-from hpc_fl.tables.files import files, npz, unlabelled
-from hpc_fl.tables.preprocessing.prepare import RawSiteTables, fit_preprocessing
-from hpc_fl.tables.preprocessing.preprocessor import Preprocessor
-from hpc_fl.tables.vertical_table import VerticalTable
 
 __all__ = [
     "ArraySource",
@@ -41,18 +40,13 @@ __all__ = [
     "LocalParty",
     "Partition",
     "PartyStore",
-    "Preprocessor",
-    "RawSiteTables",
     "Source",
-    "VerticalTable",
     "as_dataset",
     "as_local",
     "breast_cancer",
     "check_columns",
     "cifar10",
     "digits",
-    "files",
-    "fit_preprocessing",
     "from_arrays",
     "from_torch",
     "function",
@@ -60,10 +54,8 @@ __all__ = [
     "labels_of",
     "mnist",
     "notes_of",
-    "npz",
     "partition",
     "place",
     "synthetic",
     "text",
-    "unlabelled",
 ]

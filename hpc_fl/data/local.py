@@ -2,22 +2,73 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import numpy as np
 
 from hpc_fl.data.loading.loader_options import DEFAULT_LOADING, LoaderOptions
+from hpc_fl.data.names import normalise_name
 from hpc_fl.data.people import count_people
 from hpc_fl.data.provenance import AS_GIVEN, Provenance
 from hpc_fl.data.source import BatchSource, ConcatSource, Dataset, Source, target_labels
 from hpc_fl.errors import DataError, few
-from hpc_fl.tables.preprocessing.preprocessor import Preprocessor
-from hpc_fl.tables.readers.names import normalise_name
 
 NO_POOLED_STREAMS: Final = (
     "{}: an iterable data set cannot be partitioned or counted. Pass from_torch one for each party, as "
     "{{party: dataset}}, or use a map-style data set."
 )
+
+
+class EncodedColumn(Protocol):
+    """A table's column as a preprocessing encodes it."""
+
+    @property
+    def name(self) -> str:
+        """The column's name."""
+
+    @property
+    def words(self) -> tuple[str, ...]:
+        """The column's categories in order, if it has any."""
+
+    @property
+    def deviation(self) -> float:
+        """The standard deviation by which the column's numbers are divided."""
+
+
+class Preprocessing(Protocol):
+    """The part of a table's preprocessing that a run needs. :mod:`hpc_fl.tables` implements it."""
+
+    @property
+    def task(self) -> str:
+        """Either "classification" or "regression"."""
+
+    @property
+    def classes(self) -> int | None:
+        """The number of classes, or None if the targets are not one column of classes."""
+
+    @property
+    def targets(self) -> Sequence[EncodedColumn]:
+        """The target columns."""
+
+    @property
+    def remarks(self) -> tuple[str, ...]:
+        """Notes on dropped columns and on the classes."""
+
+    def dumps(self) -> str:
+        """Return the text that the run folder stores."""
+
+
+@dataclass(frozen=True)
+class FirstReading:
+    """The way in which a resumed run read its tables when it began.
+
+    Attributes:
+        recipe: The preprocessing that it fitted, if any.
+        legacy: Whether it began before run format 4.
+    """
+
+    recipe: Preprocessing | None = None
+    legacy: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +127,7 @@ class LocalData:
     notes: tuple[str, ...] = ()
     unprepared: Callable[[], Any] | None = field(default=None, compare=False)
     waits: bool = False
-    recipe: Preprocessor | None = None
+    recipe: Preprocessing | None = None
     provenance: Provenance = AS_GIVEN
     loading: LoaderOptions = DEFAULT_LOADING
     named: NamedParties | None = field(default=None, compare=False)

@@ -9,15 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from hashlib import blake2b
 from typing import Final
 from unicodedata import normalize
 
 import numpy as np
 
+from hpc_fl.data.names import normalise_name
 from hpc_fl.data.source import Array, Int64Array, Source
-from hpc_fl.tables.readers.names import normalise_name
-from hpc_fl.tables.readers.raw import RawColumn
 
 UNKNOWN: Final = -1
 """The code of a row whose identifier is missing."""
@@ -35,18 +33,6 @@ def normalise_id(one: str) -> str:
     if (match := _NUMBER.fullmatch(one)) is None:
         return one
     return match[1].replace(" ", "").lstrip("0") or "0"
-
-
-def person_codes(ids: RawColumn) -> Int64Array:
-    """Return a uniform code in [0, 2**63) for each row's identifier, or :data:`UNKNOWN` if it is missing."""
-    ids = ids.as_text()
-    hashes = b"".join(
-        blake2b(normalise_id(word).encode(), digest_size=8, person=b"hpc_fl people").digest()
-        for word in ids.words
-    )
-    codes = (np.frombuffer(hashes, "<u8") >> np.uint64(1)).astype(np.int64)
-    found: Int64Array = np.append(codes, UNKNOWN)[ids.values.astype(np.int64)]
-    return found
 
 
 def known_people(source: Source | None) -> Int64Array | None:

@@ -13,3 +13,8 @@ def require_packages() -> None:
             f"differential privacy and secure aggregation need {' and '.join(missing)}: "
             "pip install 'hpc_fl[privacy]'"
         )
+
+
+def can_compare() -> bool:
+    """Return whether this rank can take part in private equality tests."""
+    return find_spec("cryptography") is not None

@@ -60,6 +60,20 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.data": {
         "data.splits.label_distribution": "draw label_matrix table",
         "data.builtin.synthetic": "SyntheticSource=_Synthetic",
+        "tables": (
+            "LinkedTable=VerticalTable Preprocessor RawSiteTables Recipe=Preprocessor "
+            "Unprepared=RawSiteTables "
+            "VerticalTable files fit_preprocessing npz together=fit_preprocessing unlabelled"
+        ),
+    },
+    "hpc_fl.engine.assemble.data.resume": {"engine.assemble.data.resume_info": "NEW_RUN"},
+    "hpc_fl.engine.assemble.vertical": {"sites.data.alignment": "SCORES"},
+    "hpc_fl.sites.policy.agreement": {"released.agreement": "agree_on_run"},
+    "hpc_fl.data.people": {"tables.person_codes": "person_codes"},
+    "hpc_fl.tables.site_files": {"data.paths": "matching_files"},
+    "hpc_fl.sites.data.site_checks": {
+        "engine.assemble.data.local_parties": "has_warnings",
+        "privacy.packages": "can_compare",
     },
     "hpc_fl.tables.readers.names": {"tables.readers.selection": "choose=select_columns"},
     "hpc_fl.tables.readers.table": {"tables.readers.parquet": "open_parquet read_parquet"},
@@ -74,7 +88,10 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
     "hpc_fl.strategies": {
         "core.state": "PartyStates State",
         "strategies.decentralised": "Gossip=Decentralised MASS",
+        "strategies.dual": "Dual",
+        "strategies.specs": "SPECS",
         "strategies.strategy": "Averaging",
+        "strategies.streams": "Streams",
     },
     "hpc_fl.core.telemetry": {
         "released.forms": "Totals",

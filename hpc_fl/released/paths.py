@@ -28,10 +28,10 @@ _REGROUPED: Final[dict[str, dict[str, str]]] = {
             "aggregation codec exchange exchange_context gossip opened paired secure transforms"
         ),
         "engine.assemble.models": "devices fit footprint kept_module memory model stages",
-        "engine.assemble.training": "dp_sgd evaluation executor loss student work",
+        "engine.assemble.training": "dp_sgd evaluation executor loss masked_sums student work",
         "sites.data": "alignment preprocess site_checks site_settings",
         "sites.export": "apply coefficients",
-        "sites.scores": "masked_sums site_scores",
+        "sites.scores": "site_scores",
     },
     "comm": {
         "elastic": "membership",
@@ -42,7 +42,7 @@ _REGROUPED: Final[dict[str, dict[str, str]]] = {
         "data.loading": "loader loader_options reading seeded workers",
         "data.splits": "label_distribution party_test rows split",
         "data.stores": "augment on_demand parties streams",
-        "tables": "array_files file_reader files site_files vertical_table",
+        "tables": "array_files file_reader site_files vertical_table",
         "tables.checks": "column_warnings identifier_names identifiers screening site_comparison",
         "tables.preprocessing": (
             "anonymous_union categories column_rules column_summary declared fitting joint_columns "
@@ -57,8 +57,7 @@ _REGROUPED: Final[dict[str, dict[str, str]]] = {
     },
     "resilience": {
         "checkpoint.split": (
-            "original_parameters rank_layout remote resharding split_state unrecorded_split "
-            "whole_module"
+            "original_parameters rank_layout remote resharding split_state unrecorded_split whole_module"
         ),
         "elastic": "commit failures replicas rescue scripts tensor_messages",
     },
@@ -75,8 +74,7 @@ _REGROUPED: Final[dict[str, dict[str, str]]] = {
         "sites.scores": "coarse_scores masking",
         "training.batching": "batches feed rows upload",
         "training.evaluation": (
-            "auroc_interval binary_metrics ensemble evaluate measure pooling scores targets "
-            "user_metrics"
+            "auroc_interval binary_metrics ensemble evaluate measure pooling scores targets user_metrics"
         ),
         "training.executors": "auto batched cocoa graph group hogwild loop rewrite svrg whole_gradient",
         "training.objectives": "losses objective probe target_shapes",
@@ -94,6 +92,7 @@ PATHS: Final[dict[str, str]] = {
     "batch": "cluster.slurm",
     "batch.slurm": "cluster.slurm.commands",
     "comm.membership.protocol": "comm.membership_protocol",
+    "data.files": "tables.datasets",
     "data.preprocessing": "tables.preprocessing.preprocessor",
     "data.tables": "tables.readers",
     "gossip.neighbor_allreduce": "gossip.neighbors",

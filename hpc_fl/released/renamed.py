@@ -186,11 +186,8 @@ RENAMED: Final[dict[str, str]] = {
     "config.privacy": "PrivateSteps=DpSgdSection",
     "config.torch_names": "nearest=did_you_mean",
     "config.training": "Cocoa=CocoaSection Towers=TowersSection",
-    "data": (
-        "LinkedTable=VerticalTable Recipe=Preprocessor Unprepared=RawSiteTables "
-        "coded_apart=label_offset_warnings together=fit_preprocessing"
-    ),
-    "tables.files": "matching=matching_files",
+    "data": "coded_apart=label_offset_warnings",
+    "tables.datasets": "matching=matching_files",
     "data.fingerprint": "Facts=Fingerprint",
     "data.local": ("at_hand=with_parties_loaded coded_apart=label_offset_warnings"),
     "tables.preprocessing.prepare": (

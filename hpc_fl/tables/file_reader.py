@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 
 from hpc_fl.data.arrays import from_arrays
-from hpc_fl.data.local import LocalData, check_columns
+from hpc_fl.data.local import FirstReading, LocalData, check_columns
 from hpc_fl.data.provenance import Provenance, of_inferred_classes
 from hpc_fl.data.source import Dataset
 from hpc_fl.errors import DataError, few
@@ -22,7 +22,7 @@ from hpc_fl.tables.checks.site_comparison import numeric_warnings
 from hpc_fl.tables.preprocessing.column_rules import ColumnRules
 from hpc_fl.tables.preprocessing.declared import read_declared
 from hpc_fl.tables.preprocessing.prepare import RawSiteTables
-from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task
+from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task, as_preprocessor
 from hpc_fl.tables.readers import RawTable, Table
 from hpc_fl.tables.readers.names import ALL, column_key
 from hpc_fl.tables.readers.raw import KnownType, RawColumn
@@ -37,21 +37,8 @@ like identifiers, and those among the file's first three."""
 
 
 @dataclass(frozen=True)
-class FirstReading:
-    """The way in which a resumed run read its tables when it began.
-
-    Attributes:
-        recipe: The preprocessing that it fitted, if any.
-        legacy: Whether it began before run format 4.
-    """
-
-    recipe: Preprocessor | None = None
-    legacy: bool = False
-
-
-@dataclass(frozen=True)
 class FileReader:
-    """A site's files and the settings for their columns, which :func:`hpc_fl.data.files` describes."""
+    """A site's files and the settings for their columns, which :func:`hpc_fl.tables.files` describes."""
 
     files: SiteFiles
     targets: Sequence[str]
@@ -77,7 +64,7 @@ class FileReader:
 
     def unprepared(self) -> RawSiteTables:
         """Read the tables into typed columns, for a preprocessing that all sites fit together."""
-        files, recipe = self.files, None if self.began is None else self.began.recipe
+        files, recipe = self.files, None if self.began is None else as_preprocessor(self.began.recipe)
         tables = {path: self._open(path, recipe) for path in files.paths}
         kept = {column_key(one.name) for one in recipe.features} if recipe else None
         screening = Screening(self.features, self.rules.categorical, kept=kept)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import glob
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from socket import gethostname
 from typing import Final
 
 import numpy as np
@@ -161,22 +159,3 @@ def require_training_rows(table: str, rows: Int64Array, subject: str | None) -> 
             f"{table}: no row is left to train on, because each one lacks its {subject!r} (data.subject) or "
             "its target, or belongs to a held-out person. Fill in the column, or set data.test"
         )
-
-
-def matching_files(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
-    """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
-    own, shared = _glob("train", train), [] if test is None else _glob("test", test)
-    if both := set(own) & set(shared):
-        raise DataError(f"{min(both)} matches data.train and data.test: test on samples of their own")
-    return own, shared
-
-
-def _glob(key: str, pattern: str) -> list[Path]:
-    names = sorted(glob.glob(pattern, recursive=True))  # noqa: PTH207 - absolute, too
-    # Skip the lock files that office programs create next to an open document.
-    paths = [
-        path for path in map(Path, names) if not (path.is_dir() or path.name.startswith(("~$", ".~lock")))
-    ]
-    if not paths:
-        raise DataError(f"data.{key}: no file on {gethostname()} matches {str(Path(pattern).absolute())!r}")
-    return paths

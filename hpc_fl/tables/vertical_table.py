@@ -13,10 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.data.local import LocalData
-from hpc_fl.data.people import normalise_id, person_codes
+from hpc_fl.data.people import normalise_id
 from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError
 from hpc_fl.tables.checks.screening import Screening, without_columns
+from hpc_fl.tables.person_codes import person_codes
 from hpc_fl.tables.preprocessing.column_rules import NO_RULES, ColumnRules
 from hpc_fl.tables.preprocessing.prepare import RawSiteTables
 from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task

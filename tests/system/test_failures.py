@@ -64,7 +64,10 @@ law_the_others_average_on(transport, lambda: os.kill(os.getpid(), signal.SIGKILL
 print("AVERAGED", flush=True)
 """
 
-LAUNCHER = "import sys; from hpc_fl.comm.launch.mpirun import launch; sys.exit(launch({ranks}, {program}, ulfm={ulfm}))"
+LAUNCHER = (
+    "import sys; from hpc_fl.comm.launch.mpirun import launch; "
+    "sys.exit(launch({ranks}, {program}, ulfm={ulfm}))"
+)
 
 
 def launch(script: Path, ranks: int, ulfm: bool) -> "subprocess.Popen[str]":

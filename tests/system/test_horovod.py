@@ -22,7 +22,10 @@ def run_ranks(ranks: int, folder: Path, body: str) -> tuple[int, str]:
     """Run `body` on each rank."""
     script = folder / "rank.py"
     script.write_text(dedent(body))
-    launcher = "import sys; from hpc_fl.comm.launch.mpirun import launch; sys.exit(launch({}, [sys.executable, {!r}]))"
+    launcher = (
+        "import sys; from hpc_fl.comm.launch.mpirun import launch; "
+        "sys.exit(launch({}, [sys.executable, {!r}]))"
+    )
     return run([sys.executable, "-c", launcher.format(ranks, str(script))])
 
 

@@ -41,7 +41,7 @@ Block = Annotated[
 
 
 class BitKernels:
-    """The sign and quantisation kernels. :class:`hpc_fl.compression.backends.backend.Backend` has the conventions."""
+    """The sign and quantisation kernels. :class:`~.backend.Backend` has the conventions."""
 
     def add_sign(
         self,

@@ -37,7 +37,7 @@ MERGED: Final = 8 * THREADS
 
 
 class Cuda:
-    """Launches the kernels that :class:`hpc_fl.compression.backends.backend.Backend` defines, on validated arguments.
+    """Launches the kernels that :class:`~.backend.Backend` defines, on validated arguments.
 
     Errors are recorded on the device per thread and stream, so call :meth:`check` on the launching stream.
     """

@@ -295,6 +295,6 @@ def _segmented_runs(array: TensorArray, bounds: Array, block: int) -> Iterator[t
 def _advanced(key: int, start: int) -> int:
     """Return the key whose random stream is that of ``key`` from the even position ``start`` on.
 
-    :func:`hpc_fl.compression.backends.bits.uniform` adds the index of a pair of elements to the key's lower 32 bits.
+    :func:`.bits.uniform` adds the index of a pair of elements to the key's lower 32 bits.
     """
     return key >> 32 << 32 | (key + start // 2) & 0xFFFFFFFF

@@ -17,12 +17,12 @@ from typing import IO, Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from hpc_fl.data.encodings import encoding_of
+from hpc_fl.data.paths import matching_files
 from hpc_fl.data.provenance import PUBLIC, Provenance
 from hpc_fl.data.source import Array, Dataset, Int64Array, check_indices, repeatable
 from hpc_fl.data.splits.split import SplitRule, held_out_count
 from hpc_fl.errors import DataError, few
-from hpc_fl.tables.files import matching_files
-from hpc_fl.tables.readers.text import TextFile, read_text
 
 _HOLDOUT: Final = 0.1
 _IGNORED: Final = -100
@@ -166,20 +166,16 @@ def _documents(train: str | None, test: str | None) -> tuple[Documents, Document
         from pydoc_data.topics import topics
 
         return {name: partial(str, topic) for name, topic in topics.items()}, {}, []
-    own, shared = (
-        {str(path): read_text(path, "") for path in paths} for paths in matching_files(train, test)
-    )
+    own, shared = ({str(path): encoding_of(path) for path in paths} for paths in matching_files(train, test))
     assumed: dict[str, list[str]] = {}
     for name, found in {**own, **shared}.items():
         assumed.setdefault(found.remark, []).append(Path(name).name)
     notes = [f"{few(names, 4)}: {remark}" for remark, names in assumed.items() if remark]
-    read, held = ({name: partial(_read, one) for name, one in part.items()} for part in (own, shared))
+    read, held = (
+        {name: partial(Path(name).read_text, one.name) for name, one in part.items()}
+        for part in (own, shared)
+    )
     return read, held, notes
-
-
-def _read(text: TextFile) -> str:
-    with text.open() as file:
-        return file.read()
 
 
 def _held_out(

@@ -32,7 +32,7 @@ PROVENANCE: Final[dict[SplitRule, Provenance]] = {
     "stratified": Provenance(
         within_party=(
             "the train/test split depends on the labels (new runs of data.name=files split independently "
-            'of them; in Python, pass split="position" to hpc_fl.data.files)',
+            'of them; in Python, pass split="position" to hpc_fl.tables.files)',
         )
     ),
     "position": AS_GIVEN,

@@ -59,3 +59,14 @@ def require_consent(
             "output says why."
         )
     return answers
+
+
+def conflicts_of(error: ConfigError) -> list[Conflict]:
+    """Turn each line of a validation error into a conflict. Only its key, not the values, may be sent."""
+    conflicts = []
+    for line in str(error).splitlines():
+        key, _, reason = line.partition(": ")
+        conflicts.append(
+            Conflict(key, reason) if reason and " " not in key else Conflict("configuration", line)
+        )
+    return conflicts

@@ -1,14 +1,19 @@
 """Builds the objects of a run from its configuration."""
 
-from hpc_fl.engine.assemble.context import RunContext, make_context
-from hpc_fl.engine.assemble.data.parties import make_partition
-from hpc_fl.engine.assemble.description import describe_run
-from hpc_fl.engine.assemble.exchanges.codec import make_codec
-from hpc_fl.engine.assemble.exchanges.exchange import EXCHANGES
-from hpc_fl.engine.assemble.models.memory import MemoryPlan, memory_table, plan_memory, plan_stages
-from hpc_fl.engine.assemble.models.model import make_model
-from hpc_fl.engine.assemble.parts import COHORTS, make_dataset, pick_device, read_data
-from hpc_fl.engine.assemble.rounds import make_rounds
+from typing import TYPE_CHECKING
+
+from hpc_fl.core.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from hpc_fl.engine.assemble.context import RunContext, make_context
+    from hpc_fl.engine.assemble.data.parties import make_partition
+    from hpc_fl.engine.assemble.description import describe_run
+    from hpc_fl.engine.assemble.exchanges.codec import make_codec
+    from hpc_fl.engine.assemble.exchanges.exchange import EXCHANGES
+    from hpc_fl.engine.assemble.models.memory import MemoryPlan, memory_table, plan_memory, plan_stages
+    from hpc_fl.engine.assemble.models.model import make_model
+    from hpc_fl.engine.assemble.parts import COHORTS, make_dataset, pick_device, read_data
+    from hpc_fl.engine.assemble.rounds import make_rounds
 
 __all__ = [
     "COHORTS",
@@ -28,3 +33,5 @@ __all__ = [
     "plan_stages",
     "read_data",
 ]
+
+__getattr__ = lazy_exports(__name__)

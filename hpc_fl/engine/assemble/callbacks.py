@@ -20,6 +20,7 @@ from hpc_fl.config.training import Prune
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
+from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.resume import allows_absent_sites
@@ -128,7 +129,7 @@ def make_distillation(
 def _shared_samples(pattern: str, dataset: data.Dataset, transport: Transport) -> Tensor:
     x, _ = empty_batch(dataset)
     try:
-        found = data.unlabelled(pattern, x.shape[1:], x.dtype)
+        found = data_hooks().read_unlabelled(pattern, x.shape[1:], x.dtype)
     except DataError as error:
         raise ConfigError(f"strategy.shared: {error}") from error
     digests = allgather_bytes(declare(transport, PUBLIC_SAMPLES), blake2b(found.tobytes()).digest())

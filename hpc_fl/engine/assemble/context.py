@@ -32,8 +32,9 @@ from hpc_fl.engine.assemble.data.data_privacy import guards_model
 from hpc_fl.engine.assemble.data.online import Online
 from hpc_fl.engine.assemble.data.parties import Parties, require_known_shapes
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.exchanges.aggregation import make_local_buffers
+from hpc_fl.engine.assemble.exchanges.codec import with_own_codec_collective
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.models.devices import main_device, make_workers
 from hpc_fl.engine.assemble.models.fit import build_within_memory, materialized, require_whole_fit
@@ -180,6 +181,8 @@ def make_context(
         ConfigError: If the configuration does not suit the data or the ranks, for example if a cohort is
             larger than the number of parties.
     """
+    if not before.resumed:  # A resumed run keeps its collective, whose residuals are in the checkpoint.
+        asked = with_own_codec_collective(asked, world.size)
     transport, party = divide_ranks(asked, world)
     party = None if party is None else declare(party, SPLIT_MODEL)
     reader = data_reader(asked, dataset, before)

@@ -19,12 +19,12 @@ from hpc_fl.config import Config
 from hpc_fl.config.functions import import_function as import_function  # noqa: PLC0414 - re-exported
 from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.strategies import DECENTRALISED
+from hpc_fl.data.local import FirstReading
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.data_privacy import split_rule
-from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.errors import ConfigError, TopologyError
 from hpc_fl.gossip import Placement, topology
-from hpc_fl.tables.file_reader import FirstReading
 from hpc_fl.training.cohort import Clustered, Cohort, FixedCohort, Poisson, RandomCohort
 
 COHORTS: Final[dict[str, Callable[[Any, Config, Any], Cohort]]] = {

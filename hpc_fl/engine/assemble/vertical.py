@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
-
-import torch
-from torch import Tensor
 
 from hpc_fl.compression.registry import CODECS
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.data.parties import Alignment
 from hpc_fl.engine.assemble.exchanges.exchange_context import ExchangeContext
 from hpc_fl.engine.assemble.exchanges.transforms import make_transforms
 from hpc_fl.engine.assemble.training.work import targets_of
@@ -21,12 +18,7 @@ from hpc_fl.exchange import Transforms
 from hpc_fl.privacy.mechanism import GaussianMechanism
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import Event
-from hpc_fl.sites.data.alignment import AlignedTables
-from hpc_fl.sites.export.apply import to_predictions, write_scores
-from hpc_fl.tables.vertical_table import ASKED
 
-SCORES = "scores.csv"
-"""The file in the label owner's run folder with the model's scores for the rows without a target."""
 _NO_BOUND: Final = (
     "a vertical run trains every party's layers on its raw features, so one person also changes the "
     "activations of all others, and the labels and the label owner's own features get no noise (the noise "
@@ -41,7 +33,7 @@ def make_vertical(context: RunContext, shared: dict[str, Any]) -> VerticalRounds
     assert columns is not None
     assert parties.test is not None
     first = next(rank for rank, hosted in enumerate(parties.placement) if 0 in hosted)
-    recipe = None if linked is None or linked.own is None else linked.own.recipe
+    recipe = None if linked is None else linked.own_recipe
     dense = section.codec.name == "identity"
     transforms, mechanism = _protection(context.exchange_context())
     return VerticalRounds(
@@ -79,18 +71,9 @@ def _protection(context: ExchangeContext) -> tuple[Transforms | None, GaussianMe
     )
 
 
-def _local_columns(context: RunContext, linked: AlignedTables) -> LocalColumns:
+def _local_columns(context: RunContext, linked: Alignment) -> LocalColumns:
     """Return this site's features of the rows without a target, and the function that writes their scores."""
-    asked = torch.zeros(0, 0) if linked.own is None else torch.from_numpy(linked.own.x[ASKED])
     return LocalColumns(
-        asked.to(context.model.device),
-        partial(_write_unlabelled_scores, linked, context.config.data.options()["id"]),
+        linked.unlabelled_rows().to(context.model.device),
+        partial(linked.write_unlabelled_scores, context.config.data.options()["id"]),
     )
-
-
-def _write_unlabelled_scores(linked: AlignedTables, id_: str, outputs: Tensor, folder: Path) -> str:
-    """Write the scores of the rows without a target into ``folder``, and return a line that says so."""
-    assert linked.own is not None
-    found = replace(to_predictions(outputs.cpu(), linked.own.recipe), ids=tuple(linked.asked))
-    write_scores(found, folder / SCORES, id_)
-    return f"{folder / SCORES}: {len(outputs)} rows without a target"

@@ -5,17 +5,17 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 from threading import Lock
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from jinja2 import Environment, PackageLoader
 
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
+from hpc_fl.engine.addons.loader import load_sites
 from hpc_fl.engine.report import SITE_FILE, drawing, figures, membership, roofline, staleness
 from hpc_fl.engine.report.canvas import Figure, plotting, svg, write_png
 from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.engine.rundir import DATA, RunDir
 from hpc_fl.errors import HpcFlError, listed
-from hpc_fl.sites.report.site_page import own_scores, read_site
 
 REPORT_FILE: Final = "report.html"
 CURVES_FILE: Final = "curves.png"
@@ -58,11 +58,24 @@ _PLOTS: Final[dict[str, _Plot]] = {
 """The plotting function and the caption of each section, by its title."""
 
 
+class _SitePage(Protocol):
+    """The functions of :mod:`hpc_fl.sites.report.site_page`."""
+
+    def read_site(self, folder: Path) -> RunRecords: ...
+
+    def own_scores(self, site: RunRecords, /) -> Figure | None: ...
+
+
+def _site_page() -> _SitePage:
+    page: _SitePage = load_sites("report.site_page")
+    return page
+
+
 def write(run_dir: Path) -> Path:
     """Write the report's files and return the page's path. See :func:`hpc_fl.engine.report.write_report`."""
     folder = RunDir(run_dir)
     of_site = (run_dir / SITE_FILE).is_file() and not folder.metrics.exists()
-    run = read_site(run_dir) if of_site else read_run(run_dir)
+    run = _site_page().read_site(run_dir) if of_site else read_run(run_dir)
     target = folder.output(REPORT_FILE)
     with _DRAWING, plotting():
         page = _render_site(run) if of_site else render(run)
@@ -93,7 +106,7 @@ def render(run: RunRecords) -> str:
 
 
 def _render_site(site: RunRecords) -> str:
-    figure = own_scores(site)
+    figure = _site_page().own_scores(site)
     return _fill("site.html", run=site, drawing=None if figure is None else svg(figure, "scores"))
 
 

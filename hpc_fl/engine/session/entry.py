@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -16,15 +16,14 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, load_config, make_config
 from hpc_fl.config.compatibility.elastic import require_no_elastic_settings
 from hpc_fl.data import DataLike
-from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.addons.run_hooks import run_hooks
+from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.session.audit import behind_gate, logged
 from hpc_fl.engine.session.elastic import train_under_ulfm, train_with_ticket
 from hpc_fl.engine.session.request import Request, prepare_ranks, run_sessions
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
 from hpc_fl.errors import ConfigError
-from hpc_fl.sites.policy import Policy, load_policy
-from hpc_fl.sites.policy.review import SiteRules
 from hpc_fl.training.evaluation.user_metrics import Metric
 
 
@@ -40,9 +39,10 @@ def train(
     elastic: bool = False,
     transport: Transport | None = None,
     signals: StopSignals | None = None,
-    policy: Policy | SiteRules | Path | str | None = None,
+    policy: object = None,
     join: Path | str | None = None,
     spare: bool = False,
+    callbacks: Iterable[Callback] = (),
 ) -> Result:
     """Run federated training. Under a launcher, every rank must call this with equal arguments.
 
@@ -62,11 +62,14 @@ def train(
             that cannot continue save the last round and exit with ``SystemExit(75)``.
         transport: A started transport to use instead of ``comm``. It is closed at the end.
         signals: An object through which another thread can ask the run to stop.
-        policy: Under ``data.local``, the conditions under which this rank takes part, or their YAML file. It
-            may differ between ranks. ``hpc-fl site`` passes it together with the site's settings.
+        policy: Under ``data.local``, the conditions under which this rank takes part: a
+            :class:`hpc_fl.sites.policy.Policy`, or the path of its YAML file. It may differ between ranks.
+            ``hpc-fl site`` passes it together with the site's settings.
         join: The folder of a running elastic run, or a copy of its ``elastic.json``. This process then joins
             that run at its next round. ``config`` defaults to that of the run.
         spare: With ``join``, whether to wait until a worker of the run is lost.
+        callbacks: Instances of :class:`hpc_fl.Callback`, which run after the built-in ones. Every rank must
+            pass the same kinds in the same order.
 
     Returns:
         The trained model, its scores and the run folder, on every rank.
@@ -88,7 +91,8 @@ def train(
         config = config.model_copy(update={"elastic": config.elastic.model_copy(update={"enabled": True})})
     else:
         require_no_elastic_settings(config)
-    request = Request(config, model, dataset, metrics, run_dir, resume, _as_rules(policy))
+    rules = None if policy is None else run_hooks().as_rules(policy)
+    request = Request(config, model, dataset, metrics, run_dir, resume, rules, _checked(callbacks))
     if ticket is not None and transport is None and comm is None:
         if not elastic:
             raise ConfigError("hpc-fl run --elastic started this process. Pass elastic=True to train().")
@@ -130,11 +134,13 @@ def _train(request: Request, transport: Transport, signals: StopSignals) -> Resu
     return result
 
 
-def _as_rules(policy: Policy | SiteRules | Path | str | None) -> SiteRules:
-    if isinstance(policy, Path | str):
-        return SiteRules(load_policy(policy))
-    if not isinstance(policy, Policy | SiteRules | None):
-        raise ConfigError(
-            f"policy: got a {type(policy).__name__}; expected a Policy, or the path of its file"
-        )
-    return policy if isinstance(policy, SiteRules) else SiteRules(policy)
+def _checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
+    if not isinstance(callbacks, Iterable):
+        raise ConfigError(f"callbacks: got {callbacks!r:.60}; expected a list, such as [MyCallback()]")
+    found = tuple(callbacks)
+    for one in found:
+        if not isinstance(one, Callback):
+            raise ConfigError(
+                f"callbacks: got {one!r:.60}; expected an instance of a subclass of hpc_fl.Callback"
+            )
+    return found

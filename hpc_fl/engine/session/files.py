@@ -45,9 +45,9 @@ def write_beginning(folder: RunDir, site: RunContext, given: tuple[str, ...]) ->
 
 def write_own_recipe(folder: RunDir, parties: Parties) -> None:
     """Write the preprocessing of this site's own columns, if it has any in a vertical run."""
-    if (linked := parties.linked) is not None and linked.own is not None:
+    if (linked := parties.linked) is not None and linked.own_recipe is not None:
         (party,) = parties.store.party_ids
-        folder.recipe_of(linked.names[party]).write_text(linked.own.recipe.dumps())
+        folder.recipe_of(linked.names[party]).write_text(linked.own_recipe.dumps())
 
 
 def make_sinks(

@@ -18,11 +18,10 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.config.compatibility.transport import require_torch_support
 from hpc_fl.data import DataLike
-from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.session.recovery import ElasticSession
 from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.session import Session
-from hpc_fl.sites.policy.review import SiteRules
 from hpc_fl.training.evaluation.user_metrics import Metric
 
 
@@ -36,7 +35,8 @@ class Request:
     metrics: Mapping[str, Metric] | None
     run_dir: Path | str | None
     resume: bool
-    rules: SiteRules
+    rules: object
+    callbacks: tuple[Callback, ...] = ()
 
     def session(
         self,
@@ -60,6 +60,7 @@ class Request:
             placement=placement,
             rules=self.rules,
             elastic=elastic,
+            callbacks=self.callbacks,
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -25,15 +25,19 @@ from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
 from hpc_fl.elastic.rescue import remove_rescues
+from hpc_fl.engine.agreement.agree import agree
+from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.assemble import make_context, make_rounds
 from hpc_fl.engine.assemble.data.parties import Parties
-from hpc_fl.engine.assemble.data.resume import NEW_RUN, allows_absent_sites, read_resume_info
+from hpc_fl.engine.assemble.data.resume import allows_absent_sites, read_resume_info
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
 from hpc_fl.engine.assemble.description import describe_run, run_notices
 from hpc_fl.engine.assemble.privacy import make_privacy_callback
 from hpc_fl.engine.assemble.training.evaluation import evaluation_notices
 from hpc_fl.engine.assemble.training.student import Student
-from hpc_fl.engine.callbacks.base import PartyPlacement
+from hpc_fl.engine.callbacks.base import Callback, PartyPlacement
 from hpc_fl.engine.callbacks.commits import SENT
+from hpc_fl.engine.callbacks.group import CallbackGroup
 from hpc_fl.engine.federation import Federation, Outcome
 from hpc_fl.engine.metrics import peak_megabytes
 from hpc_fl.engine.rounds import Rounds
@@ -58,11 +62,6 @@ from hpc_fl.engine.session.result import Result
 from hpc_fl.engine.session.storage import Storage, open_record_copies, open_storage, size_change_warnings
 from hpc_fl.errors import HpcFlError
 from hpc_fl.parallel import display
-from hpc_fl.sites.policy.agreement import agree_on_run
-from hpc_fl.sites.policy.limits import SiteLimits
-from hpc_fl.sites.policy.review import SiteRules
-from hpc_fl.sites.report.site_report import make_site_report
-from hpc_fl.sites.scores.site_scores import make_score_sharing
 from hpc_fl.training.determinism import deterministic_cudnn
 from hpc_fl.training.evaluation.user_metrics import Metric
 
@@ -88,24 +87,21 @@ class Session:
         resume: bool = False,
         held: ExitStack | None = None,
         placement: PartyPlacement | None = None,
-        rules: SiteRules | None = None,
+        rules: object = None,
         elastic: ElasticSession | None = None,
+        callbacks: Iterable[Callback] = (),
     ) -> None:
         transport = behind_gate(with_staging(transport), config, run_dir, resume=resume)
         objects = {"model": model, "data": dataset}
         given = tuple(name for name, one in objects.items() if one is not None)
+        job, resolved = (None, None) if elastic is None else (elastic.job, elastic.resolved)
+        application = Application(config, transport, run_dir, resume, given, held, job, resolved)
+        self._callbacks, self._on_regroup = (
+            tuple(callbacks),
+            None if elastic is None else elastic.attempt.cleanup,
+        )
         with logged_on_error(transport):
-            self._agreement = agreement = agree_on_run(
-                config,
-                transport,
-                rules or SiteRules(),
-                run_dir=run_dir,
-                resume=resume,
-                given=given,
-                held=held,
-                job=None if elastic is None else elastic.job,
-                resolved=None if elastic is None else elastic.resolved,
-            )
+            self._agreement = agreement = agree(application, rules)
         first, local_path, agreed = agreement.first, agreement.own_folder, agreement.config
         transport = behind_gate(transport, agreed, run_dir, resume=resume)  # Rank 0 decides on data.local.
         log_set_up(transport, agreed, local_path, first.path)
@@ -158,8 +154,6 @@ class Session:
         if elastic is not None:
             elastic.attempt.cleanup.callback(self._discard, rounds)
         self.federation = self._make_federation(storage, rounds, given, resume=resume)
-        if elastic is not None and (limits := self.federation.callbacks.find(SiteLimits)) is not None:
-            elastic.attempt.cleanup.callback(limits.interrupt)
         if storage.snapshot is not None:
             self._resume(storage.snapshot)
 
@@ -192,7 +186,7 @@ class Session:
             worker=self._recovery.worker,
             recovering=self._recovery.repeated,
         )
-        limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0)
+        limits = self._agreement.make_limits(site, snapshot.round if snapshot else 0, self._on_regroup)
         if storage.keeps_files and not (self._recovery.repeated and folder.config.exists()):
             write_beginning(folder, site, given)
         write_own_recipe(folder, site.parties)
@@ -200,12 +194,20 @@ class Session:
         after = snapshot.round if snapshot else 0 if recovering else None
         copies = open_record_copies(storage, site, after, recovering=recovering)
         sinks = make_sinks(folder, site.config, after, recovering=recovering) if site.world.rank == 0 else []
-        self._own_report = make_site_report(folder, site, keeps_files=storage.keeps_files, after_round=after)
+        self._own_report = self._agreement.make_own_report(
+            site, folder, keeps_files=storage.keeps_files, after_round=after
+        )
         self._recorder = Recorder(sinks if self._own_report is None else [*sinks, self._own_report])
-        optional = privacy, limits, make_audit_log(folder, site, privacy), make_score_sharing(site, folder)
+        audit = make_audit_log(folder, site, privacy)
+        optional = privacy, limits, audit, self._agreement.make_score_sharing(site, folder)
         commits = self._recovery.make_commits(site, rounds, after or 0)
-        callbacks = [one for one in (*optional, self._own_report, copies, commits) if one is not None]
-        return Federation(site, rounds, storage.checkpoints, self._recorder, callbacks)
+        callbacks = [
+            one for one in (*optional, self._own_report, copies, *self._callbacks, commits) if one is not None
+        ]
+        federation = Federation(site, rounds, storage.checkpoints, self._recorder, callbacks)
+        # The rounds call the hooks that act inside a round, and the loop calls the others.
+        rounds.callbacks = CallbackGroup([*rounds.callbacks.members, *self._callbacks])
+        return federation
 
     def _resume(self, snapshot: Snapshot) -> None:
         """Migrate a checkpoint to today's format and continue from it."""

@@ -11,12 +11,12 @@ from torch import nn
 from hpc_fl.config import Config
 from hpc_fl.data import DataLike, Dataset
 from hpc_fl.elastic.scripts import describe_tensors
+from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import data_reader
-from hpc_fl.engine.assemble.data.resume import NEW_RUN
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN
 from hpc_fl.engine.assemble.models.devices import main_device
 from hpc_fl.engine.assemble.models.model import make_module
 from hpc_fl.engine.session.files import is_enabled
-from hpc_fl.sites.policy.withheld import own_keys
 
 _OF_THE_HOST: Final = frozenset(
     {"device", "runs", "telemetry", "elastic", "parallel.devices", "training.executor"}
@@ -36,7 +36,7 @@ def open_lasting_data(config: Config, dataset: DataLike | None) -> Dataset | Non
 def configuration_facts(config: Config, given: Mapping[str, object]) -> dict[str, object]:
     """Return the settings that all workers must share, by a name for messages."""
     tree = config.model_dump(mode="json")
-    private = {"data", "parties", *own_keys(tree)} if config.data.local else set()
+    private = {"data", "parties", *run_hooks().own_keys(tree)} if config.data.local else set()
     settings = _leaves(tree, "", _OF_THE_HOST | private)
     sources = {
         f"source of the {name}": "Python" if one else "the configuration" for name, one in given.items()

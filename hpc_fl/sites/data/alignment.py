@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+import torch
 
 from hpc_fl import data
 from hpc_fl.comm.control import allgather_json
@@ -16,12 +18,18 @@ from hpc_fl.comm.gate.kinds.parties import BLINDED_IDS, VERTICAL_METADATA, VERTI
 from hpc_fl.comm.transport import Transport
 from hpc_fl.data.people import normalise_id
 from hpc_fl.data.source import Int64Array
-from hpc_fl.engine.assemble.data.resume import ResumeInfo
+from hpc_fl.engine.assemble.data.local_parties import has_warnings
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.privacy.packages import require_packages
-from hpc_fl.sites.data.site_checks import has_warnings, site_warning_notices
+from hpc_fl.sites.data.site_checks import site_warning_notices
+from hpc_fl.sites.export.apply import to_predictions, write_scores
+from hpc_fl.tables import Preprocessor, VerticalTable
+from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
 from hpc_fl.tables.vertical_table import ASKED, HELD_OUT, TRAINED, AlignedRows
 
+SCORES = "scores.csv"
+"""The file in the label owner's run folder with the model's scores for the rows without a target."""
 _LOW_OVERLAP: Final = 0.5
 """A warning is given if less than this share of the smallest table's rows are common to all sites."""
 
@@ -52,6 +60,22 @@ class AlignedTables:
     asked: Sequence[str]
     notes: tuple[str, ...]
 
+    @property
+    def own_recipe(self) -> Preprocessor | None:
+        """The preprocessing of this rank's columns, or None if it has no table."""
+        return None if self.own is None else self.own.recipe
+
+    def unlabelled_rows(self) -> torch.Tensor:
+        """Return this rank's features of the rows without a target."""
+        return torch.zeros(0, 0) if self.own is None else torch.from_numpy(self.own.x[ASKED])
+
+    def write_unlabelled_scores(self, id_: str, outputs: torch.Tensor, folder: Path) -> str:
+        """Write the scores of the rows without a target into ``folder``, and return a line that says so."""
+        assert self.own is not None
+        found = replace(to_predictions(outputs.cpu(), self.own.recipe), ids=tuple(self.asked))
+        write_scores(found, folder / SCORES, id_)
+        return f"{folder / SCORES}: {len(outputs)} rows without a target"
+
 
 def align_tables(made: object, transport: Transport, before: ResumeInfo) -> AlignedTables:
     """Find the ids that all sites have by private set intersection, and order the rows alike everywhere.
@@ -69,7 +93,7 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
     """
     table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
     has_samples = isinstance(made, data.Dataset) or (isinstance(made, data.LocalData) and made.parties)
-    if has_samples or not isinstance(table, data.VerticalTable | None):
+    if has_samples or not isinstance(table, VerticalTable | None):
         raise ConfigError(
             "partition: vertical with data.local needs data.name=files and, as data.id, the column that "
             "identifies each row"
@@ -79,7 +103,7 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
     own, asked, metadata = None, list[str](), dict[str, Any]()
     if table is not None:
         rows, sides = _common_rows(table, with_tables)
-        own = table.made(rows, sides, before.own(table.name))
+        own = table.made(rows, sides, as_preprocessor(before.own(table.name)))
         asked = [table.ids[row] for row in rows[sides == ASKED]]
         metadata = _site_metadata(table, own)
     sites = allgather_json(transport, metadata)
@@ -107,7 +131,7 @@ def align_tables(made: object, transport: Transport, before: ResumeInfo) -> Alig
     )
 
 
-def _site_metadata(table: data.VerticalTable, own: AlignedRows) -> dict[str, Any]:
+def _site_metadata(table: VerticalTable, own: AlignedRows) -> dict[str, Any]:
     """Return all that other ranks learn about this site's aligned table."""
     return {
         "name": table.name,
@@ -137,7 +161,7 @@ def _overlap_notes(sites: Sequence[dict[str, Any]], target: str) -> Iterator[str
             yield f"{name}: {rows} of them have no {target!r}, and get a score at the end"
 
 
-def _common_rows(table: data.VerticalTable, transport: Transport) -> tuple[Int64Array, Any]:
+def _common_rows(table: VerticalTable, transport: Transport) -> tuple[Int64Array, Any]:
     """Return this site's rows whose ids all sites have, in a common order, and their train/test split."""
     require_packages()
     from hpc_fl.privacy.psi import intersect

@@ -24,10 +24,12 @@ from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.errors import ConfigError, DataError
 from hpc_fl.privacy.opened import require_first_sum
 from hpc_fl.privacy.statistics import statistics_sum
+from hpc_fl.tables import Preprocessor, RawSiteTables, fit_preprocessing
 from hpc_fl.tables.checks.site_comparison import numeric_warnings
 from hpc_fl.tables.preprocessing.anonymous_union import Sites
 from hpc_fl.tables.preprocessing.column_rules import NO_RULES, ColumnRules
 from hpc_fl.tables.preprocessing.declared import common_declaration
+from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
 
 Loaded = data.Dataset | data.LocalData
 _AS_READ, _TO_FIT, _DECLARED = range(3)
@@ -38,10 +40,10 @@ def preprocess(
     config: Config,
     made: Loaded,
     transport: Transport,
-    recipe: data.Preprocessor | None,
+    recipe: Preprocessor | None,
     *,
     new_run: bool = False,
-) -> tuple[Loaded, data.Preprocessor | None]:
+) -> tuple[Loaded, Preprocessor | None]:
     """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this.
 
     Args:
@@ -52,7 +54,7 @@ def preprocess(
         new_run: Whether the data are read for the first time. Sites then compare their tables of numbers.
     """
     waits = recipe is not None or (isinstance(made, data.LocalData) and made.waits)
-    declared = made.recipe if isinstance(made, data.LocalData) else None
+    declared = as_preprocessor(made.recipe) if isinstance(made, data.LocalData) else None
     need = _DECLARED if declared is not None else _TO_FIT if waits else _AS_READ
     if config.data.local:
         width = _comparable_width(made) if new_run and not is_private(config) else 0
@@ -122,9 +124,9 @@ def _compare_numbers(config: Config, made: Loaded, transport: Transport, width: 
     return replace(made, notes=tuple(dict.fromkeys((*made.notes, *warnings))))
 
 
-def _declared_preprocessing(config: Config, made: Loaded, transport: Transport) -> data.Preprocessor:
+def _declared_preprocessing(config: Config, made: Loaded, transport: Transport) -> Preprocessor:
     """Return the declared preprocessing, which every site with data must share (collective)."""
-    own = made.recipe if isinstance(made, data.LocalData) else None
+    own = as_preprocessor(made.recipe) if isinstance(made, data.LocalData) else None
     if own is None:
         sent = "" if _brings_data(made) else None
     else:
@@ -132,7 +134,7 @@ def _declared_preprocessing(config: Config, made: Loaded, transport: Transport) 
     texts = allgather_json(declare(transport, DECLARED_COLUMNS), sent)
     ranks = [rank for rank, text in enumerate(texts) if text]
     recipes = dict(
-        zip(ranks, common_declaration([data.Preprocessor.loads(texts[rank]) for rank in ranks]), strict=True)
+        zip(ranks, common_declaration([Preprocessor.loads(texts[rank]) for rank in ranks]), strict=True)
     )
     first = recipes[ranks[0]]
     if others := [rank for rank, text in enumerate(texts) if text is not None and recipes.get(rank) != first]:
@@ -149,11 +151,11 @@ def _configured_rules(config: Config) -> ColumnRules:
 
 
 def _preprocess_fitted(
-    config: Config, made: Loaded, transport: Transport, recipe: data.Preprocessor | None
-) -> tuple[Loaded, data.Preprocessor | None]:
+    config: Config, made: Loaded, transport: Transport, recipe: Preprocessor | None
+) -> tuple[Loaded, Preprocessor | None]:
     """Preprocess the tables by ``recipe``, or by one that all sites fit together (collective)."""
     if isinstance(made, data.LocalData) and made.unprepared is not None:
-        tables: data.RawSiteTables = made.unprepared()
+        tables: RawSiteTables = made.unprepared()
     elif not config.data.local:
         return made, None
     elif isinstance(made, data.Dataset) or made.parties:
@@ -164,7 +166,7 @@ def _preprocess_fitted(
     else:
         options = config.data.options()
         task, least = options.get("task", "classification"), options.get("least", 1)
-        tables = data.RawSiteTables(made.name, {}, task=task, least=least)
+        tables = RawSiteTables(made.name, {}, task=task, least=least)
     if recipe is not None:
         prepared = tables.prepared(recipe)
     elif not config.data.local:  # Every rank has all tables.
@@ -172,5 +174,5 @@ def _preprocess_fitted(
     else:
         _require_safe_sums(config, transport, [*tables.tables])
         tell = partial(allgather_json, declare(transport, COLUMN_NAMES))
-        prepared, recipe = data.fit_preprocessing(tables, tell, _sites(config, transport).sum)
+        prepared, recipe = fit_preprocessing(tables, tell, _sites(config, transport).sum)
     return prepared, replace(recipe, rules=tables.rules if tables.tables else _configured_rules(config))

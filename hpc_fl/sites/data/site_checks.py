@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 import numpy as np
@@ -15,8 +15,12 @@ from hpc_fl import data
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.parties import BLINDED_FINGERPRINTS, CLASS_FLAGS
 from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import digest, rounded_content
 from hpc_fl.data.local import label_offset_warning
+from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
+from hpc_fl.engine.assemble.data.data_privacy import is_private
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.errors import DataError, few
 from hpc_fl.privacy.statistics import statistics_sum
 
@@ -26,6 +30,11 @@ _NOT_COMPARED: Final = (
     "warning: the ranks do not check that they read different data and the same data.test, which needs "
     "cryptography on every rank: pip install 'hpc_fl[privacy]'"
 )
+
+_CLASSES_OF_SOME_SITE: Final = Provenance(
+    across_parties=(f"{INFERRED_CLASSES} (set data.classes, or pass classes to from_arrays or from_torch)",)
+)
+
 
 Metadata = Mapping[str, Any]
 
@@ -50,6 +59,32 @@ class AnySite:
         return found
 
 
+class SiteComparison:
+    """The steps of gathering the parties that only sites need. Every rank must build one."""
+
+    def __init__(
+        self, config: Config, mine: data.LocalData, transport: Transport, before: ResumeInfo
+    ) -> None:
+        self._mine, self._transport, self._before, self._private = mine, transport, before, is_private(config)
+        self._any_site = AnySite(transport, secure=config.exchange.secure is not None)
+
+    def conceal(self, metadata: Metadata) -> Metadata:
+        """Return this site's metadata, under secure aggregation without its largest label (collective)."""
+        if not self._any_site.secure or self._mine.recipe is not None:  # which names the classes of all sites
+            return metadata
+        return _with_pooled_classes(
+            metadata, max(self._mine.classes or 0, self._before.classes), self._any_site
+        )
+
+    def compare(self, sites: Sequence[Metadata], parties: Sequence[Metadata], classes: int) -> list[str]:
+        """Check the sites' data against each other, and return warnings (collective)."""
+        notes = site_warning_notices(sites, self._transport.rank)
+        notes += compare_data(self._mine, sites, parties, self._transport, private=self._private)
+        if not self._private and not self._before.resumed:  # Asking again would show who had answered.
+            notes += label_offset_notes(self._mine, classes, self._any_site)
+        return notes
+
+
 def label_offset_notes(mine: data.LocalData, classes: int, any_site: AnySite) -> list[str]:
     """Warn if some sites number the classes from 0 and others from 1. Every rank must call this."""
     top = classes - 1
@@ -64,11 +99,6 @@ def label_offset_notes(mine: data.LocalData, classes: int, any_site: AnySite) ->
         return []
     low, high = (few(names, 4) or "another site" for names in (from_0, from_1))
     return [label_offset_warning(top, low, high)]
-
-
-def can_compare() -> bool:
-    """Return whether this rank can take part in private equality tests."""
-    return find_spec("cryptography") is not None
 
 
 def compare_data(
@@ -136,6 +166,11 @@ def site_warning_notices(sites: Sequence[Metadata], rank: int) -> list[str]:
     )
 
 
-def has_warnings(notes: Sequence[str]) -> bool:
-    """Return whether any note is a warning."""
-    return any("warning: " in note for note in notes)
+def _with_pooled_classes(metadata: Metadata, classes: int, any_site: AnySite) -> Metadata:
+    """Replace all that shows this site's largest label by what holds for all sites (collective)."""
+    provenance = metadata["provenance"] and Provenance(**metadata["provenance"])
+    steps = provenance.across_parties if provenance else ()
+    others = tuple(step for step in steps if not step.startswith(INFERRED_CLASSES))
+    inferred = _CLASSES_OF_SOME_SITE.across_parties if any_site([others != steps])[0] else ()
+    provenance = provenance and asdict(replace(provenance, across_parties=others + inferred))
+    return {**metadata, "classes": any_site.maximum(classes), "provenance": provenance}

@@ -22,6 +22,7 @@ from hpc_fl.data.source import Array, ArraySource
 from hpc_fl.engine.assemble.models.model import make_model
 from hpc_fl.engine.rundir import GIVEN, RunDir
 from hpc_fl.errors import ConfigError, DataError
+from hpc_fl.tables import Preprocessor
 from hpc_fl.tables.checks.column_warnings import missing_codes, warning_lines
 from hpc_fl.tables.preprocessing.profile import Profile
 from hpc_fl.tables.readers import ReadOptions
@@ -85,7 +86,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
             f"{run.path}: its model was not learned from tables by data.prepare=auto alone; use hpc-fl "
             "export, and make its inputs as the training's were made"
         )
-    recipe, config = data.Preprocessor.loads(run.recipe.read_text()), run.kept_config()
+    recipe, config = Preprocessor.loads(run.recipe.read_text()), run.kept_config()
     options = replace(
         recipe.rules.options(id_, legacy=run.facts().get("format", 3) < _READS_AS_TODAY), exclude=()
     )
@@ -102,7 +103,7 @@ def score(run: RunDir, table: Path, round_: str | None = None, id_: str | None =
 
 
 def _read(
-    path: Path, recipe: data.Preprocessor, decimal: str | None, options: ReadOptions
+    path: Path, recipe: Preprocessor, decimal: str | None, options: ReadOptions
 ) -> tuple[RawTable, tuple[str, ...]]:
     """Read a new table's features and ids. A file without a header may lack the target's column."""
     known = {one.name: one.known for one in recipe.features}
@@ -134,7 +135,7 @@ def _written_ids(path: Path, ids: RawColumn, decimal: str | None, options: ReadO
     return tuple(written)
 
 
-def _warnings(path: Path, raw: RawTable, recipe: data.Preprocessor) -> list[str]:
+def _warnings(path: Path, raw: RawTable, recipe: Preprocessor) -> list[str]:
     """Return the warnings about a new table whose values differ from those of the training."""
     numbers = [one.values if one.kind == "number" else None for one in raw.features]
     profile = Profile.of(numbers, np.arange(len(raw.target.values)))
@@ -142,7 +143,7 @@ def _warnings(path: Path, raw: RawTable, recipe: data.Preprocessor) -> list[str]
     return [*abridged([*recipe.strange(raw)]), *warning_lines(path.stem, codes)]
 
 
-def _load_model(run: RunDir, config: Config, recipe: data.Preprocessor, round_: str | None) -> nn.Module:
+def _load_model(run: RunDir, config: Config, recipe: Preprocessor, round_: str | None) -> nn.Module:
     y = np.zeros((2, len(recipe.targets)), np.int64 if recipe.task == "classification" else np.float32)
     sample = ArraySource(np.zeros((2, len(recipe.columns)), np.float32), y if recipe.more else y[:, 0])
     dataset = data.Dataset("table", sample, sample, recipe.classes)
@@ -153,7 +154,7 @@ def _load_model(run: RunDir, config: Config, recipe: data.Preprocessor, round_: 
     return model.module.eval()
 
 
-def to_predictions(outputs: Tensor, recipe: data.Preprocessor) -> Predictions:
+def to_predictions(outputs: Tensor, recipe: Preprocessor) -> Predictions:
     """Convert a model's outputs (n, ...) to class probabilities, or to values in the target's units."""
     targets, outputs = recipe.targets, outputs.double()
     if recipe.task == "regression":

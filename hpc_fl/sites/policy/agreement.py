@@ -1,30 +1,29 @@
-"""The ranks' agreement on a run: rank 0 proposes a configuration, and every rank accepts or refuses it."""
+"""A site's part in the agreement on a run: it reviews rank 0's proposal, and then keeps its policy."""
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from hpc_fl.comm.control import broadcast_bytes
-from hpc_fl.comm.gate import declare, gate_of
+from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.gate.declaration import worker_of
-from hpc_fl.comm.gate.kinds.policy import CONFIGURATION
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config, make_config
-from hpc_fl.config.data import Files, with_private_partition
-from hpc_fl.config.yaml_limits import MAX_SIZE, YamlLimitError, check_tree
+from hpc_fl.config.data import Files
 from hpc_fl.core.telemetry.log import print_and_log
-from hpc_fl.data import Dataset, LocalData
 from hpc_fl.data.local import as_local, training_people
+from hpc_fl.engine.agreement import base
+from hpc_fl.engine.agreement.base import Opened
 from hpc_fl.engine.agreement.conflict import Conflict, require_consent
+from hpc_fl.engine.agreement.proposal import Application, Proposal, share_proposal, warn_of_changes
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.rundir import OWN_FOLDERS, RunDir, choose_folder, config_for_resume
+from hpc_fl.engine.callbacks.base import Callback
+from hpc_fl.engine.rundir import OWN_FOLDERS, RunDir
 from hpc_fl.errors import ConfigError
 from hpc_fl.sites.policy.budget import SiteBudget
 from hpc_fl.sites.policy.conditions import impose
@@ -36,18 +35,15 @@ from hpc_fl.sites.policy.plan import describe_plan
 from hpc_fl.sites.policy.review import Review, SiteRules, review
 from hpc_fl.sites.policy.schema import Policy
 from hpc_fl.sites.policy.withheld import complete, withhold
-
-Opened = Dataset | LocalData
+from hpc_fl.sites.report.site_report import make_site_report
+from hpc_fl.sites.scores.site_scores import make_score_sharing
 
 
 @dataclass(frozen=True)
-class Agreement:
-    """A run that all ranks have accepted, with the checks that remain for this rank.
+class Agreement(base.Agreement):
+    """A run that all sites have accepted, with the checks and callbacks that remain for this rank.
 
     Attributes:
-        config: The configuration that this rank runs.
-        first: Rank 0's run folder. At a site of a lead, it is the site's own unless both are one folder.
-        own_folder: The folder that this rank asks for.
         transport: All ranks of the run.
         site: This rank's name in messages.
         policy: This rank's policy. Without one, a policy that has no condition.
@@ -55,9 +51,6 @@ class Agreement:
         limits: What each rank has told the others about its policy.
     """
 
-    config: Config
-    first: RunDir
-    own_folder: Path
     transport: Transport
     site: str
     policy: Policy
@@ -96,7 +89,9 @@ class Agreement:
                 f"min_sites: {sites} sites with data take part, but a site's policy requires {self.min_sites}"
             )
 
-    def make_limits(self, context: RunContext, rounds_done: int) -> SiteLimits | None:
+    def make_limits(
+        self, context: RunContext, rounds_done: int, on_regroup: ExitStack | None = None
+    ) -> SiteLimits | None:
         """Return the callback for the policies' limits, or None if there are none. Every rank must call this.
 
         Raises:
@@ -109,103 +104,78 @@ class Agreement:
         budget = None if ledger is None else SiteBudget(ledger, context.record, context.config)
         limits = SiteLimits(context, self.site, budget, any_budget=any_budget)
         limits.open(rounds_done)
+        if on_regroup is not None:
+            on_regroup.callback(limits.interrupt)
         return limits
 
+    def make_score_sharing(self, context: RunContext, folder: RunDir) -> Callback | None:
+        return make_score_sharing(context, folder)
 
-def agree_on_run(
-    config: Config,
-    transport: Transport,
-    rules: SiteRules,
-    *,
-    run_dir: Path | str | None,
-    resume: bool,
-    given: Sequence[str],
-    held: ExitStack | None,
-    job: tuple[str, int] | None = None,
-    resolved: Config | None = None,
-) -> Agreement:
-    """Broadcast rank 0's folder and final configuration, and have every rank review it.
+    def make_own_report(
+        self, context: RunContext, folder: RunDir, *, keeps_files: bool, after_round: int | None
+    ) -> base.OwnReport | None:
+        return make_site_report(folder, context, keeps_files=keeps_files, after_round=after_round)
 
-    Every rank must call this. See :class:`hpc_fl.engine.session.Session` for the arguments, and
-    :func:`hpc_fl.checkpoint.lock.locked` for ``job``. A ``resolved`` configuration is used in place of the
-    stored one.
+
+def agree_as_site(application: Application, rules: object, proposal: Proposal | None = None) -> Agreement:
+    """Review rank 0's proposal under this site's ``rules``, if it has any. Every rank must call this.
+
+    Without a ``proposal``, this rank first takes part in sharing one.
 
     Raises:
         ConfigError: On every rank, if any refuses. No data have been opened.
     """
-    config, policy = with_private_partition(config, own_data="data" in given), rules.policy or Policy()
+    assert rules is None or isinstance(rules, SiteRules)
+    rules, transport, resume = rules or SiteRules(), application.transport, application.resume
+    policy, folder = rules.policy or Policy(), None
     if policy.refuse_undeclared_messages and (gate := gate_of(transport)) is not None:
         gate.refuse_undeclared = True
     # Only the first rank 0 of an elastic run was chosen to lead, so a later one discloses nothing of its own.
     withholds = (worker := worker_of(transport)) is not None and worker.generation > 1
-    folder, proposal = None, None
-    if transport.rank == 0:
-        config = _with_policy(config, rules.policy)
-        folder = choose_folder(config, run_dir, resume, held, job)
-        chosen = resolved or (_stored(folder, config, given, any_data=withholds) if resume else config)
-        proposal = _proposal(folder, chosen, config, withholds=withholds)
-    path, offered, requested = _share_proposal(transport, proposal, limited=config.data.local)
-    if withholds:
-        tree = config.model_dump(mode="json")
-        offered, requested = (complete(**one, own=tree) for one in (offered, requested))
-    reviewed = review(offered, requested, config, rules, given)
-    own = Path(run_dir or reviewed.config.runs / (Path(os.path.normpath(f"/{path}")).name or "run"))
-    first = (folder or RunDir(own)) if withholds else RunDir(Path(path))
-    site = _site_name(config, rules, transport)
+    if proposal is None:
+        if transport.rank == 0:
+            application = replace(application, config=_with_policy(application.config, rules.policy))
+        folder, proposal = _share(application, withholds=withholds)
+    reviewed = review(proposal.offered, proposal.requested, application.config, rules, application.given)
+    own = application.own_folder(proposal, reviewed.config)
+    first = (folder or RunDir(own)) if withholds else RunDir(Path(proposal.path))
+    site = rules.settings.name if rules.settings else application.name
     if rules.settings is not None and not (first.sent(0).exists() and first.sent(transport.rank).exists()):
         first = RunDir(own)  # The lead's path is used only if this site has shared that folder before.
     if resume and reviewed.config.data.local and _holds_every_sites_state(first):
         own = first.path
     conflicts = [*reviewed.conflicts, *_exhausted(policy, reviewed.config)]
-    if rules.settings is not None and run_dir is None and not resume and RunDir(own).holds_run():
+    if rules.settings is not None and application.run_dir is None and not resume and RunDir(own).holds_run():
         conflicts.append(
             Conflict("name", f"the lead's new run would overwrite {own}; give another --run-dir")
         )
     if not conflicts:
-        if resolved is None:  # Otherwise this site has seen the plan in an earlier generation.
+        if application.resolved is None:  # Otherwise this site has seen the plan in an earlier generation.
             _announce(site, reviewed, rules, own)
         conflicts += refused_objects(reviewed.unchecked)
-    limits = require_consent(transport, site, conflicts, **_facts(policy, reviewed.config, given))
+    limits = require_consent(transport, site, conflicts, **_facts(policy, reviewed.config, application.given))
     agreement = Agreement(reviewed.config, first, own, transport, site, policy, reviewed.values or {}, limits)
     agreement.require_sites(limits)
     return agreement
 
 
-def _stored(folder: RunDir, config: Config, given: Sequence[str], *, any_data: bool) -> Config:
-    """Return the configuration with which to resume. With ``any_data``, another site may have stored it."""
-    if any_data and folder.config.exists():
-        config = config.model_copy(update={"data": folder.kept_config().data})
-    return config_for_resume(folder, config, given)
-
-
-def _proposal(folder: RunDir, chosen: Config, requested: Config, *, withholds: bool) -> bytes:
-    path, trees = str(folder.path.absolute()), [one.model_dump(mode="json") for one in (chosen, requested)]
-    if withholds:  # A spare names its own folder after this one, if that name is not the site's choice.
-        path = folder.path.name if folder.path.name.startswith(f"{chosen.name}-") else chosen.name
-        trees = [withhold(tree) for tree in trees]
-    return json.dumps([path, *trees]).encode()
-
-
-def _share_proposal(
-    transport: Transport, proposal: bytes | None, *, limited: bool
-) -> tuple[str, dict[str, Any], dict[str, Any]]:
-    """Return rank 0's folder and its chosen and requested configurations, each within the limits of YAML.
-
-    Only a rank with local data is ``limited``: other ranks share one user, who may build any configuration.
-    """
-    limit = 2 * MAX_SIZE if limited else None
-    try:
-        match json.loads(broadcast_bytes(declare(transport, CONFIGURATION), proposal, limit=limit)):
-            case [str(path), dict(offered), dict(requested)] if "\0" not in path:
-                for tree in (offered, requested) if limited else ():
-                    check_tree(tree)
-                return path, offered, requested
-        problem = "it is malformed"
-    except RecursionError:
-        problem = "it is nested too deeply"
-    except (OverflowError, ValueError, YamlLimitError) as error:
-        problem = str(error)
-    raise ConfigError(f"the configuration of the lead (rank 0) cannot be read: {problem}; correct it there")
+def _share(application: Application, *, withholds: bool) -> tuple[RunDir | None, Proposal]:
+    """Return rank 0's proposal on every rank, and on rank 0 also its folder (collective)."""
+    config, folder, message = application.config, None, None
+    if application.transport.rank == 0:
+        folder, made = application.propose(any_data=withholds)
+        if withholds:  # A spare names its own folder after this one, if that name is not the site's choice.
+            name = made.offered["name"]
+            path = folder.path.name if folder.path.name.startswith(f"{name}-") else name
+            made = Proposal(path, withhold(made.offered), withhold(made.requested))
+        message = made.encode()
+    proposal = share_proposal(application.transport, message, limited=config.data.local)
+    if not withholds:
+        return folder, proposal
+    tree = config.model_dump(mode="json")
+    return folder, Proposal(
+        proposal.path, *(complete(**one, own=tree) for one in (proposal.offered, proposal.requested))
+    )
 
 
 def _holds_every_sites_state(first: RunDir) -> bool:
@@ -226,17 +196,9 @@ def _with_policy(config: Config, policy: Policy | None) -> Config:
     return make_config(tree)
 
 
-def _site_name(config: Config, rules: SiteRules, transport: Transport) -> str:
-    if rules.settings:
-        return rules.settings.name
-    worker = worker_of(transport)
-    return getattr(config.data, "site", None) or (f"rank {transport.rank}" if worker is None else worker.name)
-
-
 def _announce(site: str, reviewed: Review, rules: SiteRules, folder: Path) -> None:
     """Log the warnings, and print the plan at a site that has a lead or a policy."""
-    for warning in reviewed.warnings:
-        print_and_log(__name__, logging.WARNING, f"warning: {site}: {warning}")
+    warn_of_changes(site, reviewed.warnings)
     if rules.policy is not None or rules.settings is not None:
         values = reviewed.values or {}
         plan = describe_plan(site, reviewed.config, values, references_in(values), rules.policy, folder)

@@ -1,9 +1,8 @@
-"""Combines rank 0's configuration with a site's own settings, without opening or importing anything."""
+"""Combines a lead's configuration with a site's own settings, without opening or importing anything."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 from hpc_fl.config import Config
@@ -11,8 +10,10 @@ from hpc_fl.config.data import Files
 from hpc_fl.config.load import make_section
 from hpc_fl.config.schema import RunSchema
 from hpc_fl.config.scopes import Scope, leaves, put, scope_of
+from hpc_fl.engine.agreement import reconcile
 from hpc_fl.engine.agreement.conflict import Conflict
 from hpc_fl.engine.agreement.privacy_requests import weakened_requests
+from hpc_fl.engine.agreement.reconcile import Reconciled, differing_keys
 from hpc_fl.errors import ConfigError, few
 from hpc_fl.sites.policy.paths import locations_in
 from hpc_fl.sites.policy.settings import FILE_DATA, SiteSettings
@@ -21,23 +22,6 @@ DEFAULT_LEAST: Final[int] = Files.model_fields["least"].default
 _DEFAULTS: Final = leaves(RunSchema().model_dump(mode="json"))
 _ABSENT: Final = object()
 _COLUMN_CHOICES: Final = ("data.subject", "data.exclude", "data.features", "data.target", "data.id")
-
-
-@dataclass
-class Reconciled:
-    """The configuration that a site would run, and what stands against it.
-
-    Attributes:
-        tree: The nested configuration. It must not be run if there are conflicts.
-        chosen: The values that the site has chosen itself, by dotted key.
-        conflicts: The reasons to refuse the run.
-        warnings: The settings that are not taken as they were given.
-    """
-
-    tree: dict[str, Any]
-    chosen: Mapping[str, Any]
-    conflicts: list[Conflict] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
 
 
 def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
@@ -57,45 +41,16 @@ def with_lead(offered: Config, site: SiteSettings) -> Reconciled:
     for key, value in leaves(own).items():
         if scope_of(key) in (Scope.LOCAL, Scope.OWN):
             put(result.tree, key, value)
-    _compare_shared(result, values, _use_own_locations(result, values))
+    _compare_shared(result, values, use_own_locations(result, values))
     result.conflicts += _data_conflicts(result.tree["data"], site)
     _protect_table(result, values)
-    return result
-
-
-def with_rank_zero(offered: Config, requested: Mapping[str, Any], own: Config) -> Reconciled:
-    """Combine the configurations of ranks that a launcher started. Rank 0's wins, except over privacy.
-
-    Args:
-        offered: The configuration that rank 0 has chosen, which may come from a stored run.
-        requested: The nested configuration with which rank 0 was started.
-        own: The configuration with which this rank was started.
-    """
-    tree, own_tree = offered.model_dump(mode="json"), own.model_dump(mode="json")
-    values, chosen = leaves(tree), leaves(own_tree)
-    result = Reconciled(tree, chosen, [*weakened_requests(own, offered)])
-    if offered.data.local:  # Each rank keeps its own data section, with its own paths.
-        tree["data"] = own_tree["data"] | {"local": True, "online": offered.data.online}
-        _use_own_locations(result, values)
-    common = ("data.",) if offered.data.local else ("data.", "telemetry.")
-    for key, value in chosen.items():
-        if scope_of(key) is Scope.OWN and not key.startswith(common):
-            put(tree, key, value)
-    # These took effect when the ranks started.
-    tree["comm"] |= {"timeout": own.comm.timeout, "threads": offered.comm.threads or own.comm.threads}
-    final = leaves(tree)
-    everything = {key: None for key in final if ".args." in key} | chosen
-    requested_otherwise = _differences(everything, leaves(requested))  # A resumed run resolves `auto`.
-    changed = [key for key in _differences(everything, final) if key in requested_otherwise]
-    if changed and not result.conflicts:
-        result.warnings.append(f"rank 0's settings replace this rank's for {few(changed, 20)}")
     return result
 
 
 def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Collection[str]) -> None:
     """Add a conflict for each setting that all ranks must share, and that differs from the lead's."""
     weakened = bool(result.conflicts)
-    for key in _differences(result.chosen, offered):
+    for key in differing_keys(result.chosen, offered):
         scope, own = scope_of(key), result.chosen[key]
         if key in replaced or own == "auto":
             continue
@@ -110,15 +65,7 @@ def _compare_shared(result: Reconciled, offered: Mapping[str, Any], replaced: Co
             result.warnings.append(f"{key}: the run has {offered.get(key)}, which protects better than {own}")
 
 
-def _differences(own: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """Return the keys of ``own`` that differ in ``other``, without those of a replaced component."""
-    sections = {key.rsplit(".", depth)[0] for key in other for depth in range(1, key.count(".") + 1)}
-    found = [key for key, value in own.items() if other.get(key) != value or key in sections]
-    renamed = tuple(key.removesuffix("name") for key in found if key.endswith(".name"))
-    return [key for key in found if key.endswith(".name") or not key.startswith(renamed)]
-
-
-def _use_own_locations(result: Reconciled, offered: Mapping[str, Any]) -> set[str]:
+def use_own_locations(result: Reconciled, offered: Mapping[str, Any]) -> set[str]:
     """Replace each file that rank 0 names by the site's own, or add a conflict. Return the replaced keys."""
     replaced = set()
     for key, value in leaves(result.tree).items():
@@ -183,3 +130,8 @@ def _own_key(line: str, site: SiteSettings) -> str:
 
 def _misfit(line: str) -> str:
     return f"this site's settings do not fit the lead's configuration ({line})"
+
+
+def with_rank_zero(offered: Config, requested: Mapping[str, Any], own: Config) -> Reconciled:
+    """Combine the configurations of ranks that a launcher started. A site keeps its own files."""
+    return reconcile.with_rank_zero(offered, requested, own, use_own_locations)

@@ -8,7 +8,7 @@ from typing import Any
 
 from hpc_fl.config import Config, make_config
 from hpc_fl.config.scopes import leaves
-from hpc_fl.engine.agreement.conflict import Conflict
+from hpc_fl.engine.agreement.conflict import Conflict, conflicts_of
 from hpc_fl.errors import ConfigError
 from hpc_fl.sites.policy import functions
 from hpc_fl.sites.policy.conditions import impose, violations
@@ -75,7 +75,7 @@ def review(
         warnings = [*result.warnings, *(impose(policy, result.tree) if policy else ())]
         config = make_config(result.tree)
     except ConfigError as error:
-        return Review(own, tuple(_invalid(line) for line in str(error).splitlines()))
+        return Review(own, tuple(conflicts_of(error)))
     values = {
         key: value
         for key, value in leaves(config.model_dump(mode="json")).items()
@@ -97,9 +97,3 @@ def review(
             *forbidden_files(offered_files, policy.files),
         ]
     return Review(config, tuple(conflicts), tuple(warnings), values, tuple(unchecked))
-
-
-def _invalid(line: str) -> Conflict:
-    """Turn a line of a validation error into a conflict. Only its key, not the values, may be sent."""
-    key, _, reason = line.partition(": ")
-    return Conflict(key, reason) if reason and " " not in key else Conflict("configuration", line)

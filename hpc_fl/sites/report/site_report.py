@@ -10,8 +10,8 @@ from typing import Any
 
 from hpc_fl.core.telemetry.events import Event, Notice, RoundFinished, RunFinished, RunStarted
 from hpc_fl.core.telemetry.jsonl import JsonlSink
+from hpc_fl.engine.agreement.base import OwnReport
 from hpc_fl.engine.assemble import RunContext
-from hpc_fl.engine.callbacks.base import Callback
 from hpc_fl.engine.report import SITE_FILE, write_report
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.sites.scores.site_scores import site_file_name
@@ -19,7 +19,7 @@ from hpc_fl.training.evaluation.scores import Scores
 from hpc_fl.training.evaluation.targets import target_record
 
 
-class SiteReport(Callback):
+class SiteReport(OwnReport):
     """Records each evaluation as this site sees it, and is a sink for this site's events. It sends nothing.
 
     Args:

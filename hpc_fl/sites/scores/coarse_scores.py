@@ -51,7 +51,7 @@ class _Range(NamedTuple):
 def coarse_scores(
     rows: BinaryRows, census: Census, add: Sum, least: int, histogram: Integers | None = None
 ) -> dict[str, Any]:
-    """Return the scores of :func:`~hpc_fl.training.evaluation.binary_metrics.scores` over all ranks' rows (collective).
+    """Return the scores of ``binary_metrics.scores`` over all ranks' rows (collective).
 
     Args:
         rows: This rank's rows.

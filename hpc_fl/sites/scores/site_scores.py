@@ -12,8 +12,8 @@ from hpc_fl.comm.gate.kinds.scores import FINAL_HISTOGRAM, MINIMUM_COUNT, SCORE_
 from hpc_fl.config import Config
 from hpc_fl.config.data import Files
 from hpc_fl.engine.assemble.context import RunContext
+from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.rundir import RunDir
-from hpc_fl.sites.scores.masked_sums import masked_sum, masks_scores
 from hpc_fl.sites.scores.masking import Masking
 from hpc_fl.sites.scores.score_sharing import ScoreSharing
 

@@ -8,10 +8,11 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.data.people import UNKNOWN, people_per_value, person_codes
+from hpc_fl.data.people import UNKNOWN, people_per_value
 from hpc_fl.data.source import Int64Array
 from hpc_fl.errors import few
 from hpc_fl.tables.checks.identifiers import MIN_ROWS_OF_CERTAIN_COUNTER, Finding, find_identifiers
+from hpc_fl.tables.person_codes import person_codes
 from hpc_fl.tables.readers.names import ALL, column_key
 from hpc_fl.tables.readers.raw import RawColumn, RawTable
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from hpc_fl.tables.readers.names import normalise_name
+from hpc_fl.data.names import normalise_name
 
 _YES: Final = frozenset(
     ["yes", "ja", "oui", "si", "sí", "vero", "verdadero", "wahr", "vrai", "true", "y", "j", "o", "s", "1"]

@@ -13,10 +13,11 @@ from typing import Any, Final, Self, get_args
 
 import numpy as np
 
+from hpc_fl.data.names import normalise_name
 from hpc_fl.errors import DataError
 from hpc_fl.tables.preprocessing.anonymous_union import Sites, SumOverSites
 from hpc_fl.tables.preprocessing.column_summary import ColumnSummary
-from hpc_fl.tables.readers.names import column_key, normalise_name
+from hpc_fl.tables.readers.names import column_key
 from hpc_fl.tables.readers.raw import DateOrder, Kind
 
 GatherJson = Callable[[dict[str, Any]], Iterable[dict[str, Any]]]

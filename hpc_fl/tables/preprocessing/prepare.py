@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.data.local import LocalData, LocalParty
+from hpc_fl.data.names import normalise_name
 from hpc_fl.data.partition import stratified_split
 from hpc_fl.data.people import UNKNOWN, count_distinct, people_per_value
 from hpc_fl.data.provenance import Provenance
@@ -31,7 +32,6 @@ from hpc_fl.tables.preprocessing.fitting import agree_on_rules, fit
 from hpc_fl.tables.preprocessing.joint_columns import GatherJson, JointColumns
 from hpc_fl.tables.preprocessing.preprocessor import Preprocessor, Task, require_one_hot_fits
 from hpc_fl.tables.preprocessing.training_table import TrainingTable, compare_tables
-from hpc_fl.tables.readers.names import normalise_name
 from hpc_fl.tables.readers.raw import RawColumn, RawTable
 from hpc_fl.tables.site_files import require_training_rows
 

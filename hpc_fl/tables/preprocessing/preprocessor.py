@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, Self
 
 import numpy as np
 
+from hpc_fl.data.local import Preprocessing
 from hpc_fl.data.source import Array, Int64Array
 from hpc_fl.errors import DataError, few
 from hpc_fl.tables.preprocessing.categories import are_outcomes, category_normaliser
@@ -276,3 +277,9 @@ class Preprocessor:
 def _feature_from_json(tree: dict[str, Any]) -> Feature:
     bounds = tree.get("bounds")
     return Feature(**tree | {"words": tuple(tree["words"]), "bounds": bounds and tuple(bounds)})
+
+
+def as_preprocessor(recipe: Preprocessing | None) -> Preprocessor | None:
+    """Narrow the type of a preprocessing that the engine has held, which knows only its interface."""
+    assert recipe is None or isinstance(recipe, Preprocessor)
+    return recipe

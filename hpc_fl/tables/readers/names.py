@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from typing import Final
 from unicodedata import normalize
 
+from hpc_fl.data.names import clean_name, normalise_name
+
 _NAMELESS = re.compile(r"(Unnamed: \d+|__index_level_\d+__)?")
 """The placeholder names that pandas gives to unnamed columns."""
 _ID_NAME = re.compile(
@@ -43,17 +45,7 @@ def column_key(name: str) -> str:
     return normalise_name(compose(name))
 
 
-def normalise_name(name: str) -> str:
-    """Normalise a name for comparison: fold its case, and drop extra whitespace, quotes and a leading "#"."""
-    return _clean(name.lstrip("#").casefold())
-
-
 def display_names(names: Sequence[str], *, legacy: bool = False) -> tuple[str, ...]:
     """Clean up column names: placeholders become "", and accents are composed unless ``legacy`` is set."""
-    shown = map(_clean, names if legacy else map(compose, names))
+    shown = map(clean_name, names if legacy else map(compose, names))
     return tuple("" if _NAMELESS.fullmatch(name) else name for name in shown)
-
-
-def _clean(name: str) -> str:
-    """Strip surrounding quotes and collapse whitespace, including line breaks."""
-    return " ".join(name.strip(" \"'").split())

@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from hpc_fl.data.names import normalise_name
 from hpc_fl.errors import DataError, few
 from hpc_fl.tables.readers.missing import DeclaredCodes, codes_by_column
-from hpc_fl.tables.readers.names import ALL, column_key, normalise_name
+from hpc_fl.tables.readers.names import ALL, column_key
 from hpc_fl.tables.readers.options import ReadOptions
 
 _RENAMED_COPY: Final = re.compile(r"(.+)\.1")

@@ -1,37 +1,19 @@
-"""Opening a file as text, with detection of its encoding."""
+"""Opening a table's file, or a workbook's sheet, as text."""
 
 import csv
 import io
-import re
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_LE, getincrementaldecoder
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, TextIO
 
+from hpc_fl.data.encodings import PACKED, encoding_of
 from hpc_fl.errors import DataError
 from hpc_fl.tables.readers.limits import MAX_LINE_BYTES, require_memory
 from hpc_fl.tables.readers.workbook import is_workbook, read_sheet
 
 _BLOCK: Final = 1 << 20
-_CONTEXT_BYTES: Final = 4096
-"""The number of bytes on each side of the first invalid UTF-8 byte that are used to detect the encoding."""
-_BYTE_ORDER_MARKS: Final = {
-    BOM_UTF32_LE: "utf-32",
-    BOM_UTF8: "utf-8-sig",
-    BOM_UTF16_LE: "utf-16",
-    BOM_UTF16_BE: "utf-16",
-}
-_WESTERN: Final = "cp1252"
-_COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
-_OTHER_CODE_PAGES: Final = [
-    *(f"cp{number}" for number in (1250, 1251, 1253, 1254, 1255, 1256, 1257, 932, 949)),
-    "gb18030",
-    "big5",
-]
-"""The Windows code pages to try if the text is not Western European."""
-_ACCENTS: Final = re.compile(r"[^\x00-\x7f°µ²³€]+")
 
 
 class Extent(NamedTuple):
@@ -91,7 +73,7 @@ def read_table_text(path: Path, target: str) -> TextFile:
     """Open a table as :func:`read_text` does. Raise DataError if the file or a line is too large."""
     require_memory(str(path), path.stat().st_size, "export fewer rows or columns")
     with path.open("rb") as file:
-        is_text = not is_workbook(start := file.read(8)) and not start.startswith(tuple(_COMPRESSED))
+        is_text = not is_workbook(start := file.read(8)) and not start.startswith(tuple(PACKED))
         file.seek(0)
         extent = _measure(path, file) if is_text else None
     text = read_text(path, target)
@@ -124,11 +106,8 @@ def read_text(path: Path, target: str) -> TextFile:
         start = file.read(8)
     if is_workbook(start):
         return _workbook_text(path, target)
-    if packed := next((name for magic, name in _COMPRESSED.items() if start.startswith(magic)), ""):
-        raise DataError(f"{path} is packed ({packed}): unpack it")
-    encoding, quotes = _detect_encoding(path, start)
-    remark = "" if encoding.startswith("utf") else f"encoded as {encoding}"
-    return TextFile(path, lambda: path.open(encoding=encoding), quotes, remark)
+    encoding = encoding_of(path)
+    return TextFile(path, lambda: path.open(encoding=encoding.name), encoding.quotes, encoding.remark)
 
 
 def _workbook_text(path: Path, target: str) -> TextFile:
@@ -140,45 +119,3 @@ def _workbook_text(path: Path, target: str) -> TextFile:
 
     extent = _measure(path, io.BytesIO(content))
     return TextFile(path, open_sheet, b'"' in content, remark, extent, frozenset(sheet.rounded))
-
-
-def _detect_encoding(path: Path, start: bytes) -> tuple[str, bool]:
-    """Return the file's encoding, and whether it may contain double quotes.
-
-    This scans the whole file, at about a gigabyte per second, because a non-ASCII character may occur
-    anywhere.
-    """
-    marked = next((name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), "")
-    if not marked and b"\0" in start:
-        marked = "utf-16-le" if start[1:2] == b"\0" else "utf-16-be"
-    encoding = marked or "utf-8"
-    decoder, quotes = getincrementaldecoder(encoding)(), False
-    with path.open("rb") as file:
-        block = b" "
-        while block:
-            block = file.read(_BLOCK)
-            quotes = quotes or b'"' in block
-            try:
-                decoder.decode(block, final=not block)
-            except UnicodeDecodeError as error:
-                if marked:
-                    raise DataError(f"{path} is not valid {marked} text: write it again") from error
-                around = error.object[max(0, error.start - _CONTEXT_BYTES) : error.start + _CONTEXT_BYTES]
-                return _guess_code_page(path, around), True
-    return encoding, quotes
-
-
-def _guess_code_page(path: Path, sample: bytes) -> str:
-    """Guess the code page of text that is not UTF-8.
-
-    Isolated accented letters mean Windows-1252, which statistical detection misses in short texts.
-    """
-    accents = _ACCENTS.findall(sample.decode(_WESTERN, "replace"))
-    if all(run.isalpha() and len(run) < 3 for run in accents):
-        return _WESTERN
-    from charset_normalizer import from_bytes
-
-    found = from_bytes(sample, cp_isolation=_OTHER_CODE_PAGES).best()
-    if found is None:
-        raise DataError(f"{path} is not text in a known encoding: save it as CSV in UTF-8")
-    return found.encoding

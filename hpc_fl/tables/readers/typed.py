@@ -9,12 +9,13 @@ from typing import Final
 
 import numpy as np
 
+from hpc_fl.data.names import normalise_name
 from hpc_fl.errors import DataError
 from hpc_fl.tables.readers.arrow_text import distinct_text, is_text
 from hpc_fl.tables.readers.formats import open_columns
 from hpc_fl.tables.readers.identifiers import read_identifiers
 from hpc_fl.tables.readers.limits import reporting_memory
-from hpc_fl.tables.readers.names import column_key, compose, is_id_name, normalise_name
+from hpc_fl.tables.readers.names import column_key, compose, is_id_name
 from hpc_fl.tables.readers.options import DEFAULTS, ReadOptions
 from hpc_fl.tables.readers.raw import KnownType, RawColumn, RawTable
 from hpc_fl.tables.readers.table import REPEATS, Columns, abridged, describe_id_values

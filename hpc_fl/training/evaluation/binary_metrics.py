@@ -48,7 +48,7 @@ class BinaryRows:
         return np.bincount(self.labels * BINS + self.bins, minlength=2 * BINS).reshape(2, BINS)
 
     def cluster_sums(self, counts: Counts, area: float) -> Counts:
-        """Return these people's terms (3,) of :func:`~hpc_fl.training.evaluation.auroc_interval.person_interval`.
+        """Return these people's terms (3,) of :func:`~.auroc_interval.person_interval`.
 
         A row's placement value is the share of the other class that it is ranked correctly against.
 

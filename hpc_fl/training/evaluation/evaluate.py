@@ -20,11 +20,10 @@ from hpc_fl.data.people import RunPeople
 from hpc_fl.data.source import Source
 from hpc_fl.data.stores.on_demand import store_of
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.sites.scores.masking import Masking
 from hpc_fl.training.evaluation.auroc_interval import Census
 from hpc_fl.training.evaluation.binary_metrics import Integers
 from hpc_fl.training.evaluation.measure import Measure, Values, rank_sample_indices, ratios, scores_of
-from hpc_fl.training.evaluation.pooling import Pooling
+from hpc_fl.training.evaluation.pooling import Pooling, ScoreMasking
 from hpc_fl.training.evaluation.scores import LocalScores, PartyScores, Scores
 from hpc_fl.training.evaluation.targets import (
     Target,
@@ -81,7 +80,7 @@ class Evaluator:
     metrics: UserMetrics | None = None
     people: RunPeople = field(default_factory=RunPeople)
     local: bool = False
-    masking: Masking | None = None
+    masking: ScoreMasking | None = None
     own: PartyStates = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:

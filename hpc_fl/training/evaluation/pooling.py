@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -15,10 +15,9 @@ from hpc_fl.comm.gate.kinds.scores import SITE_SCORES
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.data.stores.parties import PartyStore
-from hpc_fl.sites.scores.masking import Masking
 from hpc_fl.training.evaluation.auroc_interval import Census
 from hpc_fl.training.evaluation.binary_metrics import Integers
-from hpc_fl.training.evaluation.measure import Measure, Values, ratios, scores_of
+from hpc_fl.training.evaluation.measure import Measure, Sum, Values, ratios, scores_of
 from hpc_fl.training.evaluation.scores import PartyScores, Scores
 from hpc_fl.training.evaluation.targets import (
     Target,
@@ -29,6 +28,27 @@ from hpc_fl.training.evaluation.targets import (
     target_censuses,
     target_record,
 )
+
+
+class ScoreMasking(Protocol):
+    """The masks under which sites sum their scores, and the rule for which totals may be formed at all."""
+
+    @property
+    def add(self) -> Sum:
+        """Sums over the ranks under masks."""
+
+    @property
+    def least(self) -> int:
+        """The minimum count of people behind a total."""
+
+    def hides_all(self, census: Census) -> bool:
+        """Return whether the test samples belong to too few people for any score."""
+
+    def withheld(self, census: Census, targets: Sequence[Target], censuses: Sequence[Census]) -> str | None:
+        """Return which scores of all sites together are withheld and why, or None."""
+
+    def scores(self, target: Target, rows: TargetRows, census: Census) -> dict[str, Any]:
+        """Return a target's scores over all ranks' rows (collective)."""
 
 
 @dataclass(eq=False)
@@ -51,7 +71,7 @@ class Pooling:
     ledger: Ledger
     targets: Sequence[Target]
     classifies: bool
-    masking: Masking | None
+    masking: ScoreMasking | None
 
     def __post_init__(self) -> None:
         self.add = self.measure.sum if self.masking is None else self.masking.add

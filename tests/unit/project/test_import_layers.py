@@ -14,23 +14,18 @@ import pytest
 
 PACKAGE: Final = Path(__file__).resolve().parents[3] / "hpc_fl"
 LAYERS: Final = (
-    ("multidevice",),
-    ("forward", "limits", "rng", "slots", "state", "telemetry", "versions"),
-    ("flat",),
-    ("backends", "data", "launch", "migrations", "models", "topology"),
-    ("comm", "compression", "netlab"),
-    ("parallel",),
-    ("collectives", "training"),
-    ("gossip", "privacy", "robust"),
+    ("core",),
+    ("comm", "compression", "data", "models"),
+    ("checkpoint", "parallel", "tables"),
+    ("collectives", "elastic", "training"),
+    ("gossip", "privacy"),
     ("exchange",),
-    ("resilience", "strategies"),
+    ("strategies",),
     ("config", "optimizers"),
     ("ddp", "horovod"),
-    ("metrics", "rounds", "rundir"),
-    ("assemble", "batch", "report"),
-    ("federation", "policy"),
-    ("prediction", "session"),
-    ("bench", "doctor"),
+    ("engine",),
+    ("cluster", "sites"),
+    ("bench",),
     ("released",),
     ("__init__", "cli"),
     ("__main__",),
@@ -38,6 +33,8 @@ LAYERS: Final = (
 """The units of each layer, the lowest first."""
 LAYER_OF: Final = {unit: number for number, layer in enumerate(LAYERS) for unit in layer} | {"errors": 0}
 NEVER: Final = {("compression", "comm"): "codecs know nothing of ranks"}
+ADD_ONS: Final = {"sites": {"cli", "released"}, "tables": {"cli", "released", "sites"}}
+"""The units that may import each add-on. The engine has only the loader in engine/addons."""
 IMPORTABLE_BY_ALL: Final = "errors"
 
 
@@ -65,6 +62,8 @@ def _why_not(source: str, target: str) -> str:
         return "it has no layer"
     if source not in LAYER_OF:
         return ""  # reported once, as a unit without a layer
+    if source not in ADD_ONS.get(target, {source}):
+        return "it is an add-on: go through engine/addons"
     if (source, target) in NEVER:
         return NEVER[source, target]
     above, below = LAYER_OF[source], LAYER_OF[target]
@@ -141,15 +140,16 @@ def test_modules_have_no_import_cycle() -> None:
 
 UNITS = {
     "errors.py": "",
-    "flat.py": "",
-    "telemetry/ledger.py": "",
+    "core/ledger.py": "",
     "comm/mpi.py": "",
     "compression/source.py": "",
-    "state.py": "",
+    "data.py": "",
+    "sites/policy.py": "",
+    "tables/text.py": "",
     "training/local.py": "",
     "config.py": "",
-    "assemble.py": "",
-    "federation.py": "",
+    "optimizers.py": "",
+    "engine.py": "",
     "__init__.py": "",
 }
 
@@ -172,11 +172,13 @@ UNITS = {
         pytest.param("comm/mpi.py", "importlib.import_module('hpc_fl.compression')", id="import_module"),
         pytest.param("comm/mpi.py", "import hpc_fl", id="the root itself"),
         pytest.param("comm/mpi.py", "from hpc_fl import __version__", id="a name of the root"),
-        pytest.param("state.py", "from hpc_fl.telemetry import ledger", id="file to folder, same layer"),
-        pytest.param("telemetry/ledger.py", "import hpc_fl.flat", id="folder to file, same layer"),
-        pytest.param("config.py", "import hpc_fl.federation", id="file to file, higher layer"),
-        pytest.param("config.py", "import hpc_fl.assemble", id="file to file, same layer"),
-        pytest.param("errors.py", "import hpc_fl.flat", id="errors imports"),
+        pytest.param("data.py", "from hpc_fl.comm import mpi", id="file to folder, same layer"),
+        pytest.param("comm/mpi.py", "import hpc_fl.data", id="folder to file, same layer"),
+        pytest.param("config.py", "import hpc_fl.engine", id="file to file, higher layer"),
+        pytest.param("config.py", "import hpc_fl.optimizers", id="file to file, same layer"),
+        pytest.param("engine.py", "import hpc_fl.tables.text", id="an add-on in a lower layer"),
+        pytest.param("bench.py", "import hpc_fl.sites.policy", id="an add-on, from above"),
+        pytest.param("errors.py", "import hpc_fl.core", id="errors imports"),
         pytest.param("compression/topk.py", "from hpc_fl.comm import mpi", id="compression imports comm"),
     ],
 )
@@ -189,16 +191,16 @@ def test_a_forbidden_import_is_found(tmp_path: Path, file: str, text: str) -> No
 @pytest.mark.parametrize(
     ("file", "text"),
     [
-        ("comm/mpi.py", "from hpc_fl.telemetry.ledger import Ledger"),
+        ("comm/mpi.py", "from hpc_fl.core.ledger import Ledger"),
         ("comm/mpi.py", "from hpc_fl.comm.transport import Transport"),
         ("comm/mpi.py", "from . import transport\nfrom .transport import Request"),
         ("comm/mpi.py", "import numpy\nfrom mpi4py import MPI\nimport data.source"),
-        ("comm/deep/mpi.py", "from ..transport import Request\nfrom ... import flat"),
-        ("telemetry/ledger.py", "from hpc_fl.errors import HpcFlError"),
-        ("flat.py", "from hpc_fl.errors import HpcFlError"),
+        ("comm/deep/mpi.py", "from ..transport import Request\nfrom ... import core"),
+        ("core/ledger.py", "from hpc_fl.errors import HpcFlError"),
+        ("data.py", "from hpc_fl.errors import HpcFlError"),
         ("__main__.py", "from hpc_fl.cli import main"),
-        ("assemble.py", "from hpc_fl.config import Config\nfrom hpc_fl import errors, training"),
-        ("__init__.py", "from hpc_fl.federation import Federation"),
+        ("engine.py", "from hpc_fl.config import Config\nfrom hpc_fl import errors, training"),
+        ("__init__.py", "from hpc_fl.engine import Federation"),
     ],
 )
 def test_an_allowed_import_is_not_reported(tmp_path: Path, file: str, text: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from zlib import crc32
 
 import numpy as np
@@ -18,30 +18,30 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.data.fingerprint import ANY, Fingerprint, checksum, content, disagreement, layout
 from hpc_fl.data.people import RunPeople
-from hpc_fl.data.provenance import INFERRED_CLASSES, Provenance
+from hpc_fl.data.provenance import Provenance
 from hpc_fl.data.pytorch.columns import same_class_names
 from hpc_fl.data.source import BatchSource, has_flat_targets
 from hpc_fl.data.stores.streams import StreamSource
 from hpc_fl.engine.assemble.data.data_privacy import is_private
 from hpc_fl.engine.assemble.data.parties import Parties, text_size, tokens_per_byte
-from hpc_fl.engine.assemble.data.resume import ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.engine.assemble.data.stores import Stores
 from hpc_fl.errors import DataError, few
-from hpc_fl.sites.data.site_checks import (
-    AnySite,
-    can_compare,
-    compare_data,
-    has_warnings,
-    label_offset_notes,
-    site_warning_notices,
-)
+from hpc_fl.privacy.packages import can_compare
 
 _UNWEIGHTED: Final = "an iterable data set without a size"
-_CLASSES_OF_SOME_SITE: Final = Provenance(
-    across_parties=(f"{INFERRED_CLASSES} (set data.classes, or pass classes to from_arrays or from_torch)",)
-)
 
 Metadata = Mapping[str, Any]
+
+
+class SiteChecks(Protocol):
+    """The collective steps with which sites hide and compare their data while their parties are gathered."""
+
+    def conceal(self, metadata: Metadata) -> Metadata:
+        """Return the metadata that this site may send."""
+
+    def compare(self, sites: Sequence[Metadata], parties: Sequence[Metadata], classes: int) -> list[str]:
+        """Check the sites' data against each other, and return warnings."""
 
 
 def gather_parties(
@@ -53,6 +53,7 @@ def gather_parties(
     *,
     order: Sequence[str] = (),
     example: data.Source | None = None,
+    checks: SiteChecks | None = None,
 ) -> Parties:
     """Collect the parties of all ranks, each hosted where its data are. Every rank must call this.
 
@@ -62,15 +63,15 @@ def gather_parties(
     training samples but their number and the number of classes.
 
     ``order`` holds the names of all parties by id if every rank can open every party. The ranks then share
-    their notes and fingerprints, and a rank without parties passes an ``example`` of the samples.
+    their notes and fingerprints, and a rank without parties passes an ``example`` of the samples. Otherwise
+    the sites pass their ``checks``.
     """
     private = is_private(config)
     metadata = _site_metadata(mine, transport.rank, private=private)
     if order:
         metadata = _with_fingerprints(metadata, mine, order[0], private=private)
-    any_site = AnySite(transport, secure=config.exchange.secure is not None and not order)
-    if any_site.secure and mine.recipe is None:  # A preprocessing names the classes of all sites.
-        metadata = _with_pooled_classes(metadata, max(mine.classes or 0, before.classes), any_site)
+    if checks is not None:
+        metadata = checks.conceal(metadata)
     sites = allgather_json(declare(transport, PARTY_METADATA), metadata)
     brought = [party for site in sites for party in site["parties"]]
     parties = _in_id_order(brought, ranks_change=config.elastic.enabled)
@@ -81,11 +82,8 @@ def gather_parties(
     if order:
         notes += [note for site in sites for note in site["notes"]]
         notes += data.label_offset_warnings({party["name"]: party["labels"] for party in parties})
-    else:
-        notes += site_warning_notices(sites, transport.rank)
-        notes += compare_data(mine, sites, parties, transport, private=private)
-        if not private and not before.resumed:  # Asking other sites again would show who had answered.
-            notes += label_offset_notes(mine, classes or 0, any_site)
+    if checks is not None:
+        notes += checks.compare(sites, parties, classes or 0)
     names = list(dict.fromkeys((*order, *before.parties, *(party["name"] for party in parties))))
     found = _hosted(mine, parties, names, transport, stores, example)
     provenance = Provenance.combined(Provenance(**site["provenance"]) for site in sites if site["provenance"])
@@ -203,16 +201,6 @@ def _site_metadata(mine: data.LocalData, rank: int, *, private: bool) -> Metadat
     }
 
 
-def _with_pooled_classes(metadata: Metadata, classes: int, any_site: AnySite) -> Metadata:
-    """Replace all that shows this site's largest label by what holds for all sites (collective)."""
-    provenance = metadata["provenance"] and Provenance(**metadata["provenance"])
-    steps = provenance.across_parties if provenance else ()
-    others = tuple(step for step in steps if not step.startswith(INFERRED_CLASSES))
-    inferred = _CLASSES_OF_SOME_SITE.across_parties if any_site([others != steps])[0] else ()
-    provenance = provenance and asdict(replace(provenance, across_parties=others + inferred))
-    return {**metadata, "classes": any_site.maximum(classes), "provenance": provenance}
-
-
 def _with_fingerprints(metadata: Metadata, mine: data.LocalData, first: str, *, private: bool) -> Metadata:
     """Add the notes, labels and checksums that ranks share if they can all open the same parties."""
 
@@ -292,3 +280,8 @@ def _check_local_parties(name: str, parties: Sequence[Metadata], tests: Mapping[
         )
     if difference := disagreement(layouts):
         raise DataError(f"{name}: the data do not fit together: {difference}")
+
+
+def has_warnings(notes: Sequence[str]) -> bool:
+    """Return whether any note is a warning."""
+    return any("warning: " in note for note in notes)

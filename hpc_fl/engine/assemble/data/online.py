@@ -14,7 +14,7 @@ from hpc_fl.data.fingerprint import layout
 from hpc_fl.data.source import Int64Array
 from hpc_fl.engine.assemble.data.parties import Parties
 from hpc_fl.engine.assemble.data.party_data import make_parties
-from hpc_fl.engine.assemble.data.resume import ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
 from hpc_fl.errors import DataError
 from hpc_fl.privacy.record import PrivacyRecord
 from hpc_fl.training.cohort import Cohort

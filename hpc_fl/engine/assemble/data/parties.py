@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from pathlib import Path
+from typing import Final, Protocol
 
 import numpy as np
+from torch import Tensor
 
 from hpc_fl import data
 from hpc_fl.config import Config
 from hpc_fl.config.section import Custom
 from hpc_fl.core.rng import key
 from hpc_fl.data.fingerprint import Fingerprint, fingerprint
-from hpc_fl.data.local import NO_POOLED_STREAMS
+from hpc_fl.data.local import NO_POOLED_STREAMS, Preprocessing
 from hpc_fl.data.people import RunPeople
 from hpc_fl.data.source import BatchSource, Int64Array
 from hpc_fl.data.stores.streams import StreamStore
@@ -21,7 +23,6 @@ from hpc_fl.engine.assemble.data.stores import Stores
 from hpc_fl.engine.assemble.parts import component
 from hpc_fl.engine.rounds.registry import StateRegistry
 from hpc_fl.errors import DataError
-from hpc_fl.sites.data.alignment import AlignedTables
 from hpc_fl.training.seeding import Stream
 
 _MOST_NAMED: Final = 16
@@ -75,6 +76,28 @@ def require_known_shapes(config: Config, dataset: data.Dataset) -> None:
         )
 
 
+class Alignment(Protocol):
+    """The tables of a vertical run's sites, restricted to the ids that all have."""
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The parties' names, by id."""
+
+    @property
+    def judge(self) -> int:
+        """The label owner's rank."""
+
+    @property
+    def own_recipe(self) -> Preprocessing | None:
+        """The preprocessing of this rank's columns, or None if it has no table."""
+
+    def unlabelled_rows(self) -> Tensor:
+        """Return this rank's features of the rows without a target."""
+
+    def write_unlabelled_scores(self, id_: str, outputs: Tensor, folder: Path) -> str:
+        """Write the scores of those rows into ``folder``, and return a line that says so."""
+
+
 @dataclass(frozen=True)
 class Parties:
     """The parties of a run, and the samples of those on this rank.
@@ -109,8 +132,8 @@ class Parties:
     test: data.Source | None
     notes: tuple[str, ...] = ()
     tokens_per_byte: float | None = None
-    recipe: data.Preprocessor | None = None
-    linked: AlignedTables | None = None
+    recipe: Preprocessing | None = None
+    linked: Alignment | None = None
     unbounded: tuple[str, ...] = ()
     legacy_split: bool = False
     private: bool = False

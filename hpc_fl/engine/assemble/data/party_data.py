@@ -33,20 +33,17 @@ from hpc_fl.data.local import NamedParties
 from hpc_fl.data.people import RunPeople, known_people
 from hpc_fl.data.source import Int64Array
 from hpc_fl.data.splits.party_test import follow_groups, hold_out, hold_out_people
+from hpc_fl.engine.addons.data_hooks import data_hooks
 from hpc_fl.engine.assemble.data.data_privacy import is_private, privacy_claim, unbounded_steps
 from hpc_fl.engine.assemble.data.in_memory import require_splittable_batches
 from hpc_fl.engine.assemble.data.local_parties import gather_parties
 from hpc_fl.engine.assemble.data.parties import Parties, make_partition, text_size, tokens_per_byte
-from hpc_fl.engine.assemble.data.resume import NEW_RUN, ResumeInfo
+from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.engine.assemble.data.stores import Stores, is_seldom_needed
 from hpc_fl.engine.assemble.parts import empty_batch
 from hpc_fl.engine.rundir import NAMED_PARTIES
 from hpc_fl.errors import ConfigError, DataError, few
 from hpc_fl.exchange.robust.attack import mislabelled
-from hpc_fl.sites.data.alignment import AlignedTables, align_tables
-from hpc_fl.sites.data.preprocess import preprocess, require_declared_columns
-from hpc_fl.tables.preprocessing.column_rules import NO_RULES
-from hpc_fl.training.objectives.losses import IGNORED
 from hpc_fl.training.seeding import Stream
 
 _Data = TypeVar("_Data", bound=data.Dataset | data.LocalData)
@@ -153,20 +150,13 @@ def _load_parties(
     before: ResumeInfo,
 ) -> Parties:
     """Preprocess, partition and place the data, before attacks and augmentation are applied."""
-    if config.data.local and config.mode is Mode.VERTICAL:
-        aligned = align_tables(made, transport, before)
-        if not before.resumed:
-            table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
-            require_declared_columns(
-                config, transport, *((table.rules, table.names) if table else (NO_RULES, ()))
-            )
-        return _vertical_parties(aligned, made.name, transport, stores.device)
-    if not config.data.local and isinstance(made, data.LocalData) and made.named is not None:
-        return _named_parties(config, made.named, transport, stores, placement)
-    made, recipe = preprocess(config, made, transport, before.recipe, new_run=not before.resumed)
     if config.data.local:
-        mine = replace(data.as_local(made), recipe=recipe)
-        return replace(gather_parties(config, mine, transport, stores, before), recipe=recipe)
+        return data_hooks().site_parties(config, made, transport, stores, before)
+    if isinstance(made, data.LocalData) and made.named is not None:
+        return _named_parties(config, made.named, transport, stores, placement)
+    recipe = None
+    if before.recipe is not None or (isinstance(made, data.LocalData) and (made.waits or made.recipe)):
+        made, recipe = data_hooks().preprocess_tables(config, made, transport, before)
     dataset = data.as_dataset(made)
     facts = fingerprint(dataset)
     _check_same(dataset.name, facts, transport)
@@ -273,35 +263,3 @@ def _check_same(name: str, mine: Fingerprint, transport: Transport) -> None:
             f"{name}: the ranks have different data: {difference}. Give all the same data set, or "
             "set data.local=true if each has data of its own"
         )
-
-
-def _vertical_parties(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
-    """Build parties that have different features of the same samples, at most one on each rank."""
-    width, regression = sum(map(len, found.columns)), found.classes is None
-    kind = np.float32 if regression else np.int64
-    sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, kind))
-    hosted = [party for party, rank in enumerate(found.ranks) if rank == transport.rank]
-    x, y = np.zeros((0, width), np.float32), np.zeros(0, kind)
-    held_out: data.Source = sample
-    if found.own is not None:
-        x, rest, _ = found.own.x
-        y, of_rest = found.own.y
-        if transport.rank != found.judge:  # Only the label owner knows the targets.
-            y, of_rest = np.full(len(x), IGNORED, kind), np.zeros(len(rest), kind)
-        held_out = data.ArraySource(rest, of_rest, people=found.own.held_out_people)
-    samples = torch.from_numpy(x).to(device), torch.from_numpy(y[:, None] if regression else y).to(device)
-    store = data.PartyStore(*samples, hosted, [len(x)] * len(hosted), found.names)
-    return Parties(
-        dataset=data.Dataset(name, sample, sample, found.classes, columns=found.columns),
-        sizes=np.full(len(found.names), found.samples, np.int64),
-        placement=tuple(
-            tuple(party for party, at in enumerate(found.ranks) if at == rank)
-            for rank in range(transport.size)
-        ),
-        store=store,
-        judged=store,
-        test=held_out,
-        notes=found.notes,
-        linked=found,
-        people=RunPeople(of_test=known_people(held_out)),
-    )

@@ -33,7 +33,7 @@ from hpc_fl.parallel.memory import Footprint
 from hpc_fl.parallel.plan import PipelineOptions, Plan
 from hpc_fl.parallel.planner import free_per_group, make_plan
 from hpc_fl.parallel.workers import Workers
-from hpc_fl.sites.data.site_checks import can_compare
+from hpc_fl.privacy.packages import can_compare
 from hpc_fl.training.executor import LocalWork
 from hpc_fl.training.executors.loop import Backward
 from hpc_fl.training.objectives.losses import Loss, batch_weight

@@ -20,15 +20,16 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.core.telemetry.units import format_bytes
 from hpc_fl.data.stores.on_demand import example_of
+from hpc_fl.engine.addons.run_hooks import run_hooks
 from hpc_fl.engine.assemble.context import RunContext
 from hpc_fl.engine.assemble.parts import import_function
+from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.engine.assemble.training.work import targets_of
 from hpc_fl.errors import ConfigError, few
-from hpc_fl.sites.scores.masked_sums import masked_sum, masks_scores
-from hpc_fl.sites.scores.site_scores import make_masking
 from hpc_fl.strategies import Ensemble, Strategy
 from hpc_fl.training.evaluation.ensemble import EnsembleEvaluator
 from hpc_fl.training.evaluation.evaluate import Evaluator, Scores
+from hpc_fl.training.evaluation.pooling import ScoreMasking
 from hpc_fl.training.evaluation.targets import Target
 from hpc_fl.training.evaluation.user_metrics import Metric, UserMetrics, is_stateful
 from hpc_fl.training.executor import LocalBuffers
@@ -120,7 +121,7 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
         metrics=metrics,
         people=parties.people,
         local=context.config.data.local,
-        masking=make_masking(context),
+        masking=_masking(context),
         **options,
     )
     _require_auroc(context.config, () if metrics is None else metrics.names, evaluator.targets)
@@ -130,6 +131,10 @@ def make_evaluator(kind: type[E], context: RunContext, metrics: UserMetrics | No
             _log.warning(f"warning: the run withholds {evaluator.pooling.withheld}")
     evaluator.try_metrics()
     return evaluator
+
+
+def _masking(context: RunContext) -> ScoreMasking | None:
+    return run_hooks().make_masking(context) if masks_scores(context.config) else None
 
 
 def _require_auroc(config: Config, metrics: Collection[str], targets: Sequence[Target]) -> None:
@@ -169,7 +174,7 @@ def score_model(context: RunContext, model: FlatModel, loss: Loss) -> Scores:
         spread=False,
         fits=evaluation_batch(context),
         people=parties.people,
-        masking=make_masking(context),
+        masking=_masking(context),
     )()
 
 

@@ -18,6 +18,7 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.engine.assemble.models.stages import pipeline_backward
 from hpc_fl.engine.assemble.training.dp_sgd import arrivals_per_round, dp_sgd_of, forecast_local_work
+from hpc_fl.engine.assemble.training.masked_sums import masked_sum, masks_scores
 from hpc_fl.errors import ConfigError
 from hpc_fl.models.checks import linear_layer
 from hpc_fl.parallel import Split
@@ -25,7 +26,6 @@ from hpc_fl.privacy.dp_sgd import PrivateExecutor
 from hpc_fl.privacy.model_guard import ModelGuard
 from hpc_fl.privacy.packages import require_packages
 from hpc_fl.privacy.record import PrivacyRecord
-from hpc_fl.sites.scores.masked_sums import masked_sum, masks_scores
 from hpc_fl.training.evaluation.measure import Measure
 from hpc_fl.training.executor import Executor, LocalBuffers, LocalWork
 from hpc_fl.training.executors import auto

@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from hpc_fl import data
 from hpc_fl.comm.control import allgather_json
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import MODEL_CALL, SPEED
@@ -18,6 +17,7 @@ from hpc_fl.config.training import Training
 from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.forward import ModelCall
 from hpc_fl.data.fingerprint import disagreement
+from hpc_fl.data.local import Preprocessing
 from hpc_fl.data.stores.on_demand import example_of
 from hpc_fl.engine.assemble.data.in_memory import require_supported_batches
 from hpc_fl.engine.assemble.data.parties import Parties
@@ -117,7 +117,7 @@ def _require_same_call(call: ModelCall, transport: Transport) -> None:
         )
 
 
-def targets_of(recipe: data.Preprocessor | None, loss: Loss) -> tuple[Target, ...]:
+def targets_of(recipe: Preprocessing | None, loss: Loss) -> tuple[Target, ...]:
     """Return the table's targets that get further metrics: binary ones, and those of an MSE regression."""
     if (
         recipe is None

@@ -19,13 +19,15 @@ from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.engine.agreement.agree import agree
+from hpc_fl.engine.agreement.proposal import Application
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.engine.session import Result
 from hpc_fl.errors import ConfigError, DataError, PrivacyError
 from hpc_fl.privacy.accounting import epsilon_of
 from hpc_fl.privacy.record import Event, PrivacyRecord
 from hpc_fl.sites.policy import Policy
-from hpc_fl.sites.policy.agreement import Agreement, agree_on_run
+from hpc_fl.sites.policy.agreement import Agreement
 from hpc_fl.sites.policy.budget import SiteBudget
 from hpc_fl.sites.policy.ledger import BudgetLedger
 from hpc_fl.sites.policy.limits import SiteLimits
@@ -100,7 +102,9 @@ def test_a_site_writes_under_its_own_runs_whatever_folder_the_lead_names(tmp_pat
         if transport.rank:
             settings = SiteSettings.parse("a", "a.csv", [f"runs={tmp_path}"])
             options: dict[str, Any] = {"run_dir": None, "resume": True, "given": (), "held": None}
-            return agree_on_run(settings.start_config(), transport, SiteRules(None, settings), **options)
+            return agree(
+                Application(settings.start_config(), transport, **options), SiteRules(None, settings)
+            )
         tree = study().model_dump(mode="json")
         broadcast_bytes(transport, json.dumps([path, tree, tree]).encode())
         allgather_json(transport, {})
@@ -132,7 +136,7 @@ def test_a_site_reads_the_leads_configuration_within_limits(sent: Callable[[], b
         settings = SiteSettings.parse("a", "a.csv")
         options: dict[str, Any] = {"run_dir": None, "resume": False, "given": (), "held": None}
         with pytest.raises(ConfigError, match=f"lead .* cannot be read: .*{problem}"):
-            agree_on_run(settings.start_config(), transport, SiteRules(None, settings), **options)
+            agree(Application(settings.start_config(), transport, **options), SiteRules(None, settings))
 
     run_ranks(2, rank)
 
@@ -224,7 +228,7 @@ def test_a_policy_makes_the_gate_refuse_undeclared_messages(
 ) -> None:
     monkeypatch.delenv("HPC_FL_STRICT_GATE", raising=False)
     transport, rules = with_gate(solo()), SiteRules(Policy(refuse_undeclared_messages=refuses))
-    agree_on_run(study(), transport, rules, run_dir=tmp_path, resume=False, given=(), held=None)
+    agree(Application(study(), transport, tmp_path, resume=False, given=(), held=None), rules)
     gate = gate_of(transport)
     assert gate is not None
     assert gate.refuse_undeclared is refuses

@@ -5,16 +5,17 @@ from dataclasses import replace
 from functools import cache
 from typing import Final, Literal
 
-from hpc_fl.data.local import LocalData
+from hpc_fl.data.local import FirstReading, LocalData
+from hpc_fl.data.paths import matching_files
 from hpc_fl.data.splits.split import SplitRule
 from hpc_fl.errors import DataError
 from hpc_fl.tables.array_files import npz, unlabelled
-from hpc_fl.tables.file_reader import FileReader, FirstReading
+from hpc_fl.tables.file_reader import FileReader
 from hpc_fl.tables.preprocessing.column_rules import ColumnRules, Values
 from hpc_fl.tables.preprocessing.declared import Categories, Ranges, declared_preprocessor
 from hpc_fl.tables.preprocessing.prepare import RawSiteTables
 from hpc_fl.tables.readers.names import column_key
-from hpc_fl.tables.site_files import SiteFiles, matching_files
+from hpc_fl.tables.site_files import SiteFiles
 from hpc_fl.tables.vertical_table import VerticalTable
 
 __all__ = ["files", "matching_files", "npz", "unlabelled"]
@@ -73,9 +74,9 @@ def files(
         decimal: The decimal mark. By default the cells decide.
         grows: Rows may be added later, and no row may then move between training and test samples.
         prepare: "auto" has all sites fit a preprocessing for text, dates and missing values together (see
-            :mod:`hpc_fl.tables.preprocessing.prepare`). None does so only where a table holds more than numbers, has a
-            column that is named like the identifier that it seems to be, or there are several targets.
-            "none" uses the numbers as they are.
+            :mod:`hpc_fl.tables.preprocessing.prepare`). None does so only where a table holds more than
+            numbers, has a column that is named like the identifier that it seems to be, or there are several
+            targets. "none" uses the numbers as they are.
         least: The number of a site's people who must have a category before other sites learn of it.
         id: The column by which sites with different columns match their rows (see
             :class:`hpc_fl.tables.vertical_table.VerticalTable`).

@@ -1,0 +1,26 @@
+"""The files that the patterns of ``data.train`` and ``data.test`` match."""
+
+import glob
+from pathlib import Path
+from socket import gethostname
+
+from hpc_fl.errors import DataError
+
+
+def matching_files(train: str, test: str | None) -> tuple[list[Path], list[Path]]:
+    """Return the files that match each pattern. Raise DataError if none does, or a file matches both."""
+    own, shared = _glob("train", train), [] if test is None else _glob("test", test)
+    if both := set(own) & set(shared):
+        raise DataError(f"{min(both)} matches data.train and data.test: test on samples of their own")
+    return own, shared
+
+
+def _glob(key: str, pattern: str) -> list[Path]:
+    names = sorted(glob.glob(pattern, recursive=True))  # noqa: PTH207 - absolute, too
+    # Skip the lock files that office programs create next to an open document.
+    paths = [
+        path for path in map(Path, names) if not (path.is_dir() or path.name.startswith(("~$", ".~lock")))
+    ]
+    if not paths:
+        raise DataError(f"data.{key}: no file on {gethostname()} matches {str(Path(pattern).absolute())!r}")
+    return paths

@@ -1,0 +1,35 @@
+"""The facts that a resumed run keeps from its beginning."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from hpc_fl.data.local import Preprocessing
+
+
+@dataclass(frozen=True)
+class ResumeInfo:
+    """The preprocessing, parties and split with which a resumed run began.
+
+    Attributes:
+        recipe: The preprocessing that all sites share, if any.
+        own: Returns the preprocessing of the columns that only the named party has, if any.
+        parties: The names of the earlier parties. They keep their ids, even if some are absent now.
+        classes: The earlier number of classes, or 0.
+        legacy_split: The run began before format 4, and keeps that release's reading of cells and its split,
+            which was the same with and without differential privacy.
+        resumed: The run has read its data before.
+        unguarded: The run began in a release that did not keep private rows out of the model.
+    """
+
+    recipe: Preprocessing | None = None
+    own: Callable[[str], Preprocessing | None] = lambda _: None
+    parties: tuple[str, ...] = ()
+    classes: int = 0
+    legacy_split: bool = False
+    resumed: bool = False
+    unguarded: bool = False
+
+
+NEW_RUN: Final = ResumeInfo()
+"""The value for a new run."""

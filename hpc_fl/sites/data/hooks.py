@@ -1,0 +1,107 @@
+"""The parties of sites and tables, as :class:`hpc_fl.engine.addons.data_hooks.DataHooks` declares them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpc_fl import data
+from hpc_fl.comm.transport import Transport
+from hpc_fl.config import Config
+from hpc_fl.config.modes import Mode
+from hpc_fl.data.people import RunPeople, known_people
+from hpc_fl.data.source import Array
+from hpc_fl.engine.assemble.data.local_parties import gather_parties
+from hpc_fl.engine.assemble.data.parties import Parties
+from hpc_fl.engine.assemble.data.resume_info import ResumeInfo
+from hpc_fl.engine.assemble.data.stores import Stores
+from hpc_fl.sites.data.alignment import AlignedTables, align_tables
+from hpc_fl.sites.data.preprocess import preprocess, require_declared_columns
+from hpc_fl.sites.data.site_checks import SiteComparison
+from hpc_fl.sites.data.site_settings import require_same_reading
+from hpc_fl.tables import Preprocessor, unlabelled
+from hpc_fl.tables.preprocessing.column_rules import NO_RULES
+from hpc_fl.tables.preprocessing.preprocessor import as_preprocessor
+from hpc_fl.training.objectives.losses import IGNORED
+
+__all__ = [
+    "load_preprocessing",
+    "preprocess_tables",
+    "read_unlabelled",
+    "require_same_reading",
+    "site_parties",
+]
+
+
+def site_parties(
+    config: Config,
+    made: data.Dataset | data.LocalData,
+    transport: Transport,
+    stores: Stores,
+    before: ResumeInfo,
+) -> Parties:
+    """Build the parties of a run under ``data.local``. Every rank must call this."""
+    if config.mode is Mode.VERTICAL:
+        aligned = align_tables(made, transport, before)
+        if not before.resumed:
+            table = made.unprepared() if isinstance(made, data.LocalData) and made.unprepared else None
+            require_declared_columns(
+                config, transport, *((table.rules, table.names) if table else (NO_RULES, ()))
+            )
+        return _vertical_parties(aligned, made.name, transport, stores.device)
+    made, recipe = preprocess_tables(config, made, transport, before)
+    mine = replace(data.as_local(made), recipe=recipe)
+    checks = SiteComparison(config, mine, transport, before)
+    return replace(gather_parties(config, mine, transport, stores, before, checks=checks), recipe=recipe)
+
+
+def preprocess_tables(
+    config: Config, made: data.Dataset | data.LocalData, transport: Transport, before: ResumeInfo
+) -> tuple[data.Dataset | data.LocalData, Preprocessor | None]:
+    """Return the preprocessed data, and their preprocessing if they need any. Every rank must call this."""
+    return preprocess(config, made, transport, as_preprocessor(before.recipe), new_run=not before.resumed)
+
+
+def load_preprocessing(text: str) -> Preprocessor:
+    """Read the preprocessing that a run folder stores."""
+    return Preprocessor.loads(text)
+
+
+def read_unlabelled(pattern: str, shape: tuple[int, ...], dtype: Any) -> Array:
+    """Read the samples without targets in the files that match ``pattern``."""
+    return unlabelled(pattern, shape, dtype)
+
+
+def _vertical_parties(found: AlignedTables, name: str, transport: Transport, device: torch.device) -> Parties:
+    """Build parties that have different features of the same samples, at most one on each rank."""
+    width, regression = sum(map(len, found.columns)), found.classes is None
+    kind = np.float32 if regression else np.int64
+    sample = data.ArraySource(np.zeros((1, width), np.float32), np.zeros(1, kind))
+    hosted = [party for party, rank in enumerate(found.ranks) if rank == transport.rank]
+    x, y = np.zeros((0, width), np.float32), np.zeros(0, kind)
+    held_out: data.Source = sample
+    if found.own is not None:
+        x, rest, _ = found.own.x
+        y, of_rest = found.own.y
+        if transport.rank != found.judge:  # Only the label owner knows the targets.
+            y, of_rest = np.full(len(x), IGNORED, kind), np.zeros(len(rest), kind)
+        held_out = data.ArraySource(rest, of_rest, people=found.own.held_out_people)
+    samples = torch.from_numpy(x).to(device), torch.from_numpy(y[:, None] if regression else y).to(device)
+    store = data.PartyStore(*samples, hosted, [len(x)] * len(hosted), found.names)
+    return Parties(
+        dataset=data.Dataset(name, sample, sample, found.classes, columns=found.columns),
+        sizes=np.full(len(found.names), found.samples, np.int64),
+        placement=tuple(
+            tuple(party for party, at in enumerate(found.ranks) if at == rank)
+            for rank in range(transport.size)
+        ),
+        store=store,
+        judged=store,
+        test=held_out,
+        notes=found.notes,
+        linked=found,
+        people=RunPeople(of_test=known_people(held_out)),
+    )
