@@ -48,14 +48,14 @@ nav:
       - scripts/README.md
       - scripts/ddp.md
       - scripts/horovod.md
+      - scripts/diloco.md
+      - scripts/collectives.md
   - Simulate federated learning:
       - federated/README.md
       - federated/own-code.md
       - federated/data.md
       - federated/datasets.md
-      - federated/image-folder.md
       - federated/text-classifier.md
-      - federated/compare-codecs.md
       - federated/compression.md
       - federated/asynchrony.md
       - federated/executors.md
@@ -65,6 +65,7 @@ nav:
       - federated/dp-sgd.md
       - federated/private-data.md
       - federated/telemetry.md
+      - federated/extending.md
   - Run on a cluster:
       - cluster/README.md
       - cluster/torchrun.md
@@ -89,8 +90,6 @@ nav:
   - Algorithms:
       - algorithms/README.md
       - algorithms/fedavg.md
-      - algorithms/fedprox.md
-      - algorithms/fedsgd.md
       - algorithms/fedopt.md
       - algorithms/drift.md
       - algorithms/personal.md
@@ -102,11 +101,6 @@ nav:
       - algorithms/per-step.md
       - algorithms/collectives.md
       - algorithms/codecs.md
-      - algorithms/codec-sparse.md
-      - algorithms/codec-signs.md
-      - algorithms/codec-quantised.md
-      - algorithms/codec-lowrank.md
-      - algorithms/codec-combined.md
       - algorithms/error-feedback.md
   - Reference:
       - reference/configuration.md
@@ -117,6 +111,7 @@ nav:
           - hpc_fl: reference/api/hpc_fl.md
           - hpc_fl.config: reference/api/hpc_fl.config.md
           - hpc_fl.data: reference/api/hpc_fl.data.md
+          - hpc_fl.tables: reference/api/hpc_fl.tables.md
           - hpc_fl.models: reference/api/hpc_fl.models.md
           - hpc_fl.strategies: reference/api/hpc_fl.strategies.md
           - hpc_fl.compression: reference/api/hpc_fl.compression.md
