@@ -59,6 +59,9 @@ class Codec(Spec, ABC):
     Codecs are immutable and stateless: error-feedback state is passed in and returned. :class:`ErrorFeedback`
     manages that state for you. A method that raises leaves its outputs unchanged.
 
+    A subclass sets ``name`` and an ``id`` from 128 to 255, and defines :meth:`compress`, :meth:`read`,
+    :meth:`nbytes` and :meth:`contraction`.
+
     Raises:
         CodecError: From any method, for a buffer with the wrong dtype, shape or device.
         NotFiniteError: From encoding, for a buffer with a NaN or an infinity.
@@ -117,9 +120,17 @@ class Codec(Spec, ABC):
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         """Return the payload and the error-feedback state other than the residual.
 
-        A subclass implements either this method, or both :meth:`encode` and :meth:`encode_keeping`.
+        Codecs with a fused kernel override this method.
         """
-        raise NotImplementedError
+        return encode_with_residual(inputs, self, self.compress), {}
+
+    def compress(self, x: Array) -> Payload:
+        """Return the payload of a finite float32 array (n,), without changing it or sharing its memory.
+
+        A subclass implements either this method, or both :meth:`encode` and :meth:`encode_keeping`. Callers
+        use those two, which validate the buffer and compute the residual.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must define compress, or encode and encode_keeping")
 
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
         """Return the payload of ``x + e``, without computing a residual.

@@ -15,15 +15,7 @@ from torch import Tensor
 from hpc_fl.compression.arrays import CHUNK, as_array, as_tensor, chunks, module_of, move_like
 from hpc_fl.compression.backends import Array, cpu
 from hpc_fl.compression.backends.tensor_array import spans_of
-from hpc_fl.compression.codec import (
-    Buffer,
-    Codec,
-    Inputs,
-    Kept,
-    encode_with_residual,
-    inputs_of,
-    require_finite,
-)
+from hpc_fl.compression.codec import Buffer, Codec, Kept, inputs_of, require_finite
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
 from hpc_fl.compression.specs import Bf16Spec, Fp16Spec, IdentitySpec
@@ -126,19 +118,16 @@ class Half(Codec):
     def nbytes(self, n: int) -> int:
         return 2 * n
 
-    def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        return encode_with_residual(inputs, self, self._payload), {}
-
-    def _payload(self, g: Array) -> Payload:
-        narrow = module_of(g).empty(g.size, self.part)
-        if isinstance(g, np.ndarray):
-            cpu().to_halves(g, 1.0, None, self.id == Bf16Spec.id, narrow.view(np.uint16), None)
-            return Payload(self.id, g.size, (narrow,))
-        for piece, source in _pieces(g):
+    def compress(self, x: Array) -> Payload:
+        narrow = module_of(x).empty(x.size, self.part)
+        if isinstance(x, np.ndarray):
+            cpu().to_halves(x, 1.0, None, self.id == Bf16Spec.id, narrow.view(np.uint16), None)
+            return Payload(self.id, x.size, (narrow,))
+        for piece, source in _pieces(x):
             target, clamped = self.floats(narrow[piece]), source.clamp(-self.largest, self.largest)
             # Round before a download, which then moves two bytes per element.
             target.copy_(clamped if target.device == source.device else clamped.to(target.dtype))
-        return Payload(self.id, g.size, (narrow,))
+        return Payload(self.id, x.size, (narrow,))
 
     @classmethod
     def read(cls, payload: Payload, like: Array) -> Reading:

@@ -58,7 +58,19 @@ def validation_site(payload: Payload, like: Array) -> Array:
 def validated_parts(
     payload: Payload, like: Array, *layout: tuple[DTypeLike, int | None]
 ) -> tuple[Array, ...]:
-    """Check the (dtype, size or None) of each part, and return the parts on the device of ``like``."""
+    """Check the layout of a payload's parts.
+
+    Args:
+        payload: The payload.
+        like: An array on the device where the parts are needed.
+        *layout: The dtype and the size of each part. A size of None accepts any.
+
+    Returns:
+        The parts, on the device of ``like``.
+
+    Raises:
+        WireError: If the parts do not match the layout.
+    """
     fits = len(payload.parts) == len(layout) and all(
         part.dtype == dtype and size in (None, part.size) and part.ndim == 1
         for (dtype, size), part in zip(layout, payload.parts, strict=True)
@@ -84,7 +96,15 @@ def require_scales(scales: Array, payload: Payload) -> None:
 
 
 def require_values(values: Array, payload: Payload) -> None:
-    """Raise :class:`WireError` if a value is NaN or infinite."""
+    """Check that the values in a payload are finite.
+
+    Args:
+        values: A floating-point part of the payload.
+        payload: The payload, which the error describes.
+
+    Raises:
+        WireError: If a value is NaN or infinite.
+    """
     require(all_finite(values), payload, "a value is not finite")
 
 
