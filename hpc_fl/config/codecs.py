@@ -29,10 +29,14 @@ class _Auto(Spec):
 
 @dataclass(frozen=True)
 class _Own(Spec):
-    """The placeholder specification of a user's codec, whose properties are unknown until it is built."""
+    """The placeholder specification of a user's codec, whose properties are unknown until it is built.
+
+    Checking a configuration imports no user code. Every collective that calls the codec is therefore
+    accepted here, and the run checks the choice against the built codec.
+    """
 
     name = "own"
-    collectives = ("allgather",)
+    collectives = ("allgather", "sharded", "sparse", "vote", "linear", "lowrank")
     mixers = ("choco", "squeeze", "direct")
 
 

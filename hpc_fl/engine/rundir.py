@@ -31,6 +31,7 @@ from hpc_fl.checkpoint.migrations import (
     require_known_format,
 )
 from hpc_fl.config import Config, dump_config, make_config
+from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.load import read_yaml, yaml_text
 from hpc_fl.config.stored import upgrade_config
 from hpc_fl.core.versions import versions
@@ -290,8 +291,7 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
         requested["training"]["speeds"] = stored["training"]["speeds"]
     if config.training.dp is not None and config.training.dp.multiplier is None and stored["training"]["dp"]:
         requested["training"]["dp"]["multiplier"] = stored["training"]["dp"]["multiplier"]  # calibrated once
-    if config.exchange.codec.name == "auto":
-        requested["exchange"] = stored["exchange"]
+    requested["exchange"] |= _chosen_exchange(config, stored["exchange"])
     if config.data.local:  # files may be renamed
         requested["data"] |= {key: stored["data"][key] for key in ("train", "test") if key in stored["data"]}
     named = isinstance(data := folder.facts().get(DATA), dict) and NAMED_PARTIES in data
@@ -315,6 +315,13 @@ def config_for_resume(folder: RunDir, config: Config, given: Sequence[str] = ())
                 "change it"
             )
     return make_config(requested)
+
+
+def _chosen_exchange(config: Config, stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``stored`` exchange settings that ``config`` leaves for the run to choose."""
+    if isinstance(config.exchange.codec, CustomCodec) and config.exchange.collective == "auto":
+        return {"collective": stored["collective"]}
+    return stored if config.exchange.codec.name == "auto" else {}
 
 
 def _first_difference(path: str, was: Any, new: Any) -> tuple[str, Any, Any]:

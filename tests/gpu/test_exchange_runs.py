@@ -60,7 +60,11 @@ def test_streaming_fragments_on_one_or_both_gpus_match_the_cpu(codec, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("exchange", [{}, {"topology": "ring"}], ids=["allgather", "gossip"])
+@pytest.mark.parametrize(
+    "exchange",
+    [{}, {"collective": "allgather"}, {"topology": "ring"}],
+    ids=["sharded", "allgather", "gossip"],
+)
 def test_users_codec_gets_host_copies_of_a_split_model_with_a_warning(exchange, tmp_path):
     case = case_with(exchange={"codec": f"{__name__}:NumpyOnly", **exchange})
     with pytest.warns(HostFallbackWarning, match="NumpyOnly runs on host copies"):

@@ -142,10 +142,11 @@ def check_servers(config: RunSchema) -> Iterator[str]:
     if not comm.servers:
         return
     got = f"comm.servers: got {comm.servers} with"
-    if exchange.collective != "auto" or exchange.carrier == "allgather":
+    expected = "sharded" if isinstance(exchange.codec, Custom) else "auto"
+    if exchange.collective != expected or exchange.carrier == "allgather":
         yield (
             f"{got} exchange.collective: {exchange.carrier}, but the servers replace the collective and only "
-            "form sums. Use collective auto with the mean, or remove comm.servers."
+            f"form sums. Use collective {expected} with the mean, or remove comm.servers."
         )
     if not exchange.codec.spec.divisible or exchange.carrier == "lowrank":
         yield (

@@ -1,7 +1,8 @@
 """Construction of the configured codec for a model and its devices."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import cast
 
 import torch
@@ -12,6 +13,7 @@ from hpc_fl.compression.backends.choice import cuda
 from hpc_fl.compression.backends.cupy_launcher import import_cupy
 from hpc_fl.compression.host_codec import HostCodec
 from hpc_fl.compression.registry import CODECS
+from hpc_fl.config import Config, make_config
 from hpc_fl.config.codecs import CodecSection
 from hpc_fl.config.section import Custom
 from hpc_fl.core.flat import FlatModel, Segment
@@ -58,16 +60,46 @@ def build_codec(section: CodecSection, segments: Sequence[Segment], seed: int) -
     """Build the codec like :func:`make_codec`, without regard to devices."""
     lengths = tuple(segment.stop - segment.start for segment in segments)
     shapes = tuple(segment.shape for segment in segments)
-    try:
+    with _as_config_error():
         codec: Codec = (
             component(section, "exchange.codec")()
             if isinstance(section, Custom)
             else section.make(CODECS, lengths, seed=seed, shapes=shapes)
         )
         codec.nbytes(sum(lengths))  # Validates the options that depend on the length.
+    return codec
+
+
+def with_own_codec_collective(config: Config, ranks: int) -> Config:
+    """Resolve ``exchange.collective: auto`` to the collective that a user's codec prefers.
+
+    The configuration is returned unchanged, which means allgather, if its other settings rule that collective
+    out, if the object is not a :class:`Codec`, or on a single rank, whose reduction would encode nothing.
+    """
+    section = config.exchange
+    undecided = isinstance(section.codec, Custom) and section.collective == "auto"
+    if not undecided or section.topology is not None or ranks == 1:
+        return config
+    with _as_config_error():
+        codec = component(section.codec, "exchange.codec")()
+    if not isinstance(codec, Codec) or not codec.carried_by:
+        return config
+    if config.parallel.splits and codec.carried_by[0] != "sharded":  # The others cannot use host copies.
+        return config
+    tree = config.model_dump(mode="json")
+    tree["exchange"]["collective"] = codec.carried_by[0]
+    try:
+        return make_config(tree)
+    except ConfigError:
+        return config
+
+
+@contextmanager
+def _as_config_error() -> Iterator[None]:
+    try:
+        yield
     except CodecError as error:
         raise ConfigError(f"exchange.codec: {error}") from error
-    return codec
 
 
 def _why_on_host(devices: Sequence[torch.device]) -> str | None:

@@ -16,6 +16,8 @@ from hpc_fl.collectives.reduction import REDUCTIONS
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
 from hpc_fl.compression import Codec
+from hpc_fl.compression.host_codec import HostCodec
+from hpc_fl.config.codecs import CustomCodec
 from hpc_fl.config.exchange import ExchangeSection
 from hpc_fl.core.flat import STATISTICS, Segment
 from hpc_fl.engine.assemble.exchanges.aggregation import make_aggregator, make_statistics_rule
@@ -58,15 +60,18 @@ def make_encoder(section: ExchangeSection, codec: Codec, *, streams: bool = Fals
         if streams:  # Streaming rounds hold the parties' models themselves.
             return exchange.Plain(codec)
         return PersonalSparsifier(codec) if section.codec.own_elements else LocalResidualSparsifier(codec)
-    # The configuration cannot tell whether a user's codec is unbiased.
-    keeps = not codec.unbiased if section.keeps is None else section.keeps
-    if not keeps:
+    if not _uses_feedback(section, codec):
         return exchange.Plain(codec)
     options = section.error_feedback
     try:
         return compression.ErrorFeedback(codec, **options.model_dump(exclude={"enabled", "local"}))
     except CodecError as error:
         raise ConfigError(f"exchange.error_feedback with exchange.codec: {codec.name}: {error}") from error
+
+
+def _uses_feedback(section: ExchangeSection, codec: Codec) -> bool:
+    # The configuration cannot tell whether a user's codec is unbiased.
+    return not codec.unbiased if section.keeps is None else section.keeps
 
 
 def make_exchange(
@@ -141,6 +146,8 @@ def _payloads(request: _Request, options: dict[str, Any]) -> Exchange:
 
 def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     context, codec = request.context, request.codec()
+    if isinstance(context.config.exchange.codec, CustomCodec):
+        _require_collective(context.config.exchange, codec)
     # A single rank encodes nothing.
     paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
     retained = retained_residual(context, request.segments) if paired else 1.0
@@ -159,16 +166,30 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     )
 
 
+def _require_collective(section: ExchangeSection, codec: Codec) -> None:
+    """Raise :class:`ConfigError` unless a user's codec supports the configured reduction."""
+    declared = getattr(codec, "carried_by", ())  # A duck-typed codec may declare nothing.
+    # The other reductions need the codec itself, and not its adapter for host copies.
+    usable = [one for one in declared if one == "sharded" or not isinstance(codec, HostCodec)]
+    supported = [one for one in usable if one in section.codec.spec.carried_by and one != "allgather"]
+    if section.carrier not in supported:
+        raise ConfigError(
+            f"exchange.collective: got {section.carrier!r} with exchange.codec: {section.codec.name}, "
+            f"expected {' or '.join((*supported, 'allgather'))}"
+        )
+
+
 def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> collectives.Reduction:
     """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
     section, servers = context.config.exchange, context.config.comm.servers
     options = section.sparse.model_dump() if section.carrier == "sparse" else {}
     if servers:
         options = {"collective": collectives.Sharded, "servers": servers}
-    elif paired and section.carrier == "halves":  # This sends as many bytes as the ring, and has a residual.
+    elif section.carrier == "sharded" or (paired and section.carrier == "halves"):
+        # For 16-bit codecs this sends as many bytes as the ring, and has a residual.
         options = {"collective": collectives.Sharded}
     options["decay"] = 1.0 if paired else section.error_feedback.decay
-    feedback = bool(section.keeps) or (paired and section.codec.name != "identity")
+    feedback = _uses_feedback(section, codec) or (paired and section.codec.name != "identity")
     compressed = collectives.reduction(
         context.transport, codec, feedback=feedback, mean=False, ledger=context.ledger, **options
     )
