@@ -15,7 +15,8 @@ class _Library:
     """Components of one kind in one library.
 
     Attributes:
-        packages: The packages that define them. Importing these has no side effect.
+        packages: The packages that define them, also by the former paths that stored configurations have.
+            Importing these has no side effect.
         accepts: Whether an object that is defined there is such a component.
         exported_by: Further modules, without their submodules, through which they may be named.
     """
@@ -71,9 +72,11 @@ _LIBRARIES: Final[Mapping[str, tuple[_Library, ...]]] = {
         ),
     ),
     "exchange.codec": (_Library(("hpc_fl.compression",), _derives_from("hpc_fl.compression:Codec")),),
-    "exchange.aggregator": (_Library(("hpc_fl.exchange.robust",), lambda found: isinstance(found, type)),),
+    "exchange.aggregator": (
+        _Library(("hpc_fl.exchange.robust", "hpc_fl.robust"), lambda found: isinstance(found, type)),
+    ),
     "exchange.transforms": (_Library(("hpc_fl.privacy",), lambda found: _is_class_with(found, "per_party")),),
-    "exchange.topology": (_Library(("hpc_fl.gossip.topology",), _has_argument(0, "size")),),
+    "exchange.topology": (_Library(("hpc_fl.gossip.topology", "hpc_fl.topology"), _has_argument(0, "size")),),
 }
 """The libraries of each section that can name a function."""
 
