@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from inspect import signature
-from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ from hpc_fl.config.section import Custom, Named
 from hpc_fl.config.strategies import DECENTRALISED
 from hpc_fl.data.local import FirstReading
 from hpc_fl.data.source import Int64Array
+from hpc_fl.engine.addons.loader import load_built_in
 from hpc_fl.engine.assemble.data.data_privacy import split_rule
 from hpc_fl.engine.assemble.data.resume_info import NEW_RUN, ResumeInfo
 from hpc_fl.errors import ConfigError, TopologyError
@@ -68,7 +68,7 @@ def component(section: Named, key_path: str, home: ModuleType | None = None, **r
         function = import_function(section.name, f"{key_path}.name")
         passed = {name: run[name] for name in _RUN_ARGUMENTS if name in run and has_parameter(function, name)}
         return partial(function, **passed | section.args)
-    made_by = resolve_name(f"hpc_fl.{section.made_by}") if section.made_by else getattr(home, section.name)
+    made_by = load_built_in(section.made_by) if section.made_by else getattr(home, section.name)
     known = signature(made_by).parameters
     return partial(made_by, **{name: run[name] for name in run.keys() & known.keys()} | section.options())
 
