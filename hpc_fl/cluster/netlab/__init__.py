@@ -1,3 +1,3 @@
-"""A virtual cluster on one machine, with rate-limited links. See :class:`hpc_fl.cluster.netlab.lab.NetLab`."""
+"""A virtual cluster on one machine, with rate-limited links. See :class:`.lab.NetLab`."""
 
 __all__: list[str] = []

@@ -1,6 +1,6 @@
 """The worker processes of an elastic job: started locally, through ssh or through srun, and always ended.
 
-Each worker is the child of an agent (:mod:`hpc_fl.comm.launch.agent`) on its host. Like the rest of the launcher,
+Each worker is the child of an agent (:mod:`.agent`) on its host. Like the rest of the launcher,
 this module imports only the standard library.
 """
 

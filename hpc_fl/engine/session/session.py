@@ -96,10 +96,8 @@ class Session:
         given = tuple(name for name, one in objects.items() if one is not None)
         job, resolved = (None, None) if elastic is None else (elastic.job, elastic.resolved)
         application = Application(config, transport, run_dir, resume, given, held, job, resolved)
-        self._callbacks, self._on_regroup = (
-            tuple(callbacks),
-            None if elastic is None else elastic.attempt.cleanup,
-        )
+        self._callbacks = tuple(callbacks)
+        self._on_regroup = None if elastic is None else elastic.attempt.cleanup
         with logged_on_error(transport):
             self._agreement = agreement = agree(application, rules)
         first, local_path, agreed = agreement.first, agreement.own_folder, agreement.config
