@@ -91,6 +91,19 @@ def test_the_codec_rounds_keeps_its_error_and_refuses_bad_input(mine: Any) -> No
         codec.decode(compression.Payload(codec.id, 100, payload.parts[:1]), out)
 
 
+def test_a_codec_for_whole_updates_only_keeps_allgather(mine: Any, tmp_path: Path) -> None:
+    gathered = weights(
+        train(tmp_path / "gathered", 2, exchange=CODEC["exchange"] | {"collective": "allgather"})
+    )
+
+    class Whole(mine.Int8):
+        def compress(self, x: Any) -> Any:
+            return super().compress(x.reshape(len(gathered)))
+
+    mine.Int8 = Whole
+    assert torch.equal(weights(train(tmp_path / "whole", 2, **CODEC)), gathered)
+
+
 def test_the_codec_sends_the_bytes_of_a_reduction_and_resumes(mine: Any, tmp_path: Path) -> None:
     whole = weights(train(tmp_path / "whole", 3, **CODEC))
 

@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import cast
+from typing import Final, cast
 
 import torch
 
@@ -20,6 +20,9 @@ from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import HostFallbackWarning
 from hpc_fl.engine.assemble.parts import component
 from hpc_fl.errors import CodecError, ConfigError
+
+_TRIAL_LENGTH: Final = 1009
+"""A prime, so that a codec which reshapes its input into rows or blocks notices."""
 
 
 def make_codec(
@@ -74,7 +77,8 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
     """Resolve ``exchange.collective: auto`` to the collective that a user's codec prefers.
 
     The configuration is returned unchanged, which means allgather, if its other settings rule that collective
-    out, if the object is not a :class:`Codec`, or on a single rank, whose reduction would encode nothing.
+    out, if the object is not a :class:`Codec` or takes only whole updates, or on a single rank, whose
+    reduction would encode nothing.
     """
     section = config.exchange
     undecided = isinstance(section.codec, Custom) and section.collective == "auto"
@@ -86,12 +90,24 @@ def with_own_codec_collective(config: Config, ranks: int) -> Config:
         return config
     if config.parallel.splits and codec.carried_by[0] != "sharded":  # The others cannot use host copies.
         return config
+    if codec.carried_by[0] == "sharded" and not _encodes_slices(codec):
+        return config
     tree = config.model_dump(mode="json")
     tree["exchange"]["collective"] = codec.carried_by[0]
     try:
         return make_config(tree)
     except ConfigError:
         return config
+
+
+def _encodes_slices(codec: Codec) -> bool:
+    """Return whether a codec takes a buffer of an arbitrary length. It may be written for one model's."""
+    buffer = torch.linspace(-1, 1, _TRIAL_LENGTH)
+    try:
+        codec.decode(codec.encode(buffer), torch.empty_like(buffer))
+    except Exception:  # A fault that has another cause recurs in the first round, and is reported there.
+        return False
+    return True
 
 
 @contextmanager
