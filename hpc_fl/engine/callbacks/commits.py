@@ -7,10 +7,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-import numpy as np
-from numpy.typing import NDArray
-from torch import Tensor
-
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.core.telemetry.spans import Spans
 from hpc_fl.elastic.loop import Attempt, NewcomersWaitError, Verdict
@@ -18,7 +14,6 @@ from hpc_fl.elastic.replicas import RECOVERY
 from hpc_fl.engine.callbacks.base import Callback, PendingCheckpoint
 from hpc_fl.engine.checkpoints import UNSAVED
 from hpc_fl.errors import DeadRanksError
-from hpc_fl.training.executor import Trained
 
 UNREPORTED: Final = "unreported recovery"
 """The key, in a commit's metadata, of a recovery that no committed round has recorded yet."""
@@ -86,9 +81,6 @@ class RoundCommits(Callback):
         """Raise DeadRanksError if the generation has ended, so that no time goes into a lost round."""
         if self.attempt.membership.broken:
             raise DeadRanksError("the group has changed during local training", ())
-
-    def on_trained(self, trained: Trained, params: Tensor, weights: NDArray[np.float32]) -> None:
-        self.require_group()
 
     def after_record(self, rounds_done: int, bytes_sent: Mapping[str, int]) -> None:
         self._uncommitted, self._recorded = sum(bytes_sent.values()), True
