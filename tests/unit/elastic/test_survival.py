@@ -1,7 +1,7 @@
 """When ranks die, the survivors restart in whole parties. Threads stand in for ranks."""
 
 import pytest
-from hpc_fl.checkpoint.survival import survive
+from hpc_fl.resilience.survival import survive
 
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
 from hpc_fl.comm.transport import Transport

@@ -13,7 +13,8 @@ from pyarrow import parquet
 
 from hpc_fl import data
 from hpc_fl.bench.tables_writers import sheet_xml, write_table, write_workbook
-from hpc_fl.tables.readers import ReadOptions, limits, names, selection
+from hpc_fl.data import names
+from hpc_fl.tables.readers import ReadOptions, limits, selection
 from hpc_fl.tables.readers.typed import open_table
 
 GENES = 25_000
@@ -204,14 +205,14 @@ def test_large_input_below_the_limits_is_read_under_a_memory_cap(outcomes, need,
 
 
 def test_named_columns_are_found_with_a_linear_number_of_comparisons(monkeypatch):
-    calls, clean = [], names._clean
-    monkeypatch.setattr(names, "_clean", lambda name: calls.append(name) or clean(name))
+    calls, clean = [], names.clean_name
+    monkeypatch.setattr(names, "clean_name", lambda name: calls.append(name) or clean(name))
     header = [f"g{gene}" for gene in range(500)]
     asked = [name.upper() for name in header]
     selection.select(
         Path("a.csv"), header, asked[0], asked[1:], ReadOptions(missing=dict.fromkeys(asked, (9,)))
     )
-    assert len(calls) < 20 * len(header)
+    assert 0 < len(calls) < 20 * len(header)
 
 
 def test_the_memory_limit_is_that_of_the_strictest_control_group(tmp_path, monkeypatch):
