@@ -138,7 +138,7 @@ def test_a_round_with_all_parties_excluded_changes_nothing(tmp_path: Path) -> No
 
 
 def own_codec(ratio: float) -> TopK:
-    """Named in configurations as unit.core.test_session:own_codec."""
+    """Named in configurations as unit.engine.test_session:own_codec."""
     return TopK(ratio)
 
 

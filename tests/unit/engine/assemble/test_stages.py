@@ -77,7 +77,10 @@ def contrast(outputs: Tensor, targets: Tensor) -> Tensor:
     ("what", "changes"),
     [
         ("the model", {}),
-        ("training.loss", {"training": {**SMALL["training"], "loss": "unit.assemble.test_stages:contrast"}}),
+        (
+            "training.loss",
+            {"training": {**SMALL["training"], "loss": "unit.engine.assemble.test_stages:contrast"}},
+        ),
     ],
 )
 def test_micro_batches_reject_models_and_losses_that_mix_samples(
