@@ -36,7 +36,7 @@ class Encoding(NamedTuple):
 
     @property
     def remark(self) -> str:
-        """What was assumed to read the file. Empty for Unicode encodings."""
+        """A note that names the guessed encoding. Empty for Unicode encodings."""
         return "" if self.name.startswith("utf") else f"encoded as {self.name}"
 
 

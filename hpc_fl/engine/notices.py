@@ -1,4 +1,4 @@
-"""What the user is told about an unusual round: that it was replayed, excluded parties or changed nothing."""
+"""Notices about a round that was replayed, excluded parties or changed nothing."""
 
 from __future__ import annotations
 
