@@ -52,8 +52,10 @@ def test_a_lost_worker_aborts_nccl_and_the_next_generation_connects_again():
             generation.transport.allreduce(values)
             return generation.transport.nccl, int(values[0])
 
+    # Without the minimum, the survivor would continue alone whenever it is heard before the spare.
+    rules = Rules(silence=60, min_ranks=2)
     with ThreadPoolExecutor(2) as pool, ExitStack() as stack:
-        coordinator = stack.enter_context(Coordinator("127.0.0.1", 2, Rules(silence=60)))
+        coordinator = stack.enter_context(Coordinator("127.0.0.1", 2, rules))
         tickets = [replace(coordinator.ticket, slot=slot, spare=slot == 2) for slot in range(3)]
         workers = [stack.enter_context(closing(StoreMembership(ticket))) for ticket in tickets]
         first = list(pool.map(StoreMembership.form, workers[:2], timeout=120))

@@ -142,6 +142,8 @@ class StoreMembership(Membership):
     def _require_run(self) -> None:
         if self._line.end is not None:
             raise self._line.end
+        if self._closed.is_set():
+            raise RunEndedError("it has closed its membership", EXIT_RESUME)
         if reason := self.leaving():
             raise RunEndedError(f"it leaves the run because of {reason}", EXIT_RESUME)
         if self._line.closed:

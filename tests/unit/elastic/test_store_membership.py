@@ -66,6 +66,17 @@ def test_the_loss_of_a_worker_wakes_the_others_which_regroup(stack):
     assert each(count_ranks, second) == [2, 2]
 
 
+def test_closing_ends_the_wait_for_a_generation(stack):
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    coordinator, workers, each = start(stack, 2)
+    spare = stack.enter_context(closing(StoreMembership(replace(coordinator.ticket, spare=True))))
+    each(StoreMembership.form, workers)
+    waiting = pool.submit(spare.form)
+    spare.close()
+    with pytest.raises(RunEndedError, match="closed its membership"):
+        waiting.result(LIMIT)
+
+
 def test_the_largest_exit_code_ends_the_run_also_for_a_spare(stack):
     coordinator, workers, each = start(stack, 2)
     spare = stack.enter_context(closing(StoreMembership(replace(coordinator.ticket, spare=True))))
