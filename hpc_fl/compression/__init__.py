@@ -32,4 +32,4 @@ __all__ = [
     "accumulate", "decode", "require_values", "validated_parts",
 ]  # fmt: skip
 
-__getattr__ = lazy_exports(__name__)
+__getattr__, __dir__ = lazy_exports(__name__)

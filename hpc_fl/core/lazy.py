@@ -9,8 +9,8 @@ from inspect import getsource
 from typing import Any
 
 
-def lazy_exports(package: str) -> Callable[[str], Any]:
-    """Return a ``__getattr__`` for the names that ``package`` imports under ``if TYPE_CHECKING``.
+def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+    """Return ``__getattr__`` and ``__dir__`` for the names that ``package`` imports under ``TYPE_CHECKING``.
 
     Those imports are the only list of the names' modules, so type checkers and the run time cannot disagree.
     """
@@ -20,7 +20,7 @@ def lazy_exports(package: str) -> Callable[[str], Any]:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return getattr(import_module(homes[name]), name)
 
-    return find
+    return find, lambda: sorted({*vars(sys.modules[package]), *_homes(package)})
 
 
 @cache

@@ -30,4 +30,4 @@ __all__ = [
     "Updates",
 ]
 
-__getattr__ = lazy_exports(__name__)
+__getattr__, __dir__ = lazy_exports(__name__)

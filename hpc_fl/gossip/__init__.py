@@ -30,4 +30,4 @@ __all__ = [
     "Placement", "PushSumWindow", "gossip_bytes", "mixing", "neighbor_allgather", "neighbor_allreduce",
 ]  # fmt: skip
 
-__getattr__ = lazy_exports(__name__)
+__getattr__, __dir__ = lazy_exports(__name__)

@@ -35,4 +35,4 @@ __all__ = [
     "ZeroOneAdam",
 ]
 
-__getattr__ = lazy_exports(__name__)
+__getattr__, __dir__ = lazy_exports(__name__)

@@ -76,4 +76,4 @@ __all__ = [
     "schedule_of",
 ]
 
-__getattr__ = lazy_exports(__name__)
+__getattr__, __dir__ = lazy_exports(__name__)

@@ -2,8 +2,12 @@
 
 import subprocess
 import sys
+from importlib import import_module
+from pathlib import Path
 
 import pytest
+
+import hpc_fl
 
 UNRELATED = tuple(
     f"hpc_fl.{package}." for package in ("engine", "data", "privacy", "sites", "tables", "exchange.robust")
@@ -29,3 +33,10 @@ def test_public_names_load_no_federated_training_code(package: str) -> None:
     loaded = done.stdout.split()
     assert package in loaded
     assert [name for name in loaded if f"{name}.".startswith(UNRELATED)] == []
+
+
+def test_dir_lists_the_public_names_of_every_package() -> None:
+    root = Path(hpc_fl.__file__).parent
+    for file in root.glob("*/__init__.py"):
+        package = import_module(f"hpc_fl.{file.parent.name}")
+        assert set(getattr(package, "__all__", ())) <= set(dir(package)), package.__name__
