@@ -57,7 +57,7 @@ run_suite() {
     local waiting=(tests/system/test_{elastic_launch,elastic_scripts,failures,lead,netlab,run,train}.py)
     local slurm=tests/system/test_slurm.py
     # The tests of the CUDA kernels have no time limits, so they use the processor time that the others leave idle.
-    OMP_NUM_THREADS=1 start_tests 19 "$@" tests/simt
+    OMP_NUM_THREADS=1 start_tests 19 "$@" -o faulthandler_timeout=0 tests/simt
     # Tests that mostly wait for timeouts run beside the single-process tests.
     start_tests 0 "$@" "${waiting[@]}"
     # Single-process tests run on all cores, with one thread each. The longest files come first.
