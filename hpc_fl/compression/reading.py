@@ -22,12 +22,14 @@ class Reading:
         indices: The ascending int32 indices of a sparse payload, or None for a dense one.
         add_part: ``add_part(weight, start, out)`` is like ``add`` for the elements from ``start``, a multiple
             of 8. It is None if the codec cannot decode a range.
+        values: The float32 values at ``indices``, or None if only ``add`` yields them.
     """
 
     add: Callable[[float, Array], None]
     write: Callable[[Array], None] | None = None
     indices: Array | None = None
     add_part: Callable[[float, int, Array], None] | None = None
+    values: Array | None = None
 
     def into(self, out: Array) -> None:
         """Overwrite ``out`` with the decoded buffer."""

@@ -169,4 +169,4 @@ def sparse_reading(indices: Array, values: Array) -> Reading:
     def add(weight: float, out: Array) -> None:
         backend_of(out).scatter_add(indices, values, weight, out)
 
-    return Reading(add, indices=indices)
+    return Reading(add, indices=indices, values=values)

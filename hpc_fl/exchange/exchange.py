@@ -45,6 +45,8 @@ class ExchangeResult:
     Attributes:
         buffers: The aggregate (length,) of each buffer, valid until the next exchange. It is zero if no party
             contributed.
+        indices: For each sparse aggregate, the ascending int32 indices (k,) of its non-zero elements. Its
+            entry in ``buffers`` then holds only these elements (k,).
         weight: The sum of the contributing parties' weights, rounded to float32.
         loss: The weighted mean training loss, or NaN if no party contributed.
         parties: The number of contributing parties.
@@ -63,6 +65,7 @@ class ExchangeResult:
     """
 
     buffers: Mapping[str, Tensor]
+    indices: Mapping[str, Tensor] = field(default_factory=dict)
     weight: float
     loss: float
     parties: int
@@ -159,6 +162,14 @@ class Exchange(ABC):
         """
         self.transforms.serve(round_)
         self._ended = ended
+
+    def workspace(self, name: str) -> Tensor:
+        """Return memory (length,) for a buffer's update in a call with one party on this rank.
+
+        An exchange may lend its own memory, so writing to it invalidates the last result. No exchange may be
+        in flight.
+        """
+        return self.layouts[name].zeros()
 
     def __call__(
         self, updates: Iterable[Updates], round_: int = 0, *, total: float, stop: bool = False

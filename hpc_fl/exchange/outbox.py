@@ -40,13 +40,26 @@ class Outbox:
         self.buffers = buffers
         self.open(1.0)
 
-    def open(self, total: float) -> None:
-        """Reset the sum to zero. ``total`` is the summed weight of the parties expected on all ranks."""
+    def open(self, total: float, *, clear: bool = True) -> None:
+        """Begin a new sum.
+
+        Args:
+            total: The summed weight of the parties expected on all ranks.
+            clear: Whether to zero the buffers now. If not, they may hold the row of a single party that is
+                added next, and :meth:`clear_if_stale` must be called before the sum is read.
+        """
         self.total = total if total > 0 else 1.0
         self.sums = np.zeros(3)
         self.parties: list[int] = []
-        for buffer in self.buffers.values():
+        self._stale = True
+        if clear:
+            self.clear_if_stale()
+
+    def clear_if_stale(self) -> None:
+        """Zero the buffers, unless they have been zeroed or added to since :meth:`open`."""
+        for buffer in self.buffers.values() if self._stale else ():
             buffer.zero_()
+        self._stale = False
 
     def add(self, updates: Updates) -> list[int]:
         """Add parties to the sum, and return the ids of those excluded for a non-finite update or loss."""
@@ -67,12 +80,17 @@ class Outbox:
         self.parties += entering
         shares = weights / np.float32(self.total)
         scale = torch.from_numpy(shares)
+        if len(shares) > 1 or parts.keys() != self.buffers.keys():
+            self.clear_if_stale()
         for name, of in parts.items():
             for total, rows in zip(parts_of(self.buffers[name]), of, strict=True):
-                if len(shares) == 1:
+                if self._stale:  # The zero turns -0.0 into 0.0, as a cleared buffer would.
+                    torch.add(total.new_zeros(()), rows[0], alpha=shares.item(), out=total)
+                elif len(shares) == 1:
                     total.add_(rows[0], alpha=shares.item())
                 else:
                     total.addmv_(rows.t(), scale if rows.is_cpu else scale.to(rows.device))
+        self._stale = False
         self.sums += (weights.sum(), torch.dot(scale, losses).item(), len(weights))
         return left_out
 

@@ -7,7 +7,8 @@ ranks and for any number of ranks.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
 
 import numpy as np
@@ -60,6 +61,15 @@ class Plain:
 
 Encoder = ErrorFeedback | Plain
 """Turns a party's buffer into a payload, with or without error feedback."""
+
+
+@contextmanager
+def payload_of(rank: int, party_id: int) -> Iterator[None]:
+    """Name the sender in a :class:`WireError` that the block raises."""
+    try:
+        yield
+    except WireError as error:
+        raise WireError(f"message of rank {rank}: party {party_id}: {error}") from error
 
 
 @dataclass(eq=False)
@@ -136,12 +146,10 @@ class PayloadExchange(Exchange):
         if self.aggregator is not None:
             self._context = self._ended(left_out)
             self.aggregator = with_round(self.aggregator, self._context)
-        for place, (name, buffer) in enumerate(self._buffers.items()):
-            buffer.zero_()
-            if weight > 0:
-                self._aggregate(received, place, name, weight)
+        buffers, indices = self._combine(received, weight)
         return ExchangeResult(
-            buffers=self._buffers,
+            buffers=buffers,
+            indices=indices,
             weight=weight,
             loss=sum(one.weight * one.loss for _, one in received) / weight if weight > 0 else float("nan"),
             parties=len(received),
@@ -151,6 +159,16 @@ class PayloadExchange(Exchange):
             plain_bytes=len(received) * sum(buffer.nbytes for buffer in self._buffers.values()),
             dense_bytes=dense_bytes(sum(map(len, self._buffers.values())), self.transport.size),
         )
+
+    def _combine(
+        self, received: Sequence[tuple[int, Contribution]], weight: float
+    ) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
+        """Return the ``buffers`` and the ``indices`` of the result."""
+        for place, (name, buffer) in enumerate(self._buffers.items()):
+            buffer.zero_()
+            if weight > 0:
+                self._aggregate(received, place, name, weight)
+        return self._buffers, {}
 
     def _aggregate(
         self, received: Sequence[tuple[int, Contribution]], place: int, name: str, weight: float
@@ -197,10 +215,8 @@ class PayloadExchange(Exchange):
     def _decode(self, rank: int, one: Contribution, place: int, name: str, share: float, out: Tensor) -> None:
         """Add ``share`` times a party's decoded payload to ``out``."""
         codec = self.encoders[name].codec.at(self._round, one.party_id)
-        try:
+        with payload_of(rank, one.party_id):
             codec.accumulate(one.payloads[place], share, out)
-        except WireError as error:
-            raise WireError(f"message of rank {rank}: party {one.party_id}: {error}") from error
 
     def state(self) -> PartyStates:
         return flatten_party_states({name: encoder.state() for name, encoder in self.encoders.items()})

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 
+from torch import Tensor
+
 from hpc_fl.collectives import Handle, Reduced, Reduction, dense_bytes
 from hpc_fl.collectives.collective import Running
 from hpc_fl.collectives.residual import RESIDUAL
@@ -57,9 +59,12 @@ class ReducedExchange(Exchange):
         super().serve(round_, ended)
         self._all_weight = round_.total
 
+    def workspace(self, name: str) -> Tensor:
+        return self._outbox.buffers[name]
+
     def _open(self, round_: int, total: float) -> None:
         self._round = round_
-        self._outbox.open(total)
+        self._outbox.open(total, clear=False)
 
     def _add(self, updates: Updates) -> None:
         self.left_out += self._outbox.add(updates)
@@ -87,6 +92,7 @@ class ReducedExchange(Exchange):
     def _share(self, stop: bool) -> float:
         """Share this rank's weight with all ranks. Return 1 if its sum takes part, and 0 otherwise."""
         outbox = self._outbox
+        outbox.clear_if_stale()
         self._facts = gather_round_totals(self.transport, self.ledger, outbox.sums, len(self.left_out), stop)
         weight = float(self._facts.sums[:, 0].sum())
         outbox.rescale(outbox.total, weight)

@@ -1,0 +1,93 @@
+"""The exchange that averages each element over the parties that sent it, and returns a sparse result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from hpc_fl.compression import Codec, Payload
+from hpc_fl.compression.arrays import as_array, as_tensor, module_of, move_like
+from hpc_fl.compression.backends import Array, backend_of, on_device
+from hpc_fl.compression.reading import output_of, require_id
+from hpc_fl.exchange.message import Contribution
+from hpc_fl.exchange.payloads import PayloadExchange, payload_of
+
+
+class _Sums(NamedTuple):
+    """At ascending int32 ``indices``, the senders' weighted ``values`` and ``weights``, each summed."""
+
+    indices: Array
+    values: Array
+    weights: Array
+
+    def plus(self, other: _Sums) -> _Sums:
+        backend, room = backend_of(self.values), self.indices.size + other.indices.size
+        indices = backend.empty(room, "int32")
+        values, weights = backend.empty(room, "float32"), backend.empty(room, "float32")
+        backend.merge_add(self.indices, self.values, other.indices, other.values, indices, values)
+        k = backend.merge_add(self.indices, self.weights, other.indices, other.weights, indices, weights)
+        return _Sums(indices[:k], values[:k], weights[:k])
+
+
+@dataclass(eq=False)
+class SparseMeanExchange(PayloadExchange):
+    """Computes :class:`hpc_fl.exchange.robust.SendersMean` from the payloads' entries, without dense rows.
+
+    The result has ``indices``. The exchange takes no aggregator, tracked buffers or transforms of the
+    aggregate, because these need a dense result. See :class:`PayloadExchange` for the other arguments.
+    """
+
+    def workspace(self, name: str) -> Tensor:
+        return self._buffers[name]
+
+    def _combine(
+        self, received: Sequence[tuple[int, Contribution]], weight: float
+    ) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
+        values, indices = {}, {}
+        for place, (name, buffer) in enumerate(self._buffers.items()):
+            with on_device(as_array(buffer)):
+                found = self._mean(received, place, name)
+                indices[name], values[name] = (as_tensor(one).to(buffer.device) for one in found)
+        return values, indices
+
+    def _mean(
+        self, received: Sequence[tuple[int, Contribution]], place: int, name: str
+    ) -> tuple[Array, Array]:
+        """Return the indices and the values of the mean of every party's ``place``-th payload."""
+        terms = []
+        for rank, one in received:
+            codec = self.encoders[name].codec.at(self._round, one.party_id)
+            with payload_of(rank, one.party_id):
+                indices, values = _entries(codec, one.payloads[place], self._buffers[name])
+            if indices.size and one.weight > 0:
+                weights = module_of(values).full(values.size, one.weight, np.float32)
+                terms.append(_Sums(indices, values * np.float32(one.weight), weights))
+        if not terms:
+            return np.empty(0, np.int32), np.empty(0, np.float32)
+        sums = reduce(_Sums.plus, terms)
+        mean = sums.values
+        mean /= sums.weights
+        return _without_zeros(sums.indices, mean)
+
+
+def _entries(codec: Codec, payload: Payload, scratch: Tensor) -> tuple[Array, Array]:
+    """Return the indices and the values of a payload's non-zero elements. It may overwrite ``scratch``."""
+    require_id(payload, codec.id, codec.name)
+    out = output_of(payload, scratch)
+    reading = codec.read(payload, out)
+    if reading.indices is not None and reading.values is not None:
+        return _without_zeros(reading.indices, reading.values)
+    codec.decode(payload, scratch)  # A user's codec need not list its entries.
+    dense = move_like(out, out)
+    [indices] = dense.nonzero()
+    return indices.astype(np.int32), dense[indices]
+
+
+def _without_zeros(indices: Array, values: Array) -> tuple[Array, Array]:
+    nonzero = values != 0
+    return (indices, values) if nonzero.all() else (indices[nonzero], values[nonzero])
