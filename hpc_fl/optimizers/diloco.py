@@ -23,8 +23,8 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.exchange import Exchange, PayloadExchange, Plain, ReducedExchange
-from hpc_fl.exchange.robust import SendersMean
+from hpc_fl.exchange import Exchange, Plain, ReducedExchange
+from hpc_fl.exchange.sparse_mean import SparseMeanExchange
 from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
 from hpc_fl.optimizers.island import island_of
 from hpc_fl.optimizers.island_streams import IslandStreams
@@ -94,6 +94,8 @@ class DiLoCo:
         fragments: The number of model parts, of whole parameters each, that are synchronised in turn.
         delay: The number of inner steps between sending a fragment and applying the result.
         blend: The weight of an island's own values when it applies the result.
+        offload: Whether the outer state is in host memory, and the codec and the outer step run on the CPU.
+            All islands must pass the same value.
         ledger: Counts the bytes sent to other islands.
         state: This rank's :meth:`state_dict`, to resume with a model whose checkpoint is already loaded. The
             islands' parameters may then differ.
@@ -132,12 +134,13 @@ class DiLoCo:
     fragments: int = 1
     delay: int = 0
     blend: float = 0.0
+    offload: bool = False
     ledger: Ledger = field(default_factory=Ledger)
     state: Mapping[str, Tensor] | None = field(default=None, repr=False)
     steps: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
-        self._prepare(LocalShard(self.model))
+        self._prepare(LocalShard(self.model, offload=self.offload))
         self._connect_islands(self._connect(), resumed=self.state is not None)
         if self.state is not None:
             self.load_state_dict(self.state)
@@ -202,7 +205,7 @@ class DiLoCo:
         return Description(
             shapes=digest(shard.whole_shapes(shard.parameters)),
             sharding=digest(shard.placements(shard.parameters)),
-            options=digest((*map(float, options), resumed)),
+            options=digest((*map(float, options), bool(self.offload), resumed)),
             weights=0 if resumed else checksum(shard.read([*shard.parameters, *shard.statistics])),
         )
 
@@ -231,9 +234,7 @@ class DiLoCo:
         if self.local:
             assert codec is not None
             encoders, gather = {"update": Plain(codec)}, Allgather(self._transport, self.ledger)
-            return PayloadExchange(
-                self._transport, encoders, gather, lengths=lengths, device=device, aggregator=SendersMean()
-            )
+            return SparseMeanExchange(self._transport, encoders, gather, lengths=lengths, device=device)
         reductions = {"update": reduction(self._transport, codec, mean=False, ledger=self.ledger)}
         hosted = [self._transport.rank]
         return ReducedExchange(

@@ -41,7 +41,7 @@ from hpc_fl.optimizers.journal import Journal, JournaledStreams, RevertibleShard
 
 T = TypeVar("T")
 
-_OPTIONS: Final = ("every", "lr", "momentum", "nesterov", "local", "fragments", "delay", "blend")
+_OPTIONS: Final = ("every", "lr", "momentum", "nesterov", "local", "fragments", "delay", "blend", "offload")
 
 
 class _FinishedError(Exception):
@@ -81,7 +81,7 @@ class ElasticDiLoCo(DiLoCo):
     """
 
     def __post_init__(self) -> None:
-        self._revertible = RevertibleShard(self.model)
+        self._revertible = RevertibleShard(self.model, offload=self.offload)
         self._prepare(self._revertible)
         island = self._island
         if any(group.size() > 1 for group in (*island.replica_groups, *island.shard_groups)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import prod
 from typing import TYPE_CHECKING, TypeGuard
@@ -63,17 +63,22 @@ class Island:
         """Overwrite ``values`` with the sum over the ranks."""
         values.copy_(self._reduce(values, dist.ReduceOp.SUM, self._groups))
 
-    def replica_mean(self, values: Tensor) -> Tensor:
-        """Return the mean of the replicas' float32 ``values``. It may overwrite ``values``.
+    def replicas_differ(self, parts: Iterable[Tensor]) -> bool:
+        """Return whether the replicas differ in the values of their ``parts``, by sending only a checksum.
 
-        Replicas are normally identical, and then send only a checksum. They differ under ``no_sync`` or
-        post-local SGD.
+        Replicas are normally identical. They differ under ``no_sync`` or post-local SGD.
         """
         if not self.replica_groups:
-            return values
-        total = values.view(torch.int32).sum(dtype=torch.int32).long()  # it wraps, in any order of the terms
+            return False
+        sums = [part.float().view(torch.int32).sum(dtype=torch.int32) for part in parts]
+        # The sum wraps, so the order of its terms does not matter.
+        total = torch.stack(sums).sum(dtype=torch.int32).long() if sums else torch.tensor(0)
         bounds = self._reduce(torch.stack([total, -total]), dist.ReduceOp.MAX, self.replica_groups)
-        if not bounds.sum():
+        return bool(bounds.sum())
+
+    def replica_mean(self, values: Tensor) -> Tensor:
+        """Return the mean of the replicas' float32 ``values``. It may overwrite ``values``."""
+        if not self.replicas_differ([values]):
             return values
         replicas = prod(group.size() for group in self.replica_groups)
         return self._reduce(values, dist.ReduceOp.SUM, self.replica_groups).to(values.device).div_(replicas)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -123,9 +124,10 @@ class IslandStreams(Streams):
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
         island, number = self.across.island, self.across.transport.rank
-        change = self._own(fragment)
+        names, change = self.names[fragment], fragment.exchange.workspace("update")
+        mean = self._mean_of_differing_replicas(names)
         if island.leads:
-            self.shard.subtract_written(self.names[fragment], change, self.agreed[fragment.place])
+            self.shard.subtract_written(names, self.agreed[fragment.place], change, mean)
         if not self._compared:
             self._compared = True
             self._warn_if_identical(change)
@@ -143,18 +145,63 @@ class IslandStreams(Streams):
         self.shard.write(self.shard.parameters, self.global_params())
 
     def _apply(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> None:
-        super()._apply(fragment, parties)
-        island, names = self.across.island, self.names[fragment]
-        values = agreed = self.agreed[fragment.place]
-        if self.local or (self.strategy.blend and not self.idle):
-            merged = self.merge(agreed, self._own(fragment), fragment.update)
-            values = merged if island.all_finite(merged) else agreed
-        self.shard.write(names, island.from_leader(values if island.leads else self.shard.empty(names)))
+        """Take the outer step, merge its result into the first replica's model, and copy it to the others."""
+        fragment.wait()
+        fragment.due = 0
+        island, shard, names = self.across.island, self.shard, self.names[fragment]
+        keeps_own = self.local or bool(self.strategy.blend and not self.idle)
+        if keeps_own and (mean := self._mean_of_differing_replicas(names)) is not None:
+            shard.write(names, mean)
+        if island.leads and self.local:
+            self._apply_sparse(fragment)
+        elif island.leads:
+            self._apply_dense(fragment, blends=keeps_own)
+        # Without a delay, the island's own values have not changed since they were checked for sending.
+        if keeps_own and self.strategy.delay:
+            finite = island.all_finite(shard.extremes(names if island.leads else ()))
+            if island.leads and not finite:
+                shard.write(names, self.agreed[fragment.place])
+        for tensor in shard.edit(names, whole=True) if island.replica_groups else ():
+            tensor.copy_(island.from_leader(tensor))
 
-    def _own(self, fragment: Fragment) -> Tensor:
-        """Return a copy of the island's values at ``fragment.place``."""
-        own = self.across.island.replica_mean(self.shard.read(self.names[fragment]))
-        return own if self.across.island.leads else own.new_empty(0)
+    def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
+        shard, names, agreed = self.shard, self.names[fragment], self.agreed[fragment.place]
+        self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
+        if not blends:
+            shard.write(names, agreed)
+            return
+        for own, place in zip(shard.edit(names), shard.block_places(names), strict=True):
+            own.copy_(agreed[place].lerp(own.to(agreed), self.strategy.blend))
+
+    def _apply_sparse(self, fragment: Fragment) -> None:
+        """Take the outer step, and change the island's model only where the update is not zero."""
+        strategy, names, agreed = self.strategy, self.names[fragment], self.agreed[fragment.place]
+        if strategy.momentum:  # The momentum also moves elements of the global model that nobody has sent.
+            dense = fragment.expand_update(fragment.exchange.workspace("update"))
+            self.apply_now(fragment.place, dense, {}, counted=fragment.weight > 0)
+        indices, values = fragment.indices, fragment.update
+        if indices is None:  # A checkpoint holds the update with all its elements.
+            indices = values.nonzero()[:, 0]
+            values = values[indices]
+        places = self.shard.block_places(names)
+        edges = torch.searchsorted(indices, indices.new_tensor([0, *(place.stop for place in places)]))
+        blocks = zip(self.shard.edit(names), places, pairwise(edges.tolist()), strict=True)
+        for own, place, (first, last) in blocks:
+            at = indices[first:last].long() - place.start
+            merged = agreed[place].index_select(0, at)
+            if not strategy.momentum:
+                strategy.step(merged, values[first:last], {})
+                agreed[place].index_copy_(0, at, merged)
+            at = at.to(own.device)
+            if strategy.blend:
+                merged.lerp_(own.index_select(0, at).to(merged), strategy.blend)
+            own.index_copy_(0, at, merged.to(own))
+
+    def _mean_of_differing_replicas(self, names: Sequence[str]) -> Tensor | None:
+        """Return the replicas' mean of the named parameters, or None if the replicas are identical."""
+        island = self.across.island
+        differ = island.replicas_differ(self.shard.blocks(names))
+        return island.replica_mean(self.shard.read(names)) if differ else None
 
     def _warn_if_identical(self, change: Tensor) -> None:
         """Warn if all islands made the same update, as when a DDP wrapper around the model spans them."""

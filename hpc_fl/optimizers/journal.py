@@ -18,8 +18,8 @@ from hpc_fl.strategies.streams import Fragment, PartyModel
 class RevertibleShard(LocalShard):
     """A shard that can take back its writes, so that a failed outer step costs no inner steps."""
 
-    def __init__(self, model: FlatModel | nn.Module) -> None:
-        super().__init__(model)
+    def __init__(self, model: FlatModel | nn.Module, *, offload: bool = False) -> None:
+        super().__init__(model, offload=offload)
         self._overwritten: list[tuple[Sequence[str], Tensor]] = []
 
     @property
@@ -34,6 +34,10 @@ class RevertibleShard(LocalShard):
     def write(self, names: Sequence[str], vector: Tensor) -> None:
         self.remember(names)
         super().write(names, vector)
+
+    def edit(self, names: Sequence[str], *, whole: bool = False) -> Iterator[Tensor]:
+        self.remember(names)
+        return super().edit(names, whole=whole)
 
     def accept(self) -> None:
         """Make the writes so far permanent."""
@@ -117,14 +121,13 @@ class JournaledStreams(IslandStreams):
             super()._send(fragment, parties, round_, total, wait=True)
             return
         number = self.fragments.index(fragment)
-        self._sent[number] = Sent(list(self._updates(fragment, parties)), {})
+        self._sent[number] = Sent([_copy(one) for one in self._updates(fragment, parties)], {})
         self._send_recorded(number, round_, total)
 
     def _send_recorded(self, number: int, step: int, total: float) -> None:
         sent, fragment = self._sent.setdefault(number, Sent([], {})), self.fragments[number]
         sent.residuals = {name: tensor.clone() for name, tensor in self._residuals(fragment).items()}
-        copies = (replace(one, buffers={"update": one.buffers["update"].clone()}) for one in sent.updates)
-        fragment.under_way = fragment.exchange.start(copies, step, total=total)
+        fragment.under_way = fragment.exchange.start(map(_copy, sent.updates), step, total=total)
         self.in_flight.add(number)
 
     def _updates(self, fragment: Fragment, parties: Mapping[int, PartyModel]) -> Iterator[Updates]:
@@ -159,7 +162,7 @@ class JournaledStreams(IslandStreams):
         for number, (fragment, (due, weight)) in enumerate(zip(self.fragments, schedule, strict=True)):
             fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
             if (update := shared.get(f"update.{number}")) is not None:
-                fragment.update = update.to(self.agreed.device)
+                fragment.update, fragment.indices = update.to(self.agreed.device), None
             elif due:
                 self.in_flight.add(number)
 
@@ -172,3 +175,7 @@ class JournaledStreams(IslandStreams):
                 self.in_flight.add(self.fragments.index(fragment))
         for number in sorted(self.in_flight, key=lambda number: self.fragments[number].due):
             self._send_recorded(number, self.fragments[number].due - delay, self.across.transport.size)
+
+
+def _copy(updates: Updates) -> Updates:
+    return replace(updates, buffers={"update": updates.buffers["update"].clone()})

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, pairwise
+from typing import Final
 from zlib import crc32
 
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.compression.arrays import CHUNK, chunks
 from hpc_fl.core.flat import FlatModel, Segment
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.slots import Slot, as_bytes, running_statistics
@@ -18,24 +20,31 @@ from hpc_fl.optimizers.island import fsdp_units, is_dtensor
 from hpc_fl.optimizers.local import require_one_device
 from hpc_fl.strategies.streams import split_into_fragments
 
+_GPU_BLOCK: Final = 1 << 24
+"""The elements of a block on a GPU, where each block costs kernel launches and no cache needs to hold it."""
+
 
 class LocalShard:
     """The parameters and the buffers that this rank holds of a plain, DDP or FSDP2 module.
 
     Tensors are looked up by name at every use, so the module stays as the user made it.
 
+    Args:
+        model: The model.
+        offload: Whether vectors are in host memory, whatever the device of the parameters.
+
     Attributes:
         names: The names of all parameters, frozen or not. A tied parameter appears once.
         parameters: The names of the parameters that are synchronised, at first the trainable ones.
         statistics: The names of the running statistics, or of a FlatModel's averaged buffers.
-        device: The device of the parameters, and of the vectors that are read.
+        device: The device of the vectors.
 
     Raises:
         ModelError: If there is no trainable parameter, one of them cannot be stored in a float32 vector, or
             they are on several devices.
     """
 
-    def __init__(self, model: FlatModel | nn.Module) -> None:
+    def __init__(self, model: FlatModel | nn.Module, *, offload: bool = False) -> None:
         self.module = module = model.module if isinstance(model, FlatModel) else model
         if not isinstance(module, nn.Module):
             raise ModelError(
@@ -59,7 +68,9 @@ class LocalShard:
         self._slots = {name: Slot(module, name) for name in (*named, *self.statistics, *others)}
         used = (*self.parameters, *self.statistics, *others)
         tensors = {name: local_part(self._slots[name].tensor) for name in used}
-        self.device = _device_of({name: tensors[name] for name in self.parameters})
+        self._model_device = _device_of({name: tensors[name] for name in self.parameters})
+        self.device = torch.device("cpu") if offload else self._model_device
+        self._block = CHUNK if self._model_device.type == "cpu" else _GPU_BLOCK
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self._checksums = {name: checksum(tensors[name]) for name in others}
 
@@ -102,7 +113,7 @@ class LocalShard:
         self._reshard()
         if names:
             device = _device_of({name: local_part(self._slots[name].tensor) for name in names})
-            require_one_device(dict.fromkeys((self.device, device)), "DiLoCo")
+            require_one_device(dict.fromkeys((self._model_device, device)), "DiLoCo")
         self.parameters = list(names)
 
     def numel(self, names: Sequence[str]) -> int:
@@ -142,17 +153,48 @@ class LocalShard:
             part.copy_(tensor)
         return vector
 
-    def subtract_written(self, names: Sequence[str], vector: Tensor, written: Tensor) -> Tensor:
-        """Subtract from ``vector``, in place, the values that the named tensors got from ``written``.
+    def subtract_written(
+        self, names: Sequence[str], written: Tensor, out: Tensor, values: Tensor | None = None
+    ) -> None:
+        """Write to ``out`` the named tensors, or ``values``, minus what the tensors got from ``written``.
 
-        A 16-bit tensor got them rounded. Subtracting ``written`` itself would report the rounding error as
-        progress, and undo every outer step that is smaller than that error.
+        A 16-bit tensor got its values rounded. Subtracting ``written`` itself would report the rounding error
+        as progress, and undo every outer step that is smaller than that error.
         """
-        for (tensor, part), (_, start) in zip(
-            self._pairs(names, vector), self._pairs(names, written), strict=True
-        ):
-            part.sub_(start.to(tensor.dtype))
-        return vector
+        for block, place in zip(self.blocks(names), self.block_places(names), strict=True):
+            now = block.to(out) if values is None else values[place]
+            start = written[place]
+            if block.dtype != start.dtype:
+                start = start.to(block.dtype).float()
+            torch.sub(now, start, out=out[place])
+
+    def block_places(self, names: Sequence[str]) -> list[slice]:
+        """Return the range of each of the :meth:`blocks` in a vector of the named tensors."""
+        sizes = (one.stop - one.start for name in names for one in chunks(self.numel([name]), self._block))
+        return [slice(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
+
+    def blocks(self, names: Sequence[str]) -> Iterator[Tensor]:
+        """Yield the named tensors for reading, in flat blocks that bound the size of any temporary."""
+        for tensor in self._tensors(names):
+            yield from self._cut(tensor.contiguous())
+
+    def edit(self, names: Sequence[str], *, whole: bool = False) -> Iterator[Tensor]:
+        """Yield the :meth:`blocks`, or the ``whole`` tensors, for writing. Exhaust the iterator."""
+        for tensor in self._tensors(names):
+            contiguous = tensor.contiguous()
+            yield from [contiguous] if whole else self._cut(contiguous)
+            if contiguous is not tensor:
+                tensor.copy_(contiguous)
+
+    def _cut(self, tensor: Tensor) -> list[Tensor]:
+        flat = tensor.view(-1)
+        n = flat.numel()
+        return [flat] if 0 < n <= self._block else [flat[part] for part in chunks(n, self._block)]
+
+    def extremes(self, names: Sequence[str]) -> Tensor:
+        """Return the least and the largest value of each block, which are finite only if all values are."""
+        found = [extreme for block in self.blocks(names) for extreme in block.aminmax()]
+        return torch.stack(found) if found else self.empty(())
 
     def write(self, names: Sequence[str], vector: Tensor) -> None:
         """Copy the float32 ``vector`` into the named tensors, rounding it to their dtypes."""
@@ -165,15 +207,20 @@ class LocalShard:
 
     def _pairs(self, names: Sequence[str], vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield this rank's part of each named tensor, with the matching view of ``vector``."""
+        for tensor, part in zip(self._tensors(names), self.split(names, vector).values(), strict=True):
+            yield tensor, part.view(tensor.shape)
+
+    def _tensors(self, names: Sequence[str]) -> Iterator[Tensor]:
+        """Yield this rank's part of each named tensor."""
         self._reshard()
-        for name, part in self.split(names, vector).items():
+        for name in names:
             tensor, shape = local_part(self._slots[name].tensor), self.shape(name)
             if tensor.shape != shape:
                 raise ModelError(
                     f"DiLoCo: {name} had the shape {tuple(shape)} on this rank and now has "
                     f"{tuple(tensor.shape)}. Create DiLoCo after sharding or resizing the model."
                 )
-            yield tensor, part.view(shape)
+            yield tensor
 
     def _reshard(self) -> None:
         """Drop FSDP2's gathered parameters, which hide the shards and would be stale after a write."""

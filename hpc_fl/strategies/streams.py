@@ -58,7 +58,8 @@ class Fragment:
         due: The step after which ``update`` is applied, or 0 if none is pending.
         weight: The total weight of the parties in ``update``.
         under_way: The exchange in flight, if any.
-        update: The most recent mean update.
+        update: The most recent mean update, or only its elements at ``indices``.
+        indices: The ascending int32 indices of a sparse update, or None for a dense one.
     """
 
     place: slice
@@ -67,6 +68,7 @@ class Fragment:
     weight: float = 0.0
     under_way: PendingExchange | None = None
     update: Tensor = field(init=False)
+    indices: Tensor | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self.update = torch.zeros(1).expand(self.place.stop - self.place.start)
@@ -74,6 +76,13 @@ class Fragment:
     def arrived(self, mixed: ExchangeResult) -> None:
         """Store the result of a finished exchange."""
         self.update, self.weight, self.under_way = mixed.buffers["update"], mixed.weight, None
+        self.indices = mixed.indices.get("update")
+
+    def expand_update(self, out: Tensor) -> Tensor:
+        """Write the update with all its elements to ``out``, and return ``out``."""
+        if self.indices is None:
+            return out.copy_(self.update)
+        return out.zero_().index_add_(0, self.indices, self.update)
 
     def wait(self) -> None:
         """Block until the exchange in flight, if any, has finished."""
@@ -213,7 +222,7 @@ class Streams:
         update = torch.empty_like(self.agreed)
         for fragment in self.fragments:
             fragment.wait()
-            update[fragment.place].copy_(fragment.update)
+            fragment.expand_update(update[fragment.place])
         due = torch.tensor([[one.due, one.weight] for one in self.fragments], dtype=torch.float64)
         return {"momentum": self.momentum, "update": update, "due": due}
 
@@ -230,7 +239,7 @@ class Streams:
             fragment.update = layout_of(self.agreed)[fragment.place].distribute(
                 shared["update"][fragment.place]
             )
-            fragment.due, fragment.weight, fragment.under_way = int(due), weight, None
+            fragment.due, fragment.weight, fragment.under_way, fragment.indices = int(due), weight, None, None
 
     def state(self) -> tuple[dict[str, Tensor], PartyStates]:
         """Return :meth:`shared_state` and the per-party state of each fragment's exchange."""

@@ -1,5 +1,6 @@
 """Every per-step optimiser, and the Horovod interface, trains and resumes on a GPU and matches the CPU."""
 
+import gc
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpc_fl import optimizers
 from hpc_fl.comm.threads.transport import run_ranks, solo
+from hpc_fl.compression import Chunks, TopK
 from hpc_fl.errors import ModelError
 
 
@@ -84,6 +86,47 @@ def test_diloco_on_a_bf16_module_matches_cpu():
 
     actual = run_ranks(2, partial(island, ["cuda:0", "cpu", "cuda:0"]), timeout=300)
     torch.testing.assert_close(actual, run_ranks(2, partial(island, ["cpu"] * 3), timeout=300))
+
+
+@pytest.mark.standin
+@pytest.mark.parametrize("offload", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"codec": Chunks(32, 8), "local": True}, {"codec": TopK(ratio=0.2), "local": True, "momentum": 0.0}],
+    ids=["dense", "chunks", "topk"],
+)
+def test_diloco_matches_cpu_and_holds_no_gpu_memory_when_offloaded(options, offload):
+    def island(device, transport):
+        module, state = make_module().to(device), None
+        for leg in range(2):
+            outer = optimizers.DiLoCo(
+                module, transport, every=2, delay=1, blend=0.5, offload=offload, state=state, **options
+            )
+            for step in range(4 * leg, 4 * leg + 4):
+                for parameter, change in zip(
+                    module.parameters(), noise(module, transport.rank, step), strict=True
+                ):
+                    parameter.data += change.to(device)
+                outer.step()
+            state = outer.state_dict()
+        outer.finish()
+        outer.close()
+        assert (
+            state["params"].device == state["momentum"].device == torch.device("cpu" if offload else device)
+        )
+        return outer
+
+    def weights(outers):
+        return [through_file(outer.model.state_dict()) for outer in outers]
+
+    outers = run_ranks(2, partial(island, "cuda:0"), timeout=300)
+    torch.testing.assert_close(weights(outers), weights(run_ranks(2, partial(island, "cpu"))))
+    gc.collect()
+    models, with_outer_state = [outer.model for outer in outers], torch.cuda.memory_allocated(0)
+    outers.clear()
+    gc.collect()
+    assert (torch.cuda.memory_allocated(0) == with_outer_state) == offload
+    assert all(parameter.is_cuda for model in models for parameter in model.parameters())
 
 
 @pytest.mark.standin
