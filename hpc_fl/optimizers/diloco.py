@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
-from math import prod
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from hpc_fl.collectives import Allgather, reduction
 from hpc_fl.collectives.reduction import Ranks, transport_of
 from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
@@ -23,12 +21,13 @@ from hpc_fl.core.flat import FlatModel
 from hpc_fl.core.state import substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CheckpointError, ConfigError
-from hpc_fl.exchange import Exchange, Plain, ReducedExchange
-from hpc_fl.exchange.sparse_mean import SparseMeanExchange
+from hpc_fl.exchange import Exchange
 from hpc_fl.optimizers.across_islands import AcrossIslands, Description, digest
 from hpc_fl.optimizers.island import island_of
+from hpc_fl.optimizers.island_exchange import close_exchange, fit_codec, open_exchange
 from hpc_fl.optimizers.island_streams import IslandStreams
 from hpc_fl.optimizers.island_training import TrainingWatch, Use, saved_parameters
+from hpc_fl.optimizers.island_votes import Roll, call_roll, vote_on_parameters
 from hpc_fl.optimizers.local_shard import LocalShard, checksum
 from hpc_fl.strategies.diloco import DiLoCo as OuterStep
 from hpc_fl.strategies.streams import Fragment
@@ -40,26 +39,6 @@ _SHARD: Final = "shard"
 _KEPT: Final = "kept"
 _PARAMETERS: Final = "parameters"
 _VECTORS: Final = ("params", "momentum", "update")
-
-
-class _Roll(NamedTuple):
-    """An island's activity when the islands meet. Each rank learns the maximum of each field.
-
-    Attributes:
-        step: The step that the island is taking, or 0.
-        finishing: Whether it is in ``finish()``.
-        consensus: Whether it is in ``consensus()``.
-        last: If it is finishing, its number of steps.
-        own_model: If it is finishing, whether its model is still the one that it has trained.
-        changes: Whether it has trained other parameters than the synchronised ones.
-    """
-
-    step: int = 0
-    finishing: int = 0
-    consensus: int = 0
-    last: int = 0
-    own_model: int = 0
-    changes: int = 0
 
 
 @dataclass(eq=False)
@@ -228,18 +207,10 @@ class DiLoCo:
         self._strategy = OuterStep(**options)
 
     def _exchange(self, n: int, names: Sequence[str]) -> Exchange:
-        lengths, device, codec = {"update": n}, self._shard.device, self.codec
+        codec = self.codec
         if self._shard.parameters != self._initial and isinstance(codec, Spec):
-            codec = _fitted(codec, [tuple(self._shard.shape(name)) for name in names] or [(0,)])
-        if self.local:
-            assert codec is not None
-            encoders, gather = {"update": Plain(codec)}, Allgather(self._transport, self.ledger)
-            return SparseMeanExchange(self._transport, encoders, gather, lengths=lengths, device=device)
-        reductions = {"update": reduction(self._transport, codec, mean=False, ledger=self.ledger)}
-        hosted = [self._transport.rank]
-        return ReducedExchange(
-            self._transport, reductions, self.ledger, lengths=lengths, device=device, hosted=hosted
-        )
+            codec = fit_codec(codec, [tuple(self._shard.shape(name)) for name in names] or [(0,)])
+        return open_exchange(self._transport, self.ledger, codec, n, self._shard.device, local=self.local)
 
     @torch.no_grad()
     def step(self) -> bool:
@@ -272,23 +243,13 @@ class DiLoCo:
         self._streams.idle = self._ended_at is not None
         return self._streams.meet(step, {}, step, self._transport.size)
 
-    def _call_roll(self, own: _Roll) -> _Roll:
-        """Return what the islands are doing. Every rank must call this."""
-        roll = _Roll(*self._across.vote(*own))
-        if roll.consensus and roll.step:
-            raise ConfigError(
-                f"DiLoCo: an island has called consensus() while another takes step {roll.step}. Call it "
-                "between the same outer steps on all islands."
-            )
-        return roll
-
     def _agree_on_step(self, step: int) -> bool:
         """Call the islands that have ended to ``step``, and return whether any parameter was averaged."""
         if self._ended_at is None:
             self._shard.require_no_new_parameters()
         uses = self._watch.uses()
-        own = _Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
-        while (roll := self._call_roll(own)).finishing:
+        own = Roll(step=step, changes=self._streams.sends(step) and self._differ(uses))
+        while (roll := call_roll(self._across, own)).finishing:
             pass  # Those islands have learnt the step, and answer the next call from it.
         averaged = self._follow(uses, idle=self._ended_at is not None) if roll.changes else []
         self._watch.known.update(averaged)
@@ -305,27 +266,11 @@ class DiLoCo:
         Returns:
             The parameters that were averaged, because they were frozen or unfrozen.
         """
-        shard, across = self._shard, self._across
-        most, negated_fewest = across.vote(len(own), -len(own))
-        if most != -negated_fewest:
-            raise ConfigError(
-                f"DiLoCo: the islands' models have {-negated_fewest} to {most} parameters, so changes of the "
-                "frozen ones cannot be matched. Build the same model."
-            )
-        here = self._island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
-        anywhere = dict(zip(own, across.vote(*here), strict=True))
-        before, trained = set(shard.parameters), [name for name in own if anywhere[name] == Use.TRAINED]
-        staying = before.intersection(trained)
-        averaged = {
-            name: name in before or use != Use.FROZEN
-            for name, use in zip(own, here, strict=True)
-            if name not in staying and (name in before or anywhere[name] != Use.FROZEN)
-        }
+        shard = self._shard
+        trained, averaged = vote_on_parameters(self._across, own, shard.parameters, idle=idle)
         differs = trained != shard.parameters
         if differs:
-            island_of(
-                shard.module, {*self._initial, *trained}
-            )  # Raises an error if they do not fit together.
+            island_of(shard.module, {*self._initial, *trained})  # Raises an error if they do not fit.
             self._streams.idle = idle
             self._streams.apply_in_flight()
         for name, counts in averaged.items():
@@ -361,7 +306,7 @@ class DiLoCo:
             it holds only this rank's shard of each parameter.
         """
         if self._shard.statistics:
-            self._call_roll(_Roll(consensus=True))
+            call_roll(self._across, Roll(consensus=True))
         return torch.cat([self._global_parameters(), self._mean_statistics()])
 
     def _mean_statistics(self) -> Tensor:
@@ -410,8 +355,8 @@ class DiLoCo:
         assert self._ended_at is not None
         self._wait_for_fragments()
         uses = self._watch.uses(final=True)
-        own = _Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
-        while (roll := self._call_roll(own)).consensus:
+        own = Roll(finishing=True, last=steps, own_model=own_model, changes=self._differ(uses))
+        while (roll := call_roll(self._across, own)).consensus:
             self._mean_statistics()
         if roll.step:
             return roll.step
@@ -517,16 +462,4 @@ class DiLoCo:
     def _close_streams(self) -> None:
         for fragment in self._streams.fragments:
             fragment.wait()
-            self._close_exchange(fragment)
-
-    @staticmethod
-    def _close_exchange(fragment: Fragment) -> None:
-        if isinstance(fragment.exchange, ReducedExchange):
-            fragment.exchange.reductions["update"].close()
-
-
-def _fitted(codec: Any, shapes: Sequence[tuple[int, ...]]) -> Any:
-    """Return a built-in codec for tensors of these ``shapes``, if it was given those of other tensors."""
-    options = {"shapes": tuple(shapes), "segments": tuple(map(prod, shapes))}
-    given = {name: value for name, value in options.items() if getattr(codec, name, None) is not None}
-    return replace(codec, **given) if given else codec
+            close_exchange(fragment.exchange)

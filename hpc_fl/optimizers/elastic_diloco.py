@@ -37,6 +37,7 @@ from hpc_fl.errors import ConfigError, DeadRanksError, TransportError, listed
 from hpc_fl.optimizers.across_islands import digest
 from hpc_fl.optimizers.diloco import DiLoCo
 from hpc_fl.optimizers.island import Island
+from hpc_fl.optimizers.island_exchange import close_exchange
 from hpc_fl.optimizers.journal import Journal, JournaledStreams, RevertibleShard
 
 T = TypeVar("T")
@@ -306,7 +307,7 @@ class ElasticDiLoCo(DiLoCo):
         if self._attempt is not None:
             for fragment in self._streams.fragments:
                 with suppress(TransportError):
-                    self._close_exchange(fragment)
+                    close_exchange(fragment.exchange)
                 fragment.under_way = None
 
     def _leave(self) -> None:

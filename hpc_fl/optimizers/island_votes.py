@@ -1,0 +1,74 @@
+"""The votes by which DiLoCo's islands learn what the others are doing and which parameters they train."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from hpc_fl.errors import ConfigError
+from hpc_fl.optimizers.across_islands import AcrossIslands
+from hpc_fl.optimizers.island_training import Use
+
+
+class Roll(NamedTuple):
+    """An island's activity when the islands meet. Each rank learns the maximum of each field.
+
+    Attributes:
+        step: The step that the island is taking, or 0.
+        finishing: Whether it is in ``finish()``.
+        consensus: Whether it is in ``consensus()``.
+        last: If it is finishing, its number of steps.
+        own_model: If it is finishing, whether its model is still the one that it has trained.
+        changes: Whether it has trained other parameters than the synchronised ones.
+    """
+
+    step: int = 0
+    finishing: int = 0
+    consensus: int = 0
+    last: int = 0
+    own_model: int = 0
+    changes: int = 0
+
+
+def call_roll(across: AcrossIslands, own: Roll) -> Roll:
+    """Return what the islands are doing. Every rank must call this."""
+    roll = Roll(*across.vote(*own))
+    if roll.consensus and roll.step:
+        raise ConfigError(
+            f"DiLoCo: an island has called consensus() while another takes step {roll.step}. Call it "
+            "between the same outer steps on all islands."
+        )
+    return roll
+
+
+def vote_on_parameters(
+    across: AcrossIslands, own: Mapping[str, Use], synchronised: Collection[str], *, idle: bool
+) -> tuple[list[str], dict[str, bool]]:
+    """Agree on the parameters to synchronise from now on. Every rank must call this.
+
+    Args:
+        across: The connection to the other islands.
+        own: This rank's use of every parameter.
+        synchronised: The parameters that have been synchronised so far.
+        idle: Whether this island has ended its inner steps, and so trains nothing.
+
+    Returns:
+        The parameters that any island trains. And for each parameter that was frozen or unfrozen, and must
+        be averaged once, whether this island's values count in that mean.
+    """
+    most, negated_fewest = across.vote(len(own), -len(own))
+    if most != -negated_fewest:
+        raise ConfigError(
+            f"DiLoCo: the islands' models have {-negated_fewest} to {most} parameters, so changes of the "
+            "frozen ones cannot be matched. Build the same model."
+        )
+    here = across.island.max(*(min(use, Use.CHANGED) if idle else use for use in own.values()))
+    anywhere = dict(zip(own, across.vote(*here), strict=True))
+    before, trained = set(synchronised), [name for name in own if anywhere[name] == Use.TRAINED]
+    staying = before.intersection(trained)
+    averaged = {
+        name: name in before or use != Use.FROZEN
+        for name, use in zip(own, here, strict=True)
+        if name not in staying and (name in before or anywhere[name] != Use.FROZEN)
+    }
+    return trained, averaged
