@@ -166,7 +166,10 @@ class IslandStreams(Streams):
 
     def _apply_dense(self, fragment: Fragment, *, blends: bool) -> None:
         shard, names, agreed = self.shard, self.names[fragment], self.agreed[fragment.place]
-        self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
+        if self.strategy.momentum:
+            self.apply_now(fragment.place, fragment.update, {}, counted=fragment.weight > 0)
+        elif fragment.weight > 0:  # The velocity would equal the update, and no later step would use it.
+            agreed.add_(fragment.update, alpha=self.strategy.lr)
         if not blends:
             shard.write(names, agreed)
             return
@@ -190,7 +193,7 @@ class IslandStreams(Streams):
             at = indices[first:last].long() - place.start
             merged = agreed[place].index_select(0, at)
             if not strategy.momentum:
-                strategy.step(merged, values[first:last], {})
+                merged.add_(values[first:last], alpha=strategy.lr)
                 agreed[place].index_copy_(0, at, merged)
             at = at.to(own.device)
             if strategy.blend:

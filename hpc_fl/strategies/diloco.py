@@ -30,9 +30,6 @@ class DiLoCo(DiLoCoSpec, FedAvgM):
     """
 
     def step(self, params: Tensor, update: Tensor, state: ServerState) -> None:
-        if not self.momentum:  # The velocity would equal the update, and no later step would use it.
-            params.add_(update, alpha=self.lr)
-            return
         velocity = state["momentum"].mul_(self.momentum).add_(update)
         if self.nesterov:
             params.add_(update, alpha=self.lr).add_(velocity, alpha=self.lr * self.momentum)
