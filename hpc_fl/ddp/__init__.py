@@ -1,7 +1,7 @@
 """Gradient compression for ``torch.nn.parallel.DistributedDataParallel``, in one line.
 
 ```python
-state = hpc_fl.ddp.compress(ddp_model, TopK(ratio=0.01))
+state = hpc_fl.ddp.compress(ddp_model, optimizer=optimizer)
 ```
 """
 

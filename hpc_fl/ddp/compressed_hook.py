@@ -14,6 +14,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 from torch.futures import Future
+from torch.optim import Optimizer
 
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.collective import CollectiveQueue
@@ -28,6 +29,7 @@ from hpc_fl.errors import NotFiniteError
 from hpc_fl.optimizers.bucket import NONE, Bucket, views_of
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
 from hpc_fl.optimizers.buckets import BucketQueue, BucketWait, agree_on_order
+from hpc_fl.optimizers.delay_compensation import DelayCompensation
 
 _SAVED: Final = "s"
 """Follows the kinds in the first bucket's note if this rank has saved its state since the last step."""
@@ -41,20 +43,24 @@ class CompressedHook(Hook):
         transport: Its ranks.
         codec: The codec, which is adapted to each bucket.
         scale: Returns the loss scale of the current backward pass.
+        decay: The factor by which the residuals shrink in each exchange.
     """
 
     def __init__(
-        self, replica: Replica, transport: Transport, codec: Codec, scale: Callable[[], float]
+        self, replica: Replica, transport: Transport, codec: Codec, scale: Callable[[], float], decay: float
     ) -> None:
         super().__init__(replica, transport)
         self._codec, self._read_scale = codec, scale
-        self._reductions = BucketReductions(transport, partial(for_bucket, codec), ledger=self.ledger)
+        self._reductions = BucketReductions(
+            transport, partial(for_bucket, codec), ledger=self.ledger, decay=decay
+        )
         self._queue, self._thread = BucketQueue(self._send), CollectiveQueue("hpc_fl ddp")
         self._pending: Checkpoint | None = None
         """A loaded checkpoint whose buckets do not exist yet."""
         self._failure: Exception | None = None
         self._saved = False
         self._discards = DiscardDetector(replica.names)
+        self._compensations: list[DelayCompensation] = []
         self._borrowing: set[Bucket] = set()
         self._ddp_views: dict[nn.Parameter, Tensor] = {}
         used: dict[nn.Parameter, None] = {}
@@ -65,6 +71,11 @@ class CompressedHook(Hook):
             for one in replica.names
             if one.requires_grad
         ]
+
+    def compensate(self, optimizer: Optimizer, lookahead: float) -> None:
+        """Correct each step that ``optimizer`` takes after an exchange, until :meth:`close`."""
+        self._compensations.append(DelayCompensation(lookahead, self.replica.names))
+        self._handles.append(optimizer.register_step_post_hook(self._compensations[-1]))
 
     def _begin(self) -> None:
         if self._failure is not None:
@@ -179,6 +190,8 @@ class CompressedHook(Hook):
             for bucket, notes in arrivals:
                 self._deliver(bucket, (note.removesuffix(_SAVED) for note in notes))
             self.steps += 1
+            for compensation in self._compensations:
+                compensation.due = True
             if self._codec.needs_feedback:
                 self._discards.record()
         for received, future in self._received:

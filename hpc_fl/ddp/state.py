@@ -15,8 +15,10 @@ from hpc_fl.ddp.codecs import CodecLike, resolve_codec
 from hpc_fl.ddp.compressed_hook import CompressedHook
 from hpc_fl.ddp.hook import DenseHook, Hook, run_hook
 from hpc_fl.ddp.loss_scale import current_scale, watch_scalers
+from hpc_fl.ddp.optimizers import OptimizerLike, resolve_optimizers
 from hpc_fl.ddp.replica import Replica, unwrap
-from hpc_fl.errors import ModelError, few
+from hpc_fl.errors import CodecError, ModelError, few
+from hpc_fl.optimizers.delay_compensation import DEFAULT_RATIO, Method
 
 
 class CompressionState:
@@ -101,9 +103,16 @@ class CompressionState:
 
 
 def compress(
-    model: nn.Module, codec: CodecLike = None, *, loss_scale: Callable[[], float] | None = None
+    model: nn.Module,
+    codec: CodecLike = None,
+    *,
+    optimizer: OptimizerLike = None,
+    ratio: float | None = None,
+    loss_scale: Callable[[], float] | None = None,
 ) -> CompressionState:
     """Make a DistributedDataParallel module compress its gradients. Every rank must call this.
+
+    Pass ``optimizer`` to have a method chosen that keeps the loss, or pass a ``codec`` of your own choice.
 
     Buckets are sent during the backward pass, to the ranks of the module's process group. Lossy codecs get
     error feedback. If a gradient is not finite on some rank, all gradients become NaN on every rank and the
@@ -115,7 +124,11 @@ def compress(
         codec: A codec or its specification, a name such as ``"onebit"``, or the keys of ``exchange.codec``
             such as ``{"name": "lowrank", "rank": 2}``. The codec is applied to each bucket: ``shapes`` and
             ``segments`` are replaced by the bucket's, and ``k`` is shared out in proportion to size. None
-            sends uncompressed gradients, with DDP's own result.
+            without ``optimizer`` sends uncompressed gradients, with DDP's own result.
+        optimizer: The SGD, Adam or AdamW that trains the module, or a list of them. It gets a hook that
+            compensates the delay of error feedback after each step. Its settings and state are not changed.
+        ratio: With ``optimizer``, the largest share of the uncompressed float32 bytes to send, from 0.01 to
+            1. The default is 1/20.
         loss_scale: Returns the current loss scale, if the script scales its loss without a ``GradScaler``.
 
     Returns:
@@ -123,34 +136,42 @@ def compress(
 
     Raises:
         ModelError: If the model is no DDP module, already has a communication hook, has sparse or complex
-            gradients, or uses a DDP option that bypasses hooks.
-        CodecError: If ``codec`` is invalid.
+            gradients, or uses a DDP option that bypasses hooks, or if the optimiser is not supported.
+        CodecError: If ``codec`` or ``ratio`` is invalid, or both ``codec`` and ``optimizer`` are given.
         TransportError: On every rank, if the ranks pass different codecs or models. ``backward()`` raises it
             if an exchange fails.
 
     Example:
         ```python
         model = DistributedDataParallel(model)
-        state = hpc_fl.ddp.compress(model, TopK(ratio=0.01))
+        optimizer = torch.optim.AdamW(model.parameters())
+        state = hpc_fl.ddp.compress(model, optimizer=optimizer)
         ```
     """
     ddp = unwrap(model)
     if any(isinstance(state, Hook) for _, state in ddp._comm_hooks):
         raise ModelError("ddp.compress was already called on this module. Keep the state of the first call.")
     replica = Replica(ddp)
-    chosen = resolve_codec(codec, sum(parameter.numel() for parameter in replica.names))
+    optimizers = resolve_optimizers(optimizer, replica.names)
+    method = _method(codec, ratio, automatic=bool(optimizers))
+    chosen = method.codec if method else resolve_codec(codec, sum(one.numel() for one in replica.names))
     if chosen is not None and (names := [name for p, name in replica.names.items() if p.is_complex()]):
         raise ModelError(f"ddp.compress: codecs need real gradients, but {few(names)} is complex. Pass None.")
     transport = transport_of(replica.group)
     parameters = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
-    handshake(transport, {"ddp.compress codec": chosen, "digest of the parameters": parameters})
+    handshake(transport, {"ddp.compress codec": method or chosen, "digest of the parameters": parameters})
     hook: Hook
     if chosen is None:
         hook = DenseHook(replica, transport)
     else:
         if loss_scale is None:
             watch_scalers()
-        hook = CompressedHook(replica, transport, chosen, loss_scale or current_scale)
+        hook = CompressedHook(
+            replica, transport, chosen, loss_scale or current_scale, method.decay if method else 1.0
+        )
+        if method and transport.size > 1:  # A single rank's gradients are exact.
+            for one in optimizers:
+                hook.compensate(one, method.lookahead)
     try:
         ddp.register_comm_hook(hook, run_hook)
     except RuntimeError as error:
@@ -160,3 +181,12 @@ def compress(
             "register_comm_hook, and DDP's mixed_precision option, which registers one too."
         ) from error
     return CompressionState(hook, chosen)
+
+
+def _method(codec: CodecLike, ratio: float | None, *, automatic: bool) -> Method | None:
+    """Return the method for a call with an optimiser. Raise CodecError if the arguments conflict."""
+    if automatic and codec is not None:
+        raise CodecError("ddp.compress: optimizer= chooses the codec. Leave the codec out, and set ratio=.")
+    if ratio is not None and not automatic:
+        raise CodecError("ddp.compress: ratio= needs optimizer=. Pass the optimiser that trains the module.")
+    return Method.within(DEFAULT_RATIO if ratio is None else ratio) if automatic else None

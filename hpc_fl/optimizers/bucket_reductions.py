@@ -21,6 +21,7 @@ class BucketReductions:
         codec: Returns the codec for a bucket, given the shapes of its tensors.
         mean: Whether to compute the weighted mean instead of the weighted sum.
         ledger: Counts the bytes sent.
+        decay: The factor by which the residuals shrink in each call.
     """
 
     overflowed = False
@@ -33,8 +34,10 @@ class BucketReductions:
         *,
         mean: bool = True,
         ledger: Ledger | None = None,
+        decay: float = 1.0,
     ) -> None:
         self._transport, self._codec, self._mean, self._ledger = transport, codec, mean, ledger
+        self._decay = decay
         self._reductions: dict[int, Compressed] = {}
 
     def of(self, bucket: Bucket) -> Compressed:
@@ -42,7 +45,7 @@ class BucketReductions:
         if bucket.number not in self._reductions:
             codec = self._codec(bucket.shapes)
             self._reductions[bucket.number] = reduction(
-                self._transport, codec, mean=self._mean, ledger=self._ledger
+                self._transport, codec, mean=self._mean, ledger=self._ledger, decay=self._decay
             )
         return self._reductions[bucket.number]
 

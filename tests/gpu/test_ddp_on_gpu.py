@@ -1,11 +1,14 @@
 """``ddp.compress`` on the stand-in GPUs, with the stand-in for NCCL."""
 
+from copy import deepcopy
+from functools import partial
+
 import pytest
 import standin
 import torch
 import torch.distributed as dist
 from gloo_ranks import in_threads
-from laws.ddp_ranks import MAIN, Net, Rank, assert_conserved
+from laws.ddp_ranks import MAIN, Net, Rank, assert_conserved, with_optimizer
 from standin.nccl import UserProcessGroup
 from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel
@@ -29,6 +32,16 @@ def on_gpus(work):
     return in_threads(2, run)
 
 
+def train_with_an_overflow(rank):
+    """Take step 2 with a GradScaler, after a step that overflows on rank 1."""
+    scaler = GradScaler("cuda", growth_interval=1)
+    for step, factor in ((9, torch.inf if rank.rank else 1.0), (2, 1.0)):
+        scaler.scale(rank.ddp(step, rank.rank) * factor).backward()
+        scaler.step(rank.optimizer)
+        scaler.update()
+        rank.optimizer.zero_grad()
+
+
 def test_dense_equals_ddp():
     def work(group, module):
         plain, dense = (Rank(group, module, how, find_unused_parameters=True) for how in ("plain DDP", None))
@@ -46,12 +59,7 @@ def test_gradients_are_conserved_and_a_scaled_resume_is_exact(name):
         first, second = (Rank(group, module, MAIN[name], **options) for _ in range(2))
         second.state.load_state_dict(first.train(range(2)).state.state_dict())
         second.module.load_state_dict(first.module.state_dict())
-        scaler = GradScaler("cuda", growth_interval=1)
-        for step, factor in ((9, torch.inf if first.rank else 1.0), (2, 1.0)):
-            scaler.scale(second.ddp(step, second.rank) * factor).backward()
-            scaler.step(second.optimizer)
-            scaler.update()
-            second.optimizer.zero_grad()
+        train_with_an_overflow(second)
         assert torch.equal(second.weights, first.train([2]).weights)
         saved = first.state.state_dict(gather=True)
         assert all(tensor.is_cpu for tensor in saved["ranks"][first.rank].values())
@@ -60,6 +68,28 @@ def test_gradients_are_conserved_and_a_scaled_resume_is_exact(name):
         return first, saved
 
     assert_conserved(on_gpus(work))
+
+
+@pytest.mark.parametrize(("ratio", "options"), [(None, {"fused": True}), (0.02, {})], ids=str)
+def test_compensated_adamw_skips_an_overflow_and_resumes_exactly(ratio, options):
+    make = partial(torch.optim.AdamW, lr=0.01, **options)
+
+    def work(group, module):
+        first, second = (
+            with_optimizer(group, module, make, ratio, find_unused_parameters=True, bucket_cap_mb=None)
+            for _ in range(2)
+        )
+        second.state.load_state_dict(first.train(range(2)).state.state_dict())
+        second.module.load_state_dict(first.module.state_dict())
+        second.optimizer.load_state_dict(deepcopy(first.optimizer.state_dict()))
+        train_with_an_overflow(second)
+        assert torch.equal(second.weights, first.train([2]).weights)
+        assert first.module(0, 0) < module(0, 0)
+        first.state.close()
+        second.state.close()
+        return first.weights
+
+    assert torch.equal(*on_gpus(work))
 
 
 def test_only_payloads_reach_the_host():

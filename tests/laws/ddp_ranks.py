@@ -99,6 +99,14 @@ class Rank:
         return torch.cat([one.detach().float().flatten().cpu() for one in self.module.parameters()])
 
 
+def with_optimizer(group, module, make, ratio=None, **options):
+    """Return a rank that passes the optimiser ``make(parameters)`` to ``compress``."""
+    rank = Rank(group, module, **options)
+    rank.optimizer = make(rank.module.parameters())
+    rank.state = compress(rank.ddp, optimizer=rank.optimizer, ratio=ratio)
+    return rank
+
+
 def _add_gradients(sums, module):
     for name, parameter in module.named_parameters():
         if parameter.grad is not None:

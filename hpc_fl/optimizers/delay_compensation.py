@@ -1,0 +1,177 @@
+"""Compression that keeps the loss of optimisers with momentum, by compensating error feedback's delay.
+
+Error feedback delays a gradient by a step or more. Momentum is a second delay, and together they make the
+weights oscillate in directions of high curvature. The remedy is to damp that oscillation: a share of each
+step follows the newest gradient g instead of the momentum m::
+
+    step = (1 - share) m + share g = m + share (g - m)
+
+Since g - m is proportional to the last change of m, this extrapolates the weights by a few steps. The
+optimiser's own step is the first term, and a hook adds the second, so the method has no state of its own.
+
+The update is the quasi-hyperbolic momentum of Ma, Yarats: Quasi-Hyperbolic Momentum and Adam for Deep
+Learning, ICLR 2019.
+"""
+
+import inspect
+import math
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+import torch
+from torch import Tensor
+from torch.optim import SGD, Adam, AdamW, Optimizer
+
+from hpc_fl.compression import Chunks, Codec, OneBit
+from hpc_fl.errors import CodecError, ModelError
+
+DEFAULT_RATIO: Final = 1 / 20
+LEAST_RATIO: Final = 1 / 100
+_HEADROOM: Final = 1.02
+"""Reserves bytes for the messages' headers."""
+_BLOCKS: Final = (32, 64, 128)
+_CHUNK: Final = 512
+_MOST_SHARE: Final = 0.5
+"""A larger share leaves too little momentum for high learning rates."""
+_SLICE: Final = {"cpu": 1 << 17, "cuda": 1 << 24}
+"""The elements that are corrected at once: few enough for a CPU's cache, or for a small part of a GPU."""
+
+
+@dataclass(frozen=True)
+class Method:
+    """A codec, and the settings that keep the loss with it.
+
+    Attributes:
+        codec: The codec of each gradient bucket.
+        decay: The factor by which the error-feedback residual shrinks in each step.
+        lookahead: The steps by which the weights are extrapolated.
+    """
+
+    codec: Codec
+    decay: float
+    lookahead: float
+
+    @classmethod
+    def within(cls, ratio: float) -> Self:
+        """Return the most accurate method that sends at most ``ratio`` of the bytes of float32 gradients.
+
+        Raises:
+            CodecError: If ``ratio`` is not between ``LEAST_RATIO`` and 1.
+        """
+        if not (isinstance(ratio, int | float) and LEAST_RATIO <= ratio <= 1):
+            raise CodecError(
+                f"ratio: got {ratio!r}, expected the share of the uncompressed bytes to send, from "
+                f"{LEAST_RATIO} to 1. To send less, use hpc_fl.optimizers.DiLoCo."
+            )
+        bits = 32 * ratio / _HEADROOM
+        for block in _BLOCKS:
+            if 1 + 32 / block <= bits:
+                return cls(OneBit(block=block), 1.0, 3.0)
+        keep = max(keep for keep in range(8, _CHUNK // 4 + 1, 8) if _chunk_bits(keep) <= bits)
+        # An element of a sparse gradient waits several steps. The decay keeps stale parts from being sent.
+        return cls(Chunks(_CHUNK, keep, 1), 0.9, 5.0)
+
+
+def _chunk_bits(keep: int) -> float:
+    return 8 * Chunks(_CHUNK, keep, 1).nbytes(_CHUNK) / _CHUNK
+
+
+def require_supported(optimizer: object) -> Optimizer:
+    """Return torch's SGD, Adam or AdamW, also from inside a framework's wrapper, or raise ModelError."""
+    inner = optimizer
+    while isinstance(getattr(inner, "optimizer", None), Optimizer):  # Accelerate's and Lightning's wrappers
+        inner = inner.optimizer  # type: ignore[attr-defined]
+    known = [inspect.unwrap(kind.step) for kind in (SGD, Adam, AdamW)]
+    if not (isinstance(inner, Optimizer) and inspect.unwrap(type(inner).step) in known):
+        raise ModelError(
+            f"optimizer: got {type(inner).__name__}, but compression can correct only the steps of "
+            "torch.optim.SGD, Adam and AdamW. Choose a codec without error feedback instead, such as bf16, "
+            "fp16 or qsgd."
+        )
+    return inner
+
+
+class DelayCompensation:
+    """An optimiser's post-step hook, which corrects the steps that use compressed gradients.
+
+    Args:
+        lookahead: The steps by which the weights are extrapolated.
+        parameters: The parameters whose gradients are compressed, or None for all.
+
+    Attributes:
+        due: Set this after an exchange. The next step is then corrected, once.
+    """
+
+    def __init__(self, lookahead: float, parameters: Container[Tensor] | None = None) -> None:
+        self._lookahead, self._parameters = lookahead, parameters
+        self.due = False
+
+    @torch.no_grad()
+    def __call__(self, optimizer: Optimizer, *_: object) -> None:
+        """Correct the step that ``optimizer`` has just taken."""
+        due, self.due = self.due, False
+        # A GradScaler calls a fused optimiser also after an overflow, and the optimiser skips the step.
+        if not due or getattr(optimizer, "found_inf", False):
+            return
+        for group in optimizer.param_groups:
+            states = {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}
+            if states and isinstance(optimizer, Adam):
+                _correct_adam(group, states, self._share(float(group["betas"][0])))
+            elif states:
+                _correct_sgd(group, states, self._share(group["momentum"]))
+
+    def _is_compressed(self, parameter: Tensor) -> bool:
+        has_gradient = parameter.grad is not None and not parameter.grad.is_sparse and parameter.numel() > 0
+        return has_gradient and (self._parameters is None or parameter in self._parameters)
+
+    def _share(self, momentum: float) -> float:
+        return min(self._lookahead * (1 - momentum), _MOST_SHARE) if 0 < momentum < 1 else 0.0
+
+
+States = Mapping[Tensor, Mapping[str, Tensor]]
+
+
+def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> None:
+    if not share:
+        return
+    lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
+    coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
+    counters = [state["step"] for state in states.values()]
+    steps = torch.stack([one.to(counters[0]) for one in counters]).tolist()  # A GPU is waited for only once.
+    for (parameter, state), step in zip(states.items(), steps, strict=True):
+        debias, root_debias = 1 - beta1**step, math.sqrt(1 - beta2**step)
+        variance = state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
+        for weights, gradient, momentum, squares in _slices(parameter, state["exp_avg"], variance):
+            ahead = _gradient_seen(weights, gradient, coupled_decay, maximize=group["maximize"])
+            ahead = ahead.sub(momentum, alpha=1 / debias)
+            scale = squares.sqrt().add_(group["eps"] * root_debias)
+            weights.addcdiv_(ahead, scale, value=-lr * share * root_debias)
+
+
+def _correct_sgd(group: Mapping[str, Any], states: States, share: float) -> None:
+    if not share or group["nesterov"]:  # Nesterov's momentum already looks ahead.
+        return
+    # SGD's buffer is a sum of gradients, not their mean.
+    lr, gain = float(group["lr"]), (1 - group["dampening"]) / (1 - group["momentum"])
+    for parameter, state in states.items():
+        for weights, gradient, momentum in _slices(parameter, state["momentum_buffer"]):
+            seen = _gradient_seen(weights, gradient, group["weight_decay"], maximize=group["maximize"])
+            weights.add_(momentum.sub(seen, alpha=gain), alpha=lr * share)
+
+
+def _gradient_seen(weights: Tensor, gradient: Tensor, decay: float, *, maximize: bool) -> Tensor:
+    """Return the gradient as the optimiser has added it to its momentum."""
+    gradient = -gradient if maximize else gradient
+    return gradient.add(weights, alpha=float(decay)) if decay else gradient
+
+
+def _slices(parameter: Tensor, *state: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Yield the same rows of a parameter, its gradient and its state, so that temporaries stay small."""
+    assert parameter.grad is not None
+    tensors, most = (parameter, parameter.grad, *state), _SLICE.get(parameter.device.type, _SLICE["cuda"])
+    if parameter.numel() <= most:
+        yield tensors
+    else:
+        rows = max(1, most * len(parameter) // parameter.numel())
+        yield from zip(*(one.split(rows) for one in tensors), strict=True)  # type: ignore[no-untyped-call]

@@ -1,0 +1,163 @@
+"""``ddp.compress`` with ``optimizer=``."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from laws import ddp_ranks
+from laws.ddp_ranks import Net, Rank, on_ranks, with_optimizer
+from test_ddp_resume import through_a_file
+from test_ddp_scaler import train_scaled
+from torch import nn
+from torch.optim import SGD, AdamW, RMSprop
+
+from hpc_fl.compression import OneBit
+from hpc_fl.errors import CodecError, ModelError, TransportError
+
+ADAMW = partial(AdamW, lr=0.01)
+OPTIMIZERS = {"AdamW": ADAMW, "fused": partial(ADAMW, fused=True), "SGD": partial(SGD, lr=0.01, momentum=0.9)}
+
+
+class Valley(nn.Module):
+    """A quadratic with a few steep directions, in which a delayed momentum oscillates."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(2048))
+        self.register_buffer("steep", torch.randn(8, 2048, generator=torch.Generator().manual_seed(0)).sign())
+
+    def forward(self, *_):
+        return (self.steep @ self.weight).square().sum() / 2048 + 0.01 * self.weight.square().sum()
+
+
+def test_the_correction_removes_the_oscillation_of_the_same_codec():
+    module, make = Valley(), partial(SGD, lr=0.15, momentum=0.9)
+
+    def work(group):
+        ours, plain = with_optimizer(group, module, make), Rank(group, module, OneBit(block=64))
+        plain.optimizer = make(plain.module.parameters())
+        return [one.train(range(60)).module().item() for one in (ours, plain)]
+
+    ours, plain = on_ranks(2, work)[0]
+    assert ours < 0.1 * module().item() < plain
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize(("size", "ratio"), [(2, None), (3, 0.02)])
+def test_a_resumed_run_with_a_scaler_and_overflows_is_bitwise_identical(name, size, ratio):
+    module = Net(branches=True)
+
+    def work(group):
+        whole, first, second = (
+            with_optimizer(group, module, OPTIMIZERS[name], ratio, find_unused_parameters=True)
+            for _ in range(3)
+        )
+        train_scaled(first, range(4), overflows=[2])
+        second.module.load_state_dict(first.module.state_dict())
+        second.optimizer.load_state_dict(through_a_file(first.optimizer.state_dict()))
+        second.state.load_state_dict(through_a_file(first.state.state_dict()))
+        train_scaled(second, range(4, 7), overflows=[4])
+        assert torch.equal(second.weights, whole.train([0, 1, 3, 5, 6]).weights)
+        return whole.weights
+
+    first, *others = on_ranks(size, work)
+    assert all(torch.equal(first, other) for other in others)
+
+
+def test_groups_schedulers_clipping_and_accumulation_get_one_correction_per_step():
+    """The weights are those of a reference that takes the rank's clipped gradients."""
+    module = Net()
+
+    def make(parameters):
+        trained = [one for one in parameters if one.requires_grad]
+        return SGD([{"params": trained[:3]}, {"params": trained[3:], "lr": 0.03, "momentum": 0.5}], 0.01, 0.9)
+
+    def work(group):
+        rank, twin = with_optimizer(group, module, make), copy.deepcopy(module)
+        scheduler, reference = (
+            torch.optim.lr_scheduler.ExponentialLR(rank.optimizer, 0.5),
+            make(twin.parameters()),
+        )
+        sums = dict.fromkeys(twin.parameters(), 0.0)
+        for step in range(3):
+            for part in range(2):
+                rank.backward(2 * step + part)
+            nn.utils.clip_grad_norm_(rank.module.parameters(), 0.1)
+            for ours, theirs, share in zip(
+                rank.optimizer.param_groups, reference.param_groups, (0.3, 0.5), strict=True
+            ):
+                for source, one in zip(ours["params"], theirs["params"], strict=True):
+                    sums[one] = theirs["momentum"] * sums[one] + source.grad
+                    direction = (1 - share) * sums[one] + share * source.grad / (1 - theirs["momentum"])
+                    one.data -= theirs["lr"] * 0.5**step * direction
+            rank.step()
+            scheduler.step()
+        torch.testing.assert_close(rank.module.state_dict(), twin.state_dict(), atol=1e-6, rtol=0)
+
+    on_ranks(2, work)
+
+
+def test_a_single_rank_trains_as_without_compression():
+    def work(group):
+        ours, plain = with_optimizer(group, Net(), ADAMW), Rank(group, Net())
+        plain.optimizer = ADAMW(plain.module.parameters())
+        assert torch.equal(ours.train(range(3)).weights, plain.train(range(3)).weights)
+
+    on_ranks(1, work)
+
+
+def test_two_optimisers_are_corrected_like_one_and_a_forgotten_one_is_named():
+    module = Net()
+
+    def work(group):
+        whole, halves, forgetful = (
+            with_optimizer(group, module, ADAMW),
+            Rank(group, module),
+            Rank(group, module),
+        )
+        parameters = list(halves.module.parameters())
+        halves.optimizer, second = ADAMW(parameters[:3]), ADAMW(parameters[3:])
+        ddp_ranks.compress(halves.ddp, optimizer=[halves.optimizer, second])
+        for step in range(3):
+            halves.train([step])
+            second.step()
+            second.zero_grad()
+        assert torch.equal(halves.weights, whole.train(range(3)).weights)
+        ddp_ranks.compress(forgetful.ddp, optimizer=ADAMW(list(forgetful.module.parameters())[1:]))
+
+    with pytest.warns(RuntimeWarning, match=r"does not update head\.weight"):
+        on_ranks(2, work)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "message"),
+    [
+        (lambda own: {"optimizer": ADAMW(own), "codec": "onebit"}, CodecError, "Leave the codec out"),
+        (lambda _: {"ratio": 0.05}, CodecError, "needs optimizer="),
+        (lambda own: {"optimizer": ADAMW(own), "ratio": 20}, CodecError, "ratio: got 20"),
+        (lambda own: {"optimizer": RMSprop(own)}, ModelError, "got RMSprop"),
+        (lambda _: {"optimizer": ADAMW(Net().parameters())}, ModelError, "none of the module's parameters"),
+    ],
+)
+def test_wrong_arguments_are_errors_that_leave_the_module_usable(arguments, error, message):
+    def work(group):
+        rank = Rank(group, Net())
+        with pytest.raises(error, match=message):
+            ddp_ranks.compress(rank.ddp, **arguments(rank.module.parameters()))
+        ddp_ranks.compress(rank.ddp, optimizer=rank.optimizer)
+
+    on_ranks(1, work)
+
+
+def test_a_rank_that_passes_the_codec_without_the_optimiser_is_an_error_on_all():
+    module = Net()
+
+    def work(group):
+        rank = Rank(group, module)
+        arguments = {"codec": OneBit(block=64)} if rank.rank else {"optimizer": rank.optimizer}
+        with pytest.raises(TransportError, match="codec"):
+            ddp_ranks.compress(rank.ddp, **arguments)
+
+    on_ranks(2, work)
