@@ -12,6 +12,7 @@ from hpc_fl.collectives.probe import measure_world
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, TopK
 from hpc_fl.compression.specs import LowRankSpec
+from hpc_fl.optimizers.delay_compensation import DEFAULT_RATIO, Method
 
 Shapes: TypeAlias = Sequence[tuple[int, ...]]
 
@@ -69,6 +70,13 @@ class Encoding:
         raise ValueError("this compression is for DistributedOptimizer; allreduce takes none and fp16")
 
 
+@dataclass(frozen=True)
+class Compensated(Encoding):
+    """An encoding that also corrects the optimiser's steps, with the settings of `method`."""
+
+    method: Method
+
+
 class Compression:
     """The values for the ``compression`` argument. All except ``none`` are lossy.
 
@@ -78,6 +86,16 @@ class Compression:
 
     none: Final = Compressor
     fp16: Final = HalfCompressor
+
+    @staticmethod
+    def compensated(ratio: float = DEFAULT_RATIO) -> Encoding:
+        """Return the compression that keeps the loss of SGD, Adam and AdamW, as ``ddp.compress`` chooses it.
+
+        It sends at most the share ``ratio`` of the float32 bytes, from 0.01 to 1, and compensates the delay
+        of error feedback after each step.
+        """
+        method = Method.within(ratio)
+        return Compensated(method.codec, method)
 
     @staticmethod
     def topk(ratio: float = 0.01) -> Encoding:

@@ -4,7 +4,7 @@ Error feedback assumes that every exchanged gradient is applied. If a script dis
 skipped step, a GAN or sharpness-aware minimisation, the residuals return to their values before that step.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 
 import numpy as np
@@ -14,7 +14,9 @@ from torch import Tensor, nn
 from hpc_fl.collectives.residual import RESIDUAL
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
+from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import NotFiniteError
+from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.compressors import Shapes
 from hpc_fl.optimizers.bucket import Bucket, views_of
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
@@ -38,11 +40,14 @@ class RevocableReductions:
         transport: The ranks.
         codec: Returns the codec for a bucket, given the shapes of its tensors.
         mean: Whether to compute the weighted mean instead of the weighted sum.
+        decay: The factor by which the residuals shrink in each exchange.
     """
 
-    def __init__(self, transport: Transport, codec: Callable[[Shapes], Codec], *, mean: bool) -> None:
+    def __init__(
+        self, transport: Transport, codec: Callable[[Shapes], Codec], *, mean: bool, decay: float
+    ) -> None:
         self._transport, self._mean = transport, mean
-        self._reductions = BucketReductions(transport, codec, mean=mean)
+        self._reductions = BucketReductions(transport, codec, mean=mean, decay=decay)
         self.outcome = Outcome.APPLIED
         self._buckets: Sequence[Bucket] = ()
         self._round = self._first_round = 0
@@ -53,6 +58,8 @@ class RevocableReductions:
         """Copies of the states before a step with several exchanges, since a roll-back undoes only one."""
         self._unsent: dict[nn.Parameter, Tensor] = {}
         """The residuals of parameters that are in no bucket, because they are frozen."""
+        self.loaded: tuple[SavedResiduals, Sequence[nn.Parameter]] | None = None
+        """A state that the next :meth:`lay_out` restores, and the parameters that its numbers refer to."""
 
     def apply(self) -> None:
         """Record that a step uses the exchanged gradients. A fused optimiser skips those that overflowed."""
@@ -115,16 +122,57 @@ class RevocableReductions:
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Switch to these buckets, and hand them the residuals of their parameters (collective)."""
+        if self.loaded is not None:
+            self._restore(*self.loaded, buckets)
+            self.loaded = None
+            if self._buckets is buckets:
+                return
         if self.outcome is Outcome.DISCARDED:
             self._undo_step()
         for bucket in self._buckets:
             self._unsent |= self._residuals(bucket)
-        self._reductions.close()
-        self._buckets, self.outcome = buckets, Outcome.APPLIED
-        self._carries, self._roll_backs, self._before_step = {}, {}, {}
+        self._reset(buckets)
         for bucket in buckets:
             owed = [parameter for parameter in bucket.parameters if parameter in self._unsent]
             bucket.carry = {parameter: self._unsent.pop(parameter).to(bucket.flat) for parameter in owed}
+
+    def _reset(self, buckets: Sequence[Bucket]) -> None:
+        self._reductions.close()
+        self._buckets, self.outcome = buckets, Outcome.APPLIED
+        self._carries, self._roll_backs, self._before_step = {}, {}, {}
+
+    def save(self, job: Mapping[str, object], parameters: Sequence[nn.Parameter]) -> SavedResiduals:
+        """Return a copy of this rank's residuals, without those of a discarded or overflowed step."""
+        if self.loaded is not None:
+            return self.loaded[0]
+        if self._reductions.overflowed:
+            self.discard()
+        if self.outcome is Outcome.DISCARDED:
+            self._undo_step()
+        numbers = {parameter: number for number, parameter in enumerate(parameters)}
+        parts = {
+            str(one.number): self._reductions.of(one).state() | flatten_state({"carry": one.state()})
+            for one in self._buckets
+        }
+        parts["unsent"] = {str(numbers[parameter]): owed for parameter, owed in self._unsent.items()}
+        tensors = {name: one.to("cpu", copy=True) for name, one in flatten_state(parts).items()}
+        layout = [[numbers[one] for one in bucket.parameters] for bucket in self._buckets]
+        return SavedResiduals(job, self._round, layout, tensors)
+
+    def _restore(
+        self, saved: SavedResiduals, parameters: Sequence[nn.Parameter], buckets: Sequence[Bucket]
+    ) -> None:
+        """Load a state into ``buckets`` if they have its layout, and otherwise into buckets of its own."""
+        layout = saved.layout(parameters)
+        if [list(map(id, one)) for one in layout] != [list(map(id, one.parameters)) for one in buckets]:
+            buckets = [Bucket(number, one, torch.float32, 1.0) for number, one in enumerate(layout)]
+        self._reset(buckets)
+        self._round = self._first_round = saved.exchanges
+        self._unsent = saved.unsent(parameters)
+        for bucket in buckets:
+            own = substate(saved.tensors, str(bucket.number))
+            self._reductions.of(bucket).restore(own)
+            bucket.restore(substate(own, "carry"))
 
     def _residuals(self, bucket: Bucket) -> dict[nn.Parameter, Tensor]:
         """Return what this rank has yet to send of each parameter, in the units of its gradient."""

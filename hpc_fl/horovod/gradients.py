@@ -2,7 +2,7 @@
 
 import os
 import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -12,8 +12,9 @@ from torch import Tensor, nn
 
 from hpc_fl.collectives.intranode import SharedBuffers, make_shared_buffers
 from hpc_fl.compression import FP16, Codec
+from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.combine import SMALL, Average, Max, Min, ReduceOptions, Sum, allreduce_into
-from hpc_fl.horovod.compressors import Compression, Compressor, Encoding, HalfCompressor, Shapes
+from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding, HalfCompressor, Shapes
 from hpc_fl.horovod.engine import Engine
 from hpc_fl.horovod.feedback import Outcome, RevocableReductions
 from hpc_fl.horovod.fingerprint import fingerprint
@@ -32,6 +33,7 @@ from hpc_fl.optimizers.buckets import (
     is_nonzero,
     pack_buckets,
 )
+from hpc_fl.optimizers.delay_compensation import DelayCompensation
 
 Groups: TypeAlias = int | Sequence[Sequence[nn.Parameter]] | None
 
@@ -61,6 +63,7 @@ class GradientReducer:
             equally, including those that have joined, as in Horovod.
         sees_steps: Whether :meth:`applied` is called at each step. Until then, the script may be updating the
             parameters by hand, and a change of their values counts as a step.
+        compensation: The hook that the optimiser must run after each step, if the compression has one.
     """
 
     def __init__(
@@ -75,6 +78,9 @@ class GradientReducer:
     ) -> None:
         self._compression, self._options, self._groups = compression, options, groups
         self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
+        method = compression.method if isinstance(compression, Compensated) else None
+        self._decay = method.decay if method else 1.0
+        self.compensation = DelayCompensation(method.lookahead) if method else None
         self.weight: float | None = None
         self.sees_steps = self._synchronized = False
         self._layouts: int = 0
@@ -130,7 +136,7 @@ class GradientReducer:
         self._engine, self._number, self._layouts = engine, next(engine.optimizers), 0
         self._common: dict[int, SharedBuffers] = {}
         self._reductions = RevocableReductions(
-            engine.transport, self._codec, mean=self._options.op is Average
+            engine.transport, self._codec, mean=self._options.op is Average, decay=self._decay
         )
         engine.held.callback(self._reductions.close)
         self._select([one for one in self.buckets.watched if one.requires_grad])
@@ -154,7 +160,11 @@ class GradientReducer:
             how = str(chosen) if isinstance(chosen, Encoding) else getattr(chosen, "__name__", "an instance")
             settings = options.op.name, how, self._sparse_as_dense, self._overlap, self._tuning is not None
             kinds = tuple([layout_of(parameter) for parameter in self.buckets.parameters])
-            self._run_collectively("layout", self._lay_out, ("parameters", kinds), ("options", settings))
+            loaded = self._reductions.loaded
+            resumed = "exchanges in the loaded compression state", loaded[0].exchanges if loaded else 0
+            self._run_collectively(
+                "layout", self._lay_out, ("parameters", kinds), ("options", settings), resumed
+            )
 
     def _run_collectively(
         self, what: str, carry: Callable[[], None], *facts: tuple[str, object], own: str = ""
@@ -216,6 +226,8 @@ class GradientReducer:
             parameter.grad = found if found._nnz() else None
         self.buckets.settle()
         self._synchronized = False
+        if self.compensation is not None:
+            self.compensation.due = True
         if self._is_per_tensor:
             self._gradients_at_exchange = self._checksum(whole=True)
         if self._encoded and not self.sees_steps:
@@ -264,6 +276,17 @@ class GradientReducer:
             self._reductions.apply()
         self._reductions.discard()
 
+    def save(self, job: Mapping[str, object]) -> SavedResiduals:
+        """Return a copy of this rank's error-feedback residuals."""
+        return self._reductions.save(job, self.buckets.watched)
+
+    def load(self, saved: SavedResiduals) -> None:
+        """Continue from saved residuals at the next exchange. Every rank must load its own."""
+        self.buckets.forget()
+        self.buckets.lay_out([])
+        self._laid_out = False
+        self._reductions.loaded = (saved, self.buckets.watched) if self._encoded else None
+
     def _resize(self) -> None:
         """Rebuild the buckets with the autotuner's next size (collective)."""
         assert self._tuning is not None
@@ -279,6 +302,9 @@ class GradientReducer:
         unbucketed = () if self._sparse_as_dense else np.flatnonzero(sparse).tolist()
         self._sparse, self._laid_out = [parameters[number] for number in unbucketed], True
         self._order = [parameters[number] for number in order if number not in unbucketed]
+        if (loaded := self._reductions.loaded) is not None:
+            saved = [one for bucket in loaded[0].layout(loaded[1]) for one in bucket]
+            self._order = saved if set(saved) == set(self._order) else self._order
         self._install_buckets(self._make_buckets(self._order))
 
     def _install_buckets(self, buckets: Sequence[Bucket]) -> None:

@@ -1,7 +1,7 @@
 """DistributedOptimizer, which wraps any torch optimiser so that it steps on all ranks' gradients."""
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, cast
 
@@ -10,13 +10,16 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hpc_fl.errors import few
+from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.combine import Adasum, Average, Op, ReduceOptions, Sum
-from hpc_fl.horovod.compressors import Compression, Compressor, Encoding
+from hpc_fl.horovod.compressors import Compensated, Compression, Compressor, Encoding
 from hpc_fl.horovod.gossip import ParameterMixer, WithNeighbours, parameters_of, trainable_parameters
 from hpc_fl.horovod.gradients import GradientReducer, Groups
-from hpc_fl.horovod.places import size
+from hpc_fl.horovod.places import rank, size
 from hpc_fl.horovod.reduce import check_adasum, grouped_allreduce
 from hpc_fl.horovod.world import ProcessSet, global_process_set, is_initialized
+from hpc_fl.optimizers.bucket import layout_of
+from hpc_fl.optimizers.delay_compensation import require_supported
 
 
 class _StepHook:
@@ -38,6 +41,7 @@ class _Distributed(Optimizer):
 
     _wrapper_args: tuple[Any, ...]
     """The arguments of :class:`GradientReducer` after the parameters."""
+    _given: Optimizer
     _exchanged: GradientReducer | None = None
     _should_synchronize = True
 
@@ -53,6 +57,8 @@ class _Distributed(Optimizer):
             for optimizer in (self, *inner):
                 if hasattr(optimizer, "_optimizer_step_post_hooks"):  # Some wrappers skip torch's __init__.
                     optimizer.register_step_post_hook(_StepHook(reducer))
+            if reducer.compensation is not None:
+                require_supported(self._given).register_step_post_hook(reducer.compensation)
         return self._exchanged
 
     def synchronize(self) -> None:
@@ -135,6 +141,33 @@ class _Distributed(Optimizer):
         """
         if self._gradients is not None:
             self._gradients.weight = weight
+
+    def compression_state(self) -> dict[str, Any]:
+        """Return a copy of this rank's error-feedback residuals, which an exact resume needs.
+
+        The call does not communicate. Each rank has its own residuals, about 4 bytes per parameter.
+        """
+        job = self._job()
+        return (SavedResiduals(job) if self._gradients is None else self._gradients.save(job)).to_dict()
+
+    def load_compression_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from this rank's :meth:`compression_state`. Every rank must call this between steps.
+
+        Raises:
+            CheckpointError: If the state is of another rank, number of ranks, compression or model.
+        """
+        saved = SavedResiduals.from_dict(state, self._job())
+        if self._gradients is not None:
+            self._gradients.load(saved)
+
+    def _job(self) -> dict[str, object]:
+        compression = self._wrapper_args[0]
+        return {
+            "the number of ranks": size(),
+            "the rank": rank(),
+            "the compression": repr(compression) if isinstance(compression, Encoding) else "no codec",
+            "the parameters' layout": [list(layout_of(one)[1:]) for one in parameters_of(self)],
+        }
 
     def load_state_dict(self, state_dict: Any) -> None:
         if self._exchanged is not None:
@@ -324,11 +357,12 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
 
     Raises:
         ValueError: If the arguments do not fit the parameters or each other.
+        ModelError: If ``Compression.compensated()`` does not support the optimiser.
 
     Example:
         ```python
         hvd.init()
-        optimizer = hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.topk(0.01))
+        optimizer = hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.compensated())
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
         ```
     """
@@ -336,6 +370,10 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     _check_names(optimizer, named_parameters)
     _check_groups(groups)
     _check_options(Op(op), compression, gradient_predivide_factor, backward_passes_per_step)
+    if isinstance(compression, Compensated):
+        if topology is not None:
+            raise ValueError("compression: compensated() is for gradients. With a topology, use onebit().")
+        require_supported(optimizer)
     if topology is not None:
         mixing = topology, compression, op, process_set
         wrapped = _wrapped(optimizer, WithNeighbours, mixing)

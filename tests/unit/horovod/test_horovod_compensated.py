@@ -1,0 +1,128 @@
+"""``Compression.compensated``, and the saved residuals of any codec."""
+
+import copy
+import io
+
+import pytest
+import torch
+from laws.horovod_ranks import on_ranks
+from test_horovod_compression import CODECS, flat, loss, network, overflow, skip
+from torch.optim import SGD, AdamW, RMSprop
+
+from hpc_fl import horovod as hvd
+from hpc_fl.errors import CheckpointError, ModelError
+from hpc_fl.optimizers.delay_compensation import DelayCompensation
+
+COMPENSATED = hvd.Compression.compensated()
+ALL = CODECS | {
+    "compensated": COMPENSATED,
+    "1/50": hvd.Compression.compensated(0.02),
+    "none": hvd.Compression.none,
+}
+
+
+def distributed(compression, **options):
+    model = network()
+    return model, hvd.DistributedOptimizer(
+        AdamW(model.parameters(), 0.01), compression=compression, **options
+    )
+
+
+def train(model, optimizer, batches):
+    for batch in batches:
+        loss(model, batch).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return flat(model.parameters())
+
+
+def resumed(model, optimizer, compression, **options):
+    file = io.BytesIO()
+    torch.save([model.state_dict(), optimizer.state_dict(), optimizer.compression_state()], file)
+    saved = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    model, optimizer = distributed(compression, **options)
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    optimizer.load_compression_state(saved[2])
+    optimizer.load_compression_state(optimizer.compression_state())  # A loaded state can be saved at once.
+    return model, optimizer
+
+
+def test_each_step_is_the_codecs_with_one_correction_also_after_a_copy_or_a_second_wrapping():
+    def work():
+        model, optimizer = distributed(hvd.Compression.onebit(64))
+        optimizer.register_step_post_hook(hook := DelayCompensation(3.0))
+        for batch in range(3):
+            hook.due = True
+            expected = train(model, optimizer, [batch])
+        assert not torch.equal(expected, train(*distributed(hvd.Compression.onebit(64)), range(3)))
+        assert torch.equal(expected, train(*distributed(COMPENSATED), range(3)))
+        assert torch.equal(expected, train(*copy.deepcopy(distributed(COMPENSATED)), range(3)))
+        model, optimizer = distributed(COMPENSATED)
+        again = hvd.DistributedOptimizer(optimizer._given, compression=COMPENSATED)
+        assert torch.equal(expected, train(model, again, range(3)))
+        return expected
+
+    assert torch.equal(*on_ranks(2, work))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("before_saving", [lambda *_: None, skip, overflow], ids=["step", "skip", "overflow"])
+@pytest.mark.parametrize("name", ALL)
+def test_a_resumed_run_is_bitwise_identical(name, before_saving):
+    def work():
+        first = distributed(ALL[name], groups=2)
+        train(*first, range(2))
+        if name != "none":
+            before_saving(*first)
+        actual = train(*resumed(*first, ALL[name], groups=2), range(2, 4))
+        assert torch.equal(actual, train(*distributed(ALL[name], groups=2), range(4)))
+        assert torch.equal(actual, train(*first, range(2, 4)))
+
+    on_ranks(3, work)
+
+
+def test_a_resume_with_a_newly_frozen_layer_equals_the_uninterrupted_run():
+    def work():
+        first = distributed(COMPENSATED)
+        train(*first, range(2))
+        ends = []
+        for model, optimizer in (first, resumed(*first, COMPENSATED)):
+            model[0].requires_grad_(False)
+            train(model, optimizer, [2])
+            model[0].requires_grad_(True)
+            ends.append(train(model, optimizer, [3, 4]))
+        return ends
+
+    ends = on_ranks(2, work)
+    assert torch.equal(ends[0][1], ends[1][1])
+    torch.testing.assert_close(*ends[0], atol=0.02, rtol=0)
+
+
+def test_a_state_of_another_job_or_on_one_rank_only_is_an_error():
+    def work():
+        model, optimizer = distributed(COMPENSATED)
+        train(model, optimizer, [0])
+        state = optimizer.compression_state()
+        for wrong, message in ((optimizer.state_dict(), "needs a result"), (state, "the compression was")):
+            with pytest.raises(CheckpointError, match=message):
+                distributed(CODECS["topk"])[1].load_compression_state(wrong)
+        with pytest.raises(CheckpointError, match="the rank was"):
+            optimizer.load_compression_state(hvd.allgather_object(state)[1 - hvd.rank()])
+        model, optimizer = distributed(COMPENSATED)
+        if hvd.rank():
+            optimizer.load_compression_state(state)
+        with pytest.raises(hvd.HorovodInternalError, match="loaded compression state"):
+            train(model, optimizer, [1])
+
+    on_ranks(2, work)
+
+
+def test_other_optimisers_and_gossip_are_refused():
+    def work():
+        with pytest.raises(ModelError, match="got RMSprop"):
+            hvd.DistributedOptimizer(RMSprop(network().parameters()), compression=COMPENSATED)
+        with pytest.raises(ValueError, match="With a topology"):
+            hvd.DistributedOptimizer(SGD(network().parameters()), compression=COMPENSATED, topology="ring")
+
+    on_ranks(1, work)
