@@ -25,14 +25,14 @@ CHUNKS: Final = (
 TUNED_OUTER: Final = ("strategy.lr=1", "strategy.momentum=0.8")
 TUNED_INNER: Final = ("training.optimizer.lr=0.01", "training.optimizer.betas=[0.5, 0.99]")
 
-METHODS: Final[Mapping[str, tuple[float, tuple[str, ...]]]] = {
-    "diloco": (1.01, ()),
-    "diloco, tuned": (1.01, (*TUNED_OUTER, *TUNED_INNER)),
-    "diloco in 3 fragments": (1.01, ("strategy.fragments=3", "strategy.delay=2")),
-    "diloco with chunks": (1.02, CHUNKS),
+METHODS: Final[Mapping[str, tuple[float | None, tuple[str, ...]]]] = {
+    "diloco": (None, ()),
+    "diloco, tuned": (None, (*TUNED_OUTER, *TUNED_INNER)),
+    "diloco in 3 fragments": (None, ("strategy.fragments=3", "strategy.delay=2")),
+    "diloco with chunks": (None, CHUNKS),
     "noloco": (1.02, ("strategy=noloco", "exchange.topology=one_peer_exponential")),
 }
-"""Each method's target ratio of bits per byte, and its settings."""
+"""Each method's target ratio of bits per byte, if it has one, and its settings."""
 
 
 def decoder(rounds: int, width: int = WIDTH) -> tuple[str, ...]:

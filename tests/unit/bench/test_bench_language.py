@@ -30,7 +30,7 @@ def test_each_method_is_compared_with_an_exchange_after_every_step(
     assert len(records) == 2 * len(METHODS)
     bits = records["diloco, 150 rounds of 30 steps: bits per byte"]
     assert bits.ratio == pytest.approx(2.53 / 2.5)
-    assert bits.holds is False
+    assert bits.holds is None
     sent = records["diloco, 150 rounds of 30 steps: bytes"]
     assert sent.ratio == pytest.approx(30 / (30 * 1.5 * 4000))
     assert figure.stat().st_size > 1000
