@@ -36,6 +36,8 @@ _TIMES: Final = ("5", "Timed calls of each scheme.")
 _WARMUP: Final = ("8", "Untimed calls of each scheme that has an error-feedback residual.")
 _CONFIG: Final = (None, "Configuration file (default: the digits example).")
 _FIGURE: Final = ("", "Write a plot to this file.")
+_ENCODER: Final = ("sentence-transformers/all-MiniLM-L6-v2", "A Hugging Face encoder's name, or its folder.")
+_WORDNET: Final = ("/usr/share/wordnet", "Folder of the WordNet database (Debian's wordnet-base).")
 _ROUNDS: Final = "Rounds of each run."
 
 TUNE_OPTIONS: Final[Options] = {"n": ("25e6", "Parameters of the transformer, if no configuration is given.")}
@@ -220,8 +222,8 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         45, "steps=2 batch=2 tuning=8 held_out=8 seeds=0 stage=curves", {
         "stage": ("curves,times", "Loss curves in shared memory; step times on virtual hosts (needs root)."),
         "results": ("runs/time_to_loss", "Folder of finished runs and timings, from which a run resumes."),
-        "model": ("sentence-transformers/all-MiniLM-L6-v2", "A Hugging Face encoder's name, or its folder."),
-        "data": ("/usr/share/wordnet", "Folder of the WordNet database (Debian's wordnet-base)."),
+        "model": _ENCODER,
+        "data": _WORDNET,
         "steps": ("80", "Steps of dense training, which sets the target. Any method may take twice as many."),
         "batch": ("16", "Rows of each host in a step."),
         "tokens": ("12", "Tokens of each row."),
@@ -230,6 +232,18 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "seeds": _SEEDS,
         "rates": ("1gbit,100mbit", "Link rates. One run is confirmed end to end on the last."),
         "figure": _FIGURE,
+    }),
+    "final_loss": Benchmark(
+        "Held-out loss of ddp.compress with an optimiser after equal steps, against DDP.",
+        90, "task=cnn steps=20 seeds=0 lr=100", {
+        "task": ("decoder,minilm,cnn", "Train a decoder with AdamW, fine-tune with Adam, a CNN with SGD."),
+        "saving": ("20,50", "Factors by which the bytes shrink. Other learning rates run only 20."),
+        "lr": ("100,50,200", "Learning rates, in per cent of each task's."),
+        "steps": ("", "Steps of each run (default: 600, 80 and 200)."),
+        "seeds": _SEEDS,
+        "text": ("", "The decoder's text file (default: WordNet's definitions)."),
+        "model": _ENCODER,
+        "data": _WORDNET,
     }),
     "prox": Benchmark("FedProx on its paper's synthetic data, against FedAvg.", 12, "rounds=10 seeds=0", {
         "rounds": ("200", _ROUNDS),

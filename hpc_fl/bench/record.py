@@ -181,7 +181,7 @@ def caption(first: dict[str, Any]) -> str:
 def print_records(records: Sequence[Record]) -> None:
     """Print one line per record, in the columns of :data:`TITLES`. Names come last, as their width varies."""
     for r in records:
-        target = "" if r.bar is None else f"{_SIGN[r.better]} {r.bar:.3g}"
+        target = "" if r.bar is None else f"{_SIGN[r.better]} {r.bar:.4g}"
         base = "" if r.yardstick_seconds is None else format_value(r.yardstick_seconds, r.unit)
         ratio = "" if r.ratio is None else f"{r.ratio:.3f}"
         moved = "" if r.bandwidth is None else f"; {r.bandwidth * 1e-9:.1f} GB/s ({r.share:.0%})"
