@@ -34,6 +34,7 @@ _BLOCKS: Final = (32, 64, 128)
 _CHUNK: Final = 512
 _MOST_SHARE: Final = 0.5
 """A larger share leaves too little momentum for high learning rates."""
+_LEAST_FP16_ROOT: Final = 2.0**-12
 _SLICE: Final = {"cpu": 1 << 17, "cuda": 1 << 24}
 """The elements that are corrected at once: few enough for a CPU's cache, or for a small part of a GPU."""
 
@@ -115,26 +116,23 @@ class DelayCompensation:
         if not due or getattr(optimizer, "found_inf", False):
             return
         for group in optimizer.param_groups:
-            states = {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}
-            if states and isinstance(optimizer, Adam):
-                _correct_adam(group, states, self._share(float(group["betas"][0])))
-            elif states:
-                _correct_sgd(group, states, self._share(group["momentum"]))
+            is_adam = isinstance(optimizer, Adam)
+            momentum = float(group["betas"][0] if is_adam else group["momentum"])
+            if not 0 < momentum < 1 or group.get("nesterov"):  # Nesterov's momentum already looks ahead.
+                continue
+            if states := {one: optimizer.state[one] for one in group["params"] if self._is_compressed(one)}:
+                correct = _correct_adam if is_adam else _correct_sgd
+                correct(group, states, min(self._lookahead * (1 - momentum), _MOST_SHARE))
 
     def _is_compressed(self, parameter: Tensor) -> bool:
         has_gradient = parameter.grad is not None and not parameter.grad.is_sparse and parameter.numel() > 0
         return has_gradient and (self._parameters is None or parameter in self._parameters)
-
-    def _share(self, momentum: float) -> float:
-        return min(self._lookahead * (1 - momentum), _MOST_SHARE) if 0 < momentum < 1 else 0.0
 
 
 States = Mapping[Tensor, Mapping[str, Tensor]]
 
 
 def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> None:
-    if not share:
-        return
     lr, (beta1, beta2) = float(group["lr"]), map(float, group["betas"])
     coupled_decay = 0.0 if group["decoupled_weight_decay"] else group["weight_decay"]
     counters = [state["step"] for state in states.values()]
@@ -143,15 +141,14 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> Non
         debias, root_debias = 1 - beta1**step, math.sqrt(1 - beta2**step)
         variance = state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
         for weights, gradient, momentum, squares in _slices(parameter, state["exp_avg"], variance):
-            ahead = _gradient_seen(weights, gradient, coupled_decay, maximize=group["maximize"])
-            ahead = ahead.sub(momentum, alpha=1 / debias)
-            scale = squares.sqrt().add_(group["eps"] * root_debias)
-            weights.addcdiv_(ahead, scale, value=-lr * share * root_debias)
+            seen = _gradient_seen(weights, gradient, coupled_decay, maximize=group["maximize"])
+            ahead, root = seen.sub(momentum, alpha=1 / debias), squares.sqrt()
+            if root.dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
+                root = root.float().clamp_(min=_LEAST_FP16_ROOT)
+            weights.addcdiv_(ahead, root.add_(group["eps"] * root_debias), value=-lr * share * root_debias)
 
 
 def _correct_sgd(group: Mapping[str, Any], states: States, share: float) -> None:
-    if not share or group["nesterov"]:  # Nesterov's momentum already looks ahead.
-        return
     # SGD's buffer is a sum of gradients, not their mean.
     lr, gain = float(group["lr"]), (1 - group["dampening"]) / (1 - group["momentum"])
     for parameter, state in states.items():

@@ -101,6 +101,18 @@ def test_coupled_weight_decay_counts_as_a_part_of_the_gradient(make):
 def test_sgd_without_heavy_ball_momentum_is_left_alone(options):
     plain, ours = (SGD(parameters(), LR, **options) for _ in range(2))
     torch.testing.assert_close(train(ours, compensated(ours)), train(plain), atol=0, rtol=0)
+    assert len(ours.state) == len(plain.state)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
+def test_tiny_and_zero_gradients_of_16_bit_parameters_take_bounded_steps(dtype):
+    weight = nn.Parameter(torch.zeros(3, dtype=dtype))
+    optimizer = AdamW([weight], LR, fused=True)
+    hook = compensated(optimizer)
+    for sign in (1, -1, 1):
+        weight.grad, hook.due = sign * torch.tensor([0.0, 1e-4, 1.0], dtype=dtype), True
+        optimizer.step()
+    assert weight.abs().max() < 3 * LR
 
 
 def test_only_compressed_parameters_and_steps_are_corrected_and_the_state_stays_torchs():
