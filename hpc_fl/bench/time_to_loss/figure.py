@@ -21,6 +21,7 @@ _COLOURS: Final = (
     STACK[5],
     STACK[0],
     STACK[2],
+    "#7C3AED",
     STACK[3],
     GREY,
 )

@@ -127,6 +127,11 @@ def _onebit(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> AbstractCon
     return _per_step(model, optimizer, hvd.Compression.onebit(**knobs), OneBit(**knobs).nbytes(_size(model)))
 
 
+def _compensated(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> AbstractContextManager[Trainer]:
+    sent = round(4 * knobs["ratio"] * _size(model))
+    return _per_step(model, optimizer, hvd.Compression.compensated(**knobs), sent)
+
+
 @contextmanager
 def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Trainer]:
     codec, period = Chunks(keep=knobs["keep"]), knobs["period"]
@@ -176,6 +181,7 @@ METHODS: Final[Mapping[str, Method]] = {
     "hpc_fl dense": Method(DENSE, _dense, 2, 2, ours=True),
     "hpc_fl top-k": Method("topk", _topk, 3, 10, ours=True),
     "hpc_fl 1-bit": Method("onebit", _onebit, 3, 10, ours=True),
+    "hpc_fl compensated": Method("compensated", _compensated, 3, 10, ours=True),
     "hpc_fl DiLoCo + chunks": Method("diloco", _diloco, 1, 10, ours=True),
     FREE: Method(DENSE, _alone, 2, 10),
 }

@@ -17,6 +17,7 @@ GRIDS: Final[Mapping[str, Sequence[Knobs]]] = {
     "local_sgd": ({"period": 20}, {"period": 40}, {"period": 8}),
     "topk": ({"ratio": 0.01}, {"ratio": 0.03}, {"ratio": 0.003}),
     "onebit": ({"block": 384}, {"block": 128}, {"block": 32}),
+    "compensated": ({"ratio": 0.04}, {"ratio": 0.02}, {"ratio": 0.01}),
     "diloco": ({"period": 8, "keep": 1024}, {"period": 4, "keep": 1024}, {"period": 4, "keep": 256}),
 }
 """The other curves' three settings, which are tried at the dense learning rate."""
