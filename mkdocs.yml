@@ -133,6 +133,7 @@ nav:
           - hpc_fl.compression.backends: reference/api/hpc_fl.compression.backends.md
   - Benchmarks:
       - benchmarks/README.md
+      - benchmarks/final-loss.md
       - benchmarks/time-to-loss.md
       - benchmarks/collectives.md
       - benchmarks/gossip.md

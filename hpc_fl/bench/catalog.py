@@ -235,7 +235,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "final_loss": Benchmark(
         "Held-out loss of ddp.compress with an optimiser after equal steps, against DDP.",
-        90, "task=cnn steps=20 seeds=0 lr=100", {
+        150, "task=cnn steps=20 seeds=0 lr=100", {
         "task": ("decoder,minilm,cnn", "Train a decoder with AdamW, fine-tune with Adam, a CNN with SGD."),
         "saving": ("20,50", "Factors by which the bytes shrink. Other learning rates run only 20."),
         "lr": ("100,50,200", "Learning rates, in per cent of each task's."),

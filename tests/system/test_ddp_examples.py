@@ -31,13 +31,13 @@ def byte_counts(printed):
 
 
 def test_the_tutorial_compresses_learns_and_resumes_exactly(results):
-    dense, topk, onebit, halfway, resumed = results["tutorial"]
-    for printed, share in ((dense, 1.0), (topk, 0.03), (onebit, 0.05)):
+    dense, default, fiftieth, halfway, resumed = results["tutorial"]
+    for printed, share in ((dense, 1.0), (default, 0.055), (fiftieth, 0.025)):
         sent, uncompressed = byte_counts(printed)
         assert share / 3 < sent / uncompressed <= share
         assert float(re.search(r"accuracy (\S+),", printed)[1]) > 0.85
-    assert resumed.partition("sent")[0] == topk.partition("sent")[0] != halfway.partition("sent")[0]
-    assert byte_counts(resumed)[1] == byte_counts(topk)[1] / 2
+    assert resumed.partition("sent")[0] == default.partition("sent")[0] != halfway.partition("sent")[0]
+    assert byte_counts(resumed)[1] == byte_counts(default)[1] / 2
 
 
 def test_the_tutorial_quotes_its_script():

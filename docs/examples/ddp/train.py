@@ -10,12 +10,11 @@ import torch.distributed as dist
 from torch import nn
 
 import hpc_fl
-from hpc_fl.compression import OneBit, TopK
 from hpc_fl.data import digits
 
-CODECS = {"dense": None, "topk": TopK(ratio=0.01), "onebit": OneBit(block=256)}
 parser = argparse.ArgumentParser()
-parser.add_argument("--codec", choices=CODECS, default="topk")
+parser.add_argument("--ratio", type=float, help="The share of the bytes to send. The default is 0.05.")
+parser.add_argument("--dense", action="store_true", help="Send uncompressed gradients.")
 parser.add_argument("--steps", type=int, default=120)
 parser.add_argument("--checkpoint", type=Path, help="Resume from this file if it exists, and write it.")
 args = parser.parse_args()
@@ -30,9 +29,13 @@ x, y = (torch.from_numpy(one).to(device) for one in data.train.rows(np.arange(ra
 torch.manual_seed(0)
 net = nn.Sequential(nn.Flatten(), nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10)).to(device)
 model = nn.parallel.DistributedDataParallel(net)
-state = hpc_fl.ddp.compress(model, CODECS[args.codec])
-optimizer, first = torch.optim.SGD(model.parameters(), lr=0.2), 0
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+if args.dense:
+    state = hpc_fl.ddp.compress(model)  # only counts the bytes
+else:
+    state = hpc_fl.ddp.compress(model, optimizer=optimizer, ratio=args.ratio)
 
+first = 0
 if args.checkpoint and args.checkpoint.exists():
     saved = torch.load(args.checkpoint, map_location="cpu")
     net.load_state_dict(saved["model"])

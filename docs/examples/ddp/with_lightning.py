@@ -14,7 +14,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpc_fl
-from hpc_fl.compression import OneBit
 
 
 class Compression(lightning.Callback):
@@ -26,7 +25,7 @@ class Compression(lightning.Callback):
     saved: dict[str, Any] | None = None
 
     def on_fit_start(self, trainer: lightning.Trainer, module: lightning.LightningModule) -> None:
-        self.state = hpc_fl.ddp.compress(trainer.strategy.model, OneBit(block=256))
+        self.state = hpc_fl.ddp.compress(trainer.strategy.model, optimizer=trainer.optimizers)
         if self.saved is not None:
             self.state.load_state_dict(self.saved)
             self.saved = None

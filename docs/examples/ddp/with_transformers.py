@@ -11,7 +11,6 @@ import torch
 from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
 
 import hpc_fl
-from hpc_fl.compression import TopK
 
 
 class CompressedTrainer(Trainer):
@@ -23,7 +22,7 @@ class CompressedTrainer(Trainer):
     def training_step(self, model: torch.nn.Module, *args: Any, **kwargs: Any) -> torch.Tensor:
         # This method gets the DDP module. Callbacks get only the bare model.
         if self.compression is None:
-            self.compression = hpc_fl.ddp.compress(model, TopK(ratio=0.01))
+            self.compression = hpc_fl.ddp.compress(model, optimizer=self.optimizer)
             if self.saved:
                 self.compression.load_state_dict(*(torch.load(file) for file in self.saved))
         return super().training_step(model, *args, **kwargs)
