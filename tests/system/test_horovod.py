@@ -135,11 +135,13 @@ def test_requests_fail_instead_of_hanging_after_a_shutdown(tmp_path: Path) -> No
         3,
         tmp_path,
         """
+        import time
         import numpy as np
         from hpc_fl.comm.runtime import start
         from hpc_fl.errors import TransportError
 
         transport = start(timeout=60.0, transport="horovod")
+        time.sleep(1.5 * (transport.rank == 1))  # The others meanwhile check that Horovod still runs.
         transport.allreduce(np.ones(3))
         if transport.rank == 1:
             transport._hvd.shutdown()

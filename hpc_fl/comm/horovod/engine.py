@@ -6,8 +6,9 @@ the named operations that all ranks have requested and run them, with NCCL on GP
 
 import os
 import sys
+import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
@@ -23,6 +24,8 @@ WORDS: Final = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
 """The integer dtype in which an element is sent, by element size in bytes."""
 Finish: TypeAlias = Callable[[Any], object] | None
 _INSTALL: Final = "run: bash scripts/install_horovod.sh"
+_CHECK_SECONDS: Final = 1.0
+"""How often a pending request checks that Horovod still runs."""
 
 
 def load_horovod() -> Any:
@@ -82,6 +85,18 @@ def horovod_error(what: str, error: Exception) -> TransportError:
     return TransportError(f"{what} failed: {str(error).strip().partition(chr(10))[0]}")
 
 
+def _require_running(hvd: Any) -> None:
+    """Raise Horovod's error if any rank has shut it down.
+
+    Horovod has no query for this, so submit a broadcast from rank -1, which it rejects without communicating.
+    """
+    try:
+        hvd.broadcast_async_(sys.modules["torch"].empty(0, device="cpu"), -1)
+    except RuntimeError as error:
+        if "invalid root rank" not in str(error):
+            raise
+
+
 @dataclass(slots=True, eq=False)
 class HorovodRequest:
     """A Request for one Horovod operation. Horovod keeps its tensors alive until it completes.
@@ -96,6 +111,7 @@ class HorovodRequest:
     limit: float | None
     finish: Finish
     failure: TransportError | None = None
+    checked: float = field(default_factory=time.monotonic)
 
     def wait(self, timeout: float | None = None) -> None:
         limit = self.limit if timeout is None else timeout
@@ -113,7 +129,7 @@ class HorovodRequest:
         if self.handle is None:
             return True
         try:
-            if not self.hvd.poll(self.handle):
+            if not self._is_complete():
                 return False
             result = self.hvd.synchronize(self.handle)
             self.handle = None
@@ -126,3 +142,12 @@ class HorovodRequest:
             self.failure = horovod_error(self.what, error)
             raise self.failure from None
         return True
+
+    def _is_complete(self) -> bool:
+        if self.hvd.poll(self.handle):
+            return True
+        # An operation that is submitted during a shutdown can enter Horovod's queue after that was emptied.
+        if time.monotonic() - self.checked > _CHECK_SECONDS:
+            self.checked = time.monotonic()
+            _require_running(self.hvd)
+        return False

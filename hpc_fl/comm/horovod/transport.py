@@ -70,7 +70,9 @@ class HorovodTransport:
         sets = {tuple(range(mpi.size)): hvd.global_process_set}
         self.direct_device = bool(hvd.nccl_built())
         self.timeout, self._messages = timeout, Messages(direct_device=self.direct_device)
-        self._init_group(hvd, mpi, tuple(range(mpi.size)), sets, "hpc_fl")
+        # An operation can stay in Horovod's queue across a restart, so names must differ between starts.
+        prefix = f"hpc_fl-{broadcast_bytes(mpi, os.urandom(4)).hex()}"
+        self._init_group(hvd, mpi, tuple(range(mpi.size)), sets, prefix)
         self._root = True
 
     def _init_group(

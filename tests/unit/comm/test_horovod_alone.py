@@ -18,6 +18,8 @@ from hpc_fl.errors import ConfigError, TransportError, TransportTimeout
 class FakeHorovod:
     """horovod.torch with one operation: complete after so many polls, then returning or raising."""
 
+    shut_down = False
+
     def __init__(self, polls: int, outcome: object) -> None:
         self.polls, self.outcome, self.synchronized = polls, outcome, 0
 
@@ -31,6 +33,11 @@ class FakeHorovod:
         if isinstance(self.outcome, Exception):
             raise self.outcome
         return self.outcome
+
+    def broadcast_async_(self, _tensor, root):
+        assert root < 0
+        running = f"broadcast received invalid root rank {root} for provided process set"
+        raise RuntimeError("Horovod has been shut down." if self.shut_down else running)
 
 
 def request(hvd: FakeHorovod, limit: float | None = None, finish: Any = None) -> HorovodRequest:
@@ -56,6 +63,16 @@ def test_a_wait_can_be_repeated_after_a_timeout() -> None:
             pending.wait(timeout)
     hvd.polls = 0
     pending.wait()
+
+
+def test_a_request_that_a_shutdown_has_missed_fails(monkeypatch):
+    monkeypatch.setattr("hpc_fl.comm.horovod.engine._CHECK_SECONDS", -1.0)
+    hvd = FakeHorovod(10**9, None)
+    pending = request(hvd, limit=60.0)
+    assert not pending.done()
+    hvd.shut_down = True
+    with pytest.raises(TransportError, match="something failed: Horovod has been shut down"):
+        pending.wait()
 
 
 @pytest.mark.parametrize("error", [RuntimeError("it broke\nat line 1"), ValueError("it broke")])
