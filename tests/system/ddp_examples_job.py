@@ -22,6 +22,7 @@ import hpc_fl
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs" / "examples" / "ddp"
+RELEASED = ROOT / "tests" / "released"
 
 
 def run(script, *arguments):
@@ -46,6 +47,15 @@ def with_and_without_residuals(script, checkpoint):
     printed.append(run(script, f"{script.stem}/resumed", checkpoint))
     with patch.object(hpc_fl.ddp.CompressionState, "load_state_dict"):
         run(script, f"{script.stem}/forgetful", checkpoint)
+    return printed
+
+
+def released():
+    """Run the examples of earlier releases as they were. The framework examples take an output folder."""
+    printed = {}
+    for script in sorted(RELEASED.glob("*/examples/ddp/*.py")):
+        name = f"{script.parents[2].name}/{script.stem}"
+        printed[name] = run(script, *([name] if script.stem.startswith("with_") else []))
     return printed
 
 
@@ -80,6 +90,7 @@ if __name__ == "__main__":
         results = {
             "tutorial": tutorial(),
             "compiled": compiled(),
+            "released": released(),
             "transformers": with_and_without_residuals(EXAMPLES / "with_transformers.py", "checkpoint-10"),
             "lightning": with_and_without_residuals(EXAMPLES / "with_lightning.py", "epoch=0.ckpt"),
         }

@@ -48,6 +48,13 @@ def test_the_tutorial_quotes_its_script():
     assert all(line.strip() in script for block in blocks for line in block.splitlines())
 
 
+def test_ddp_examples_of_earlier_releases_still_run(results):
+    assert float(re.search(r"accuracy (\S+),", results["released"]["ae29da1e/train"])[1]) > 0.85
+    for printed in results["released"].values():
+        sent, uncompressed = byte_counts(printed)
+        assert 0 < sent < 0.06 * uncompressed
+
+
 def test_compiled_modules_train_like_uncompiled_ones_and_have_the_same_state(results):
     plain, *compiled = results["compiled"]
     assert compiled == [plain, plain]

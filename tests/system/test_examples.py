@@ -161,7 +161,10 @@ def without_prose(file):
 
 @pytest.mark.slow
 def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
-    """As they were, all in one job. Those that are the same today have been run above, or by test_run."""
+    """As they were, all in one job. Those that are the same today have been run above, or by test_run.
+
+    The DDP examples need torchrun, so test_ddp_examples runs them.
+    """
     make_pretrained(tmp_path / "model")
     arguments = {"per_step_gossip.py": ["", ",allreduce"], "pretrained.py": [f",{tmp_path / 'model'}"]}
     make_writer(tmp_path / "writer")
@@ -170,7 +173,8 @@ def test_examples_of_earlier_releases_still_run(tmp_path: Path) -> None:
     for folder in sorted(RELEASED.glob("*/examples")):
         for file in sorted(one for one in folder.rglob("*.*") if one.suffix in (".py", ".yaml")):
             today = EXAMPLES / file.relative_to(folder)
-            if not today.exists() or without_prose(today) != without_prose(file):
+            unchanged = today.exists() and without_prose(today) == without_prose(file)
+            if not unchanged and file.parent.name != "ddp":
                 changed += [f"{file}{more}" for more in arguments.get(file.name, [""])]
     output = start([str(RELEASED / "run_examples.py"), *changed], tmp_path)
     found = dict(re.findall(r"^(\S+): .*accuracy +(0\.\d+)", output, re.MULTILINE))
