@@ -143,6 +143,12 @@ class Residual:
         now, after = self.both()
         self._buffers, self._kept, self._restored = (after, now), self._new, None
 
+    def scale(self, factor: float) -> None:
+        """Multiply the residual that was just committed by ``factor``."""
+        for piece, (codec, kept) in self._kept.items():
+            self._stored(piece).of(self.both()[0]).mul_(factor)
+            self._kept[piece] = codec, apply_decay(kept, factor)
+
     def formed(self) -> Tensor | None:
         """Return the residual (n,), or None if there is none yet.
 

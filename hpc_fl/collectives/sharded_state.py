@@ -53,6 +53,12 @@ class ShardedState(Compressed):
             self._server.commit()
             self._sums = self._server.both()[1]
 
+    def scale_residuals(self, factor: float) -> None:
+        """Multiply this rank's residuals by ``factor``, after a call to which the rank has contributed."""
+        for residual in (self._residual, self._server):
+            if residual is not None:
+                residual.scale(factor)
+
     def savepoint(self) -> Callable[[], None]:
         roll_back_residual, server, sums = super().savepoint(), copy(self._server), self._sums
 

@@ -29,7 +29,7 @@ from hpc_fl.errors import NotFiniteError
 from hpc_fl.optimizers.bucket import NONE, Bucket, views_of
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
 from hpc_fl.optimizers.buckets import BucketQueue, BucketWait, agree_on_order
-from hpc_fl.optimizers.delay_compensation import DelayCompensation
+from hpc_fl.optimizers.delay_compensation import DelayCompensation, Method
 
 _SAVED: Final = "s"
 """Follows the kinds in the first bucket's note if this rank has saved its state since the last step."""
@@ -43,16 +43,21 @@ class CompressedHook(Hook):
         transport: Its ranks.
         codec: The codec, which is adapted to each bucket.
         scale: Returns the loss scale of the current backward pass.
-        decay: The factor by which the residuals shrink in each exchange.
+        method: The method that has chosen the codec, if any.
     """
 
     def __init__(
-        self, replica: Replica, transport: Transport, codec: Codec, scale: Callable[[], float], decay: float
+        self,
+        replica: Replica,
+        transport: Transport,
+        codec: Codec,
+        scale: Callable[[], float],
+        method: Method | None,
     ) -> None:
         super().__init__(replica, transport)
         self._codec, self._read_scale = codec, scale
         self._reductions = BucketReductions(
-            transport, partial(for_bucket, codec), ledger=self.ledger, decay=decay
+            transport, partial(for_bucket, codec), ledger=self.ledger, method=method
         )
         self._queue, self._thread = BucketQueue(self._send), CollectiveQueue("hpc_fl ddp")
         self._pending: Checkpoint | None = None

@@ -128,7 +128,7 @@ def compress(
         optimizer: The SGD, Adam or AdamW that trains the module, or a list of them. It gets a hook that
             compensates the delay of error feedback after each step. Its settings and state are not changed.
         ratio: With ``optimizer``, the largest share of the uncompressed float32 bytes to send, from 0.01 to
-            1. The default is 1/20. Below 1/25, some runs end with a much higher loss.
+            1. The default is 1/20.
         loss_scale: Returns the current loss scale, if the script scales its loss without a ``GradScaler``.
 
     Returns:
@@ -166,9 +166,7 @@ def compress(
     else:
         if loss_scale is None:
             watch_scalers()
-        hook = CompressedHook(
-            replica, transport, chosen, loss_scale or current_scale, method.decay if method else 1.0
-        )
+        hook = CompressedHook(replica, transport, chosen, loss_scale or current_scale, method)
         if method and transport.size > 1:  # A single rank's gradients are exact.
             for one in optimizers:
                 hook.compensate(one, method.lookahead)

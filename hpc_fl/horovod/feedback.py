@@ -20,6 +20,7 @@ from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.compressors import Shapes
 from hpc_fl.optimizers.bucket import Bucket, views_of
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
+from hpc_fl.optimizers.delay_compensation import Method
 
 
 class Outcome(IntEnum):
@@ -40,14 +41,14 @@ class RevocableReductions:
         transport: The ranks.
         codec: Returns the codec for a bucket, given the shapes of its tensors.
         mean: Whether to compute the weighted mean instead of the weighted sum.
-        decay: The factor by which the residuals shrink in each exchange.
+        method: The method that has chosen the codec, if any.
     """
 
     def __init__(
-        self, transport: Transport, codec: Callable[[Shapes], Codec], *, mean: bool, decay: float
+        self, transport: Transport, codec: Callable[[Shapes], Codec], *, mean: bool, method: Method | None
     ) -> None:
         self._transport, self._mean = transport, mean
-        self._reductions = BucketReductions(transport, codec, mean=mean, decay=decay)
+        self._reductions = BucketReductions(transport, codec, mean=mean, method=method)
         self.outcome = Outcome.APPLIED
         self._buckets: Sequence[Bucket] = ()
         self._round = self._first_round = 0

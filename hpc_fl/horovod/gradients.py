@@ -78,9 +78,8 @@ class GradientReducer:
     ) -> None:
         self._compression, self._options, self._groups = compression, options, groups
         self._overlap, self._sparse_as_dense = overlap, sparse_as_dense
-        method = compression.method if isinstance(compression, Compensated) else None
-        self._decay = method.decay if method else 1.0
-        self.compensation = DelayCompensation(method.lookahead) if method else None
+        self._method = compression.method if isinstance(compression, Compensated) else None
+        self.compensation = DelayCompensation(self._method.lookahead) if self._method else None
         self.weight: float | None = None
         self.sees_steps = self._synchronized = False
         self._layouts: int = 0
@@ -136,7 +135,7 @@ class GradientReducer:
         self._engine, self._number, self._layouts = engine, next(engine.optimizers), 0
         self._common: dict[int, SharedBuffers] = {}
         self._reductions = RevocableReductions(
-            engine.transport, self._codec, mean=self._options.op is Average, decay=self._decay
+            engine.transport, self._codec, mean=self._options.op is Average, method=self._method
         )
         engine.held.callback(self._reductions.close)
         self._select([one for one in self.buckets.watched if one.requires_grad])

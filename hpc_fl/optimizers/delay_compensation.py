@@ -8,6 +8,7 @@ step follows the newest gradient g instead of the momentum m::
 
 Since g - m is proportional to the last change of m, this extrapolates the weights by a few steps. The
 optimiser's own step is the first term, and a hook adds the second, so the method has no state of its own.
+Residuals that outweigh the new gradient are damped as well: see :func:`residual_damping`.
 
 The update is the quasi-hyperbolic momentum of Ma, Yarats: Quasi-Hyperbolic Momentum and Adam for Deep
 Learning, ICLR 2019.
@@ -32,6 +33,8 @@ _HEADROOM: Final = 1.02
 """Reserves bytes for the messages' headers."""
 _BLOCKS: Final = (32, 64, 128)
 _CHUNK: Final = 512
+_DAMPING_LEVELS: Final = 16
+"""The damping is rounded to so many levels, so that it rarely depends on how a device rounds a norm."""
 _MOST_SHARE: Final = 0.5
 """A larger share leaves too little momentum for high learning rates."""
 _LEAST_FP16_ROOT: Final = 2.0**-12
@@ -76,6 +79,17 @@ class Method:
 
 def _chunk_bits(keep: int) -> float:
     return 8 * Chunks(_CHUNK, keep, 1).nbytes(_CHUNK) / _CHUNK
+
+
+def residual_damping(own: float, mean: float) -> float:
+    """Return a factor for a rank's residuals, given the norms of its gradient and of the compressed mean.
+
+    A true mean is rarely longer than one rank's gradient. A longer one consists mostly of outdated residuals,
+    as after a spike or in the first steps from scratch, and would dominate many further steps.
+    """
+    if not 0 < own < mean < math.inf:
+        return 1.0
+    return round(_DAMPING_LEVELS * (own / mean) ** 2) / _DAMPING_LEVELS
 
 
 def require_supported(optimizer: object) -> Optimizer:

@@ -43,6 +43,27 @@ def test_the_correction_removes_the_oscillation_of_the_same_codec():
     assert ours < 0.1 * module().item() < plain
 
 
+@pytest.mark.parametrize(("size", "ratio"), [(2, None), (3, 0.02)])
+def test_the_residual_of_a_spike_does_not_dominate_later_gradients(size, ratio):
+    def work(group):
+        module = nn.Linear(4099, 1, bias=False)
+        ddp = nn.parallel.DistributedDataParallel(module, process_group=group, init_sync=False)
+        optimizer = ADAMW(module.parameters())
+        ddp_ranks.compress(ddp, optimizer=optimizer, ratio=ratio)
+        generator, lengths = torch.Generator().manual_seed(group.rank()), []
+        for factor in (1, 1, 1000, 1, 1, 1):
+            optimizer.zero_grad()
+            gradient = factor * torch.randn(1, 4099, generator=generator)
+            ddp(gradient).sum().backward()
+            lengths.append(module.weight.grad.norm() / gradient.norm())
+            optimizer.step()
+        return lengths
+
+    *_, after_the_spike, later, last = on_ranks(size, work)[0]
+    assert after_the_spike > 100
+    assert 0.1 < min(later, last) <= max(later, last) < 1
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(("size", "ratio"), [(2, None), (3, 0.02)])

@@ -48,7 +48,9 @@ def resumed(model, optimizer, compression, **options):
     return model, optimizer
 
 
-def test_each_step_is_the_codecs_with_one_correction_also_after_a_copy_or_a_second_wrapping():
+def test_each_step_is_the_codecs_with_one_correction_also_after_a_copy_or_a_second_wrapping(monkeypatch):
+    monkeypatch.setattr("hpc_fl.optimizers.bucket_reductions.residual_damping", lambda *_: 1.0)
+
     def work():
         model, optimizer = distributed(hvd.Compression.onebit(64))
         optimizer.register_step_post_hook(hook := DelayCompensation(3.0))
@@ -64,6 +66,21 @@ def test_each_step_is_the_codecs_with_one_correction_also_after_a_copy_or_a_seco
         return expected
 
     assert torch.equal(*on_ranks(2, work))
+
+
+def test_a_sum_damps_the_residual_of_a_spike_as_a_mean_does():
+    def gradients(op):
+        weight, generator = torch.zeros(4099, requires_grad=True), torch.Generator().manual_seed(hvd.rank())
+        optimizer = hvd.DistributedOptimizer(AdamW([weight]), compression=COMPENSATED, op=op)
+        for factor in (1, 1, 1000, 1, 1, 1):
+            optimizer.zero_grad()
+            (weight @ (factor * torch.randn(4099, generator=generator))).backward()
+            optimizer.step()
+        return weight.grad.clone()
+
+    mean, total = on_ranks(4, lambda: (gradients(hvd.Average), gradients(hvd.Sum)))[0]
+    assert mean.std() < 1
+    assert torch.equal(4 * mean, total)
 
 
 @pytest.mark.sampled

@@ -10,7 +10,12 @@ from torch.optim import SGD, Adam, AdamW, RMSprop
 
 from hpc_fl.errors import CodecError, ModelError
 from hpc_fl.optimizers import delay_compensation
-from hpc_fl.optimizers.delay_compensation import DelayCompensation, Method, require_supported
+from hpc_fl.optimizers.delay_compensation import (
+    DelayCompensation,
+    Method,
+    require_supported,
+    residual_damping,
+)
 
 LR, STEPS = 0.01, 5
 
@@ -54,6 +59,14 @@ def test_a_method_stays_within_its_share_of_the_bytes_and_uses_most_of_a_small_o
 def test_a_ratio_out_of_range_is_named(ratio):
     with pytest.raises(CodecError, match=r"ratio: got .* from 0\.01 to 1"):
         Method.within(ratio)
+
+
+@pytest.mark.parametrize(
+    ("own", "mean", "factor"),
+    [(1, 2, 0.25), (1, 100, 0), (1, 1.01, 1), (2, 1, 1), (0, 1, 1), (1, float("inf"), 1)],
+)
+def test_residuals_are_damped_only_if_the_mean_outweighs_a_ranks_gradient(own, mean, factor):
+    assert residual_damping(own, mean) == factor
 
 
 @pytest.mark.parametrize("implementation", [{}, {"foreach": True}, {"fused": True}], ids=str)
