@@ -201,6 +201,8 @@ class CompressedHook(Hook):
                 self._discards.record()
         for received, future in self._received:
             future.set_result(received.buffer)
+        if len(self._borrowing) < len(self._queue.laid_out):
+            self._ddp_views.clear()  # DDP may replace its buffers, and the views would keep them alive.
         self._queue.forget()
         self._used.clear()
         self._received, self._roll_backs, self._saved = [], [], False

@@ -7,10 +7,12 @@ import pytest
 import torch
 from laws.ddp_ranks import MAIN, WITH_FEEDBACK, Net, Rank, assert_conserved, on_ranks
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.compression import BF16, FP16, QSGD, Identity, LowRank, SignSGD, TopK
 from hpc_fl.compression.specs import ChainSpec, TopKSpec
+from hpc_fl.ddp.compressed_hook import CompressedHook
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
 
 OPTIONS = {
@@ -279,3 +281,20 @@ def test_later_steps_do_not_overwrite_a_gradient_that_the_script_keeps():
         return gathered(rank)
 
     assert_conserved(on_ranks(2, work))
+
+
+def test_the_buffers_that_ddp_replaces_after_its_first_step_are_freed(monkeypatch):
+    buffers, average = [], CompressedHook._average
+
+    def noted(hook, bucket, **options):
+        buffers.append(StorageWeakRef(bucket.buffer.untyped_storage()))
+        return average(hook, bucket, **options)
+
+    def work(group):
+        rank = Rank(group, Net(), "onebit").train([0])
+        (first,) = buffers
+        rank.ddp(1, 0)  # DDP rebuilds its buckets in the forward pass.
+        assert first.expired()
+
+    monkeypatch.setattr(CompressedHook, "_average", noted)
+    on_ranks(1, work)
