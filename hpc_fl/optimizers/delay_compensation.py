@@ -156,7 +156,8 @@ def _correct_adam(group: Mapping[str, Any], states: States, share: float) -> Non
         variance = state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
         for weights, gradient, momentum, squares in _slices(parameter, state["exp_avg"], variance):
             seen = _gradient_seen(weights, gradient, coupled_decay, maximize=group["maximize"])
-            ahead, root = seen.sub(momentum, alpha=1 / debias), squares.sqrt()
+            # MKL's sqrt is 20 times slower on zeros, of which embeddings have many.
+            ahead, root = seen.sub(momentum, alpha=1 / debias), squares.rsqrt().reciprocal_()
             if root.dtype == torch.float16:  # The stored squares may have underflowed, and so would eps.
                 root = root.float().clamp_(min=_LEAST_FP16_ROOT)
             weights.addcdiv_(ahead, root.add_(group["eps"] * root_debias), value=-lr * share * root_debias)

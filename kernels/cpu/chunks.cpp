@@ -5,6 +5,7 @@
 // too few candidates, the chunk is scanned again with a lower bound; by then it is in the L1 cache.
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 
 #include "magnitude.h"
 #include "parts.h"
@@ -51,6 +52,10 @@ struct Format {
     // Returns the least-squares scale of the magnitudes, and writes their levels at that scale.
     float fit(const float* magnitudes, int64_t count, int32_t* levels) const {
         if (!count) return 0;
+        if (bits == 1) {  // there is one level, whose best scale is the mean
+            std::fill(levels, levels + count, 0);
+            return static_cast<float>(std::accumulate(magnitudes, magnitudes + count, 0.0) / count);
+        }
         float least[4] = {magnitudes[0], magnitudes[0], magnitudes[0], magnitudes[0]};
         for (int64_t j = 0; j < count / 4 * 4; ++j) least[j % 4] = std::min(least[j % 4], magnitudes[j]);
         float scale = std::min(std::min(least[0], least[1]), std::min(least[2], least[3]));
