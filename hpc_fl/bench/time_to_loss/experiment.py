@@ -17,9 +17,7 @@ from hpc_fl.core.versions import version_of
 
 _TRAINING_VERSION: Final = 1
 """Part of every key. Raise it when a change to this benchmark's code alters curves or timings."""
-_TIMED_PACKAGES: Final = (
-    "backends", "collectives", "comm", "compression", "exchange", "horovod", "optimizers",
-)  # fmt: skip
+_TIMED_PACKAGES: Final = ("collectives", "comm", "compression", "exchange", "horovod", "optimizers")
 """The packages whose code is timed, so that a change in them invalidates stored timings."""
 
 
