@@ -295,9 +295,9 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "case": (None, "Configurations to audit, such as party/central or dp_sgd/scaffold (default: all)."),
         "seed": ("0", "Seed that decides which canaries are present."),
     }),
-    "step": Benchmark("Per-step exchange, against Horovod and DDP.", 11, "case=mlp,latency times=3", {
+    "step": Benchmark("Per-step exchange, against Horovod and DDP.", 15, "case=mlp,latency times=3", {
         "case": (
-            "resnet18,mlp,transformer,latency,lab,ddp,hidden,accuracy",
+            "resnet18,mlp,transformer,latency,lab,ddp,hidden,accuracy,overhead,memory",
             "Cases; lab, ddp and hidden need root.",
         ),
         "times": ("8", "Repetitions of two timed steps."),

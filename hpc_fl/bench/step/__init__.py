@@ -13,6 +13,7 @@ from hpc_fl.bench.collectives.ranks import best_settings
 from hpc_fl.bench.processes import run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.step.ddp_hooks import BUILT_IN, COMPRESSED, DDP, DENSE, POWERSGD
+from hpc_fl.bench.step.overhead import memory_records, time_records
 from hpc_fl.bench.step.ranks import accuracies, measure_all
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
@@ -153,4 +154,6 @@ _CASES: Final[dict[str, Callable[[BenchmarkOptions, str], list[Record]]]] = {
     "ddp": _ddp_in_lab,
     "hidden": _hidden,
     "accuracy": _accuracy,
+    "overhead": lambda opts, _: time_records(opts.number("ranks", 2), opts.number("times")),
+    "memory": lambda opts, _: memory_records(opts.number("ranks", 2)),
 }

@@ -1,6 +1,6 @@
-"""The targets of ``hpc-fl bench step case=ddp``."""
+"""The targets of ``hpc-fl bench step``."""
 
-from hpc_fl.bench.step import ddp_records
+from hpc_fl.bench.step import ddp_records, overhead
 from hpc_fl.bench.step.ddp_hooks import DDP, DENSE, WRAPPERS
 
 
@@ -14,3 +14,15 @@ def test_compression_is_held_to_ddp_and_to_the_fastest_built_in_hook():
     assert failed() == [("mlp, ddp.compress onebit", "DDP with bf16")]
     results[DENSE] |= {"seconds": 1.06, "differing": 1}
     assert {(f"mlp, {DENSE}", DDP), (f"{DENSE}, weights that differ from DDP's", "allowed")} < set(failed())
+
+
+def test_overheads_are_held_to_a_step_without_exchange_and_to_the_memory_of_ddp(monkeypatch):
+    def failed(records):
+        return [one.case.rpartition(", ddp.compress, ")[2] for one in records if one.holds is False]
+
+    seconds = dict.fromkeys(overhead._SUBJECTS, 2.3) | {"no exchange": 2.0, "ddp.compress, top-k": 2.5}
+    monkeypatch.setattr(overhead, "run_worker", lambda *_, **__: seconds)
+    assert failed(overhead.time_records(2, 1)) == ["top-k"]
+    peaks = {"DDP": 9.0, "ddp.compress, top-k": 10.4}
+    monkeypatch.setattr(overhead, "run_worker", lambda _, name, **__: peaks.get(name, 11.1))
+    assert failed(overhead.memory_records(2)) == ["1-bit"]
