@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -90,11 +91,8 @@ def _require_running(hvd: Any) -> None:
 
     Horovod has no query for this, so submit a broadcast from rank -1, which it rejects without communicating.
     """
-    try:
+    with suppress(ValueError):  # The rejection. A shutdown is a RuntimeError, and is checked first.
         hvd.broadcast_async_(sys.modules["torch"].empty(0, device="cpu"), -1)
-    except RuntimeError as error:
-        if "invalid root rank" not in str(error):
-            raise
 
 
 @dataclass(slots=True, eq=False)

@@ -36,8 +36,9 @@ class FakeHorovod:
 
     def broadcast_async_(self, _tensor, root):
         assert root < 0
-        running = f"broadcast received invalid root rank {root} for provided process set"
-        raise RuntimeError("Horovod has been shut down." if self.shut_down else running)
+        if self.shut_down:
+            raise RuntimeError("Horovod has been shut down.")
+        raise ValueError(f"broadcast received invalid root rank {root} for provided process set")
 
 
 def request(hvd: FakeHorovod, limit: float | None = None, finish: Any = None) -> HorovodRequest:
