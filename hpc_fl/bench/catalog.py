@@ -219,7 +219,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     }),
     "time_to_loss": Benchmark(
         "Time to a held-out loss when fine-tuning, against Horovod and torch.",
-        45, "steps=2 batch=2 tuning=8 held_out=8 seeds=0 stage=curves", {
+        60, "steps=2 batch=2 tuning=8 held_out=8 seeds=0 stage=curves", {
         "stage": ("curves,times", "Loss curves in shared memory; step times on virtual hosts (needs root)."),
         "results": ("runs/time_to_loss", "Folder of finished runs and timings, from which a run resumes."),
         "model": _ENCODER,

@@ -13,12 +13,12 @@ from typing import Any, Final
 from hpc_fl.bench import BenchmarkOptions
 from hpc_fl.bench.collectives.cases import HOROVOD, installed
 from hpc_fl.bench.collectives.ranks import SETTINGS
-from hpc_fl.bench.processes import run_worker
+from hpc_fl.bench.processes import TIME_LIMIT, run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.time_to_loss.experiment import Experiment, Timing
 from hpc_fl.bench.time_to_loss.methods import METHODS, NO_TIME_LIMIT
 from hpc_fl.bench.time_to_loss.protocol import CURVES, RANKS, TUNING_SEED, Outcome, Task, crossing
-from hpc_fl.bench.time_to_loss.ranks import measure, train_curve
+from hpc_fl.bench.time_to_loss.ranks import TURNS, measure, train_curve
 from hpc_fl.bench.time_to_loss.results import Link, curve_record, table, trial_lines
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
@@ -90,12 +90,13 @@ def _outcome(experiment: Experiment, name: str, *, train: bool) -> Outcome:
 
 
 def _measured(experiment: Experiment, rate: str, keys: Sequence[dict[str, Any]]) -> list[Any]:
-    """Return the stored result of each key, after measuring the missing ones on a virtual cluster."""
-    if missing := [key for key in keys if experiment.times.get(key) is None]:
+    """Return the stored result of each key, after measuring all of them together if any is missing."""
+    if any(experiment.times.get(key) is None for key in keys):
         if reason := netns.unavailable_reason(rate):
             raise ConfigError(f"stage: times needs a virtual cluster: {reason}. The curves are stored.")
         with NetLab(RANKS, rate) as lab:
-            run_worker(measure, asdict(experiment), missing, where=lab, variables=dict(SETTINGS["ring"]))
+            limit, variables = TURNS * TIME_LIMIT, dict(SETTINGS["ring"])
+            run_worker(measure, asdict(experiment), keys, where=lab, timeout=limit, variables=variables)
     return [experiment.times.get(key) for key in keys]
 
 

@@ -15,7 +15,7 @@ from hpc_fl.bench.time_to_loss.store import Store, digest_of
 from hpc_fl.compression.backends.library import find_library
 from hpc_fl.core.versions import version_of
 
-_TRAINING_VERSION: Final = 1
+_TRAINING_VERSION: Final = 2
 """Part of every key. Raise it when a change to this benchmark's code alters curves or timings."""
 _TIMED_PACKAGES: Final = ("collectives", "comm", "compression", "exchange", "horovod", "optimizers")
 """The packages whose code is timed, so that a change in them invalidates stored timings."""

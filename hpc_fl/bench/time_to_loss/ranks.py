@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from functools import cached_property
 from pathlib import Path
+from statistics import median_low
 from typing import Any, Final
 
 import numpy as np
@@ -22,6 +23,8 @@ from hpc_fl.bench.time_to_loss.protocol import TUNING_SEED, Curve, Point, Run, S
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 
+TURNS: Final = 3
+"""How often each method is timed on a link."""
 _EVALUATION_ROWS: Final = 64
 _NOMINAL_FLOPS: Final = 50e9
 _NOMINAL_BYTES_PER_SECOND: Final = 100e6 / 8
@@ -146,13 +149,21 @@ def train_curve(described: dict[str, Any], name: str) -> None:
         outcome_of(name, experiment.task, experiment.seeds, host.stored_or_trained)
 
 
+def time_in_turns(time_one: Callable[[str, Setting], Timing], keys: Sequence[dict[str, Any]]) -> list[Timing]:
+    """Return each key's median timing. The methods take turns, so that a drift in speed affects them all."""
+    turns = [[time_one(key["method"], Setting(**key["setting"])) for key in keys] for _ in range(TURNS)]
+    return [Timing(*map(median_low, zip(*own, strict=True))) for own in zip(*turns, strict=True)]
+
+
 def measure(described: dict[str, Any], keys: list[dict[str, Any]]) -> None:
-    """Store a measurement for each :meth:`Experiment.key`, on a virtual host. Every rank must call this."""
+    """Store the keys' timings, or the whole run of a single key, on a virtual host (collective)."""
     with _host(described) as (host, experiment, rank):
-        for key in keys:
-            subject = key["method"], Setting(**key["setting"])
-            result = (
-                host.confirm(*subject, key["seed"], key["steps"]) if "steps" in key else host.time(*subject)
-            )
-            if rank == 0:
+        results: Sequence[object]
+        if "steps" in keys[0]:
+            [key] = keys
+            results = [host.confirm(key["method"], Setting(**key["setting"]), key["seed"], key["steps"])]
+        else:
+            results = time_in_turns(host.time, keys)
+        if rank == 0:
+            for key, result in zip(keys, results, strict=True):
                 experiment.times.put(key, result)

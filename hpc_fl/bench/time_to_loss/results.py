@@ -10,9 +10,12 @@ from hpc_fl.bench.time_to_loss.experiment import Timing
 from hpc_fl.bench.time_to_loss.methods import FREE, HOROVOD_FP32, METHODS
 from hpc_fl.bench.time_to_loss.protocol import RANKS, Outcome, best_loss, crossing
 
-_WANTED_SPEEDUP: Final = 8
-_WANTED_AT: Final = "100mbit"
-"""The link on which hpc_fl should be ``_WANTED_SPEEDUP`` times as fast as Horovod."""
+_LOCAL_SGD, _POWERSGD = "torch local SGD", "DDP + PowerSGD"
+_TARGETS: Final[Mapping[str, Mapping[str, float]]] = {
+    "100mbit": {_LOCAL_SGD: 0.75, _POWERSGD: 0.75, FREE: 1.35, HOROVOD_FP32: 1 / 8},
+    "1gbit": {_LOCAL_SGD: 1.1, _POWERSGD: 1.1},
+}
+"""The most time of hpc_fl's fastest method relative to another method's, by link. It is 1 for other peers."""
 
 
 @dataclass(frozen=True)
@@ -51,13 +54,10 @@ class Link:
         if (fastest := self.fastest()) is None:
             return records
         best, seconds = fastest
-        targets: list[tuple[str, float | None]] = [
-            (name, None if name == FREE else 1.0) for name, one in METHODS.items() if not one.ours
-        ]
-        if self.rate == _WANTED_AT:
-            targets.insert(0, (HOROVOD_FP32, 1 / _WANTED_SPEEDUP))
+        targets = {name: None if name == FREE else 1.0 for name, one in METHODS.items() if not one.ours}
+        targets |= _TARGETS.get(self.rate, {})
         case = f"fastest of hpc_fl ({best})"
-        return records + [self._record(case, seconds, best, peer, target) for peer, target in targets]
+        return records + [self._record(case, seconds, best, peer, target) for peer, target in targets.items()]
 
     def _record(
         self, case: str, seconds: float | None, method: str, peer: str, target: float | None

@@ -28,6 +28,7 @@ from hpc_fl.bench.time_to_loss.protocol import (
     crossing,
     outcome_of,
 )
+from hpc_fl.bench.time_to_loss.ranks import time_in_turns
 from hpc_fl.bench.time_to_loss.results import Link, curve_record, table
 from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 
@@ -196,8 +197,20 @@ def test_time_to_target_includes_the_first_steps_and_records_show_wins_and_losse
     assert link.fastest() == ("hpc_fl top-k", 3.0 + 28 * 1.0)
     verdicts = {(r.yardstick, r.bar): r.holds for r in link.records() if r.bar}
     assert verdicts[HOROVOD_FP32, 1 / 8] is True
-    assert verdicts["DDP + PowerSGD", 1.0] is False
+    assert verdicts["DDP + PowerSGD", 0.75] is verdicts[FREE, 1.35] is False
     assert verdicts["Horovod fp16 (not installed)", 1.0] is None
+
+
+def test_methods_are_timed_in_turns_and_get_their_medians():
+    calls, seconds = [], iter([1.0, 20.0, 9.0, 40.0, 2.0, 30.0])
+
+    def time_one(method, _setting):
+        calls.append(method)
+        return Timing(2, 3.0, next(seconds), 7, 99)
+
+    keys = [Experiment.key("1gbit", method, Setting("dense", 1e-4)) for method in "ab"]
+    assert time_in_turns(time_one, keys) == [Timing(2, 3.0, median, 7, 99) for median in (2.0, 30.0)]
+    assert "".join(calls) == "ababab"
 
 
 def test_one_missed_seed_is_reported_as_not_reached_with_the_best_loss(link):
