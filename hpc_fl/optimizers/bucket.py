@@ -21,10 +21,13 @@ class Bucket:
             16-bit buffers, where scaling would round a second time.
         share: A codec can decode non-zero values for a parameter that has no gradient on any rank. Error
             feedback has counted them as sent, so each rank adds this share of them to its next gradient.
+        damping: The factor by which the last exchange has shrunk the residuals. The carry-over shrinks with
+            them, because the two cancel each other.
         carry: What is added to each parameter's next gradient. The tensors are replaced, never modified.
     """
 
     share = 0.0
+    damping = 1.0
 
     def __init__(
         self, number: int, parameters: Sequence[nn.Parameter], dtype: torch.dtype | None, factor: float
@@ -137,7 +140,7 @@ class Bucket:
             if kind != NONE:
                 self.carry.pop(parameter, None)
             elif self.share and view.isfinite().all():
-                self.carry[parameter] = view * self.share
+                self.carry[parameter] = view * (self.share * self.damping)
             yield parameter, view, kind
 
     def give(self, everyone: Iterable[str]) -> None:

@@ -59,6 +59,7 @@ class BucketReductions:
         GradScaler skips the step.
         """
         own = torch.linalg.vector_norm(bucket.flat) if self._method and weight > 0 else None
+        bucket.damping = 1.0
         reduced = self.of(bucket).allreduce(bucket.flat, weight, round_, note)
         if reduced.left_out:
             bucket.flat.fill_(torch.nan)
@@ -68,9 +69,9 @@ class BucketReductions:
         return reduced
 
     def _damp(self, bucket: Bucket, own: float, total_weight: float) -> None:
-        factor = residual_damping(own, float(torch.linalg.vector_norm(bucket.flat)) / total_weight)
-        if factor < 1:
-            cast("Sharded", self.of(bucket)).scale_residuals(factor)
+        bucket.damping = residual_damping(own, float(torch.linalg.vector_norm(bucket.flat)) / total_weight)
+        if bucket.damping < 1:
+            cast("Sharded", self.of(bucket)).scale_residuals(bucket.damping)
 
     def close(self) -> None:
         """Free the reductions."""

@@ -103,3 +103,19 @@ def test_only_payloads_reach_the_host():
     with standin.record() as activity:
         dense = sum(on_gpus(work))
     assert 0 < activity.d2h.nbytes < dense / 5
+
+
+@pytest.mark.parametrize("ratio", [None, 0.02])
+def test_the_residual_of_a_spike_is_damped(ratio):
+    def work(group, module):
+        make, lengths = partial(torch.optim.AdamW, lr=1e-4), []
+        rank = with_optimizer(group, module, make, ratio, find_unused_parameters=True, bucket_cap_mb=None)
+        for step, factor in enumerate((1.0, 1000.0, 1.0, 1.0)):
+            (rank.ddp(step, rank.rank) * factor).backward()
+            lengths.append(float(rank.module.head.weight.grad.norm()))
+            rank.step()
+        rank.state.close()
+        return lengths
+
+    first, _, after_the_spike, last = on_gpus(work)[0]
+    assert last < 3 * first < after_the_spike / 10
