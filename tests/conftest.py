@@ -16,6 +16,7 @@ import pytest
 from device_selection import hide_gpus, only_device_tests
 
 from hpc_fl.comm.launch.mpirun import find_mpirun
+from hpc_fl.comm.launchers import launched
 from hpc_fl.errors import ConfigError
 
 # Without this, a failed assert in tests/laws would not show its values.
@@ -125,6 +126,27 @@ def _no_flushes():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda _: None)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _allreduce_margins():
+    """Let thread ranks always choose the default dense allreduce, and yield the real margins.
+
+    Otherwise the load during one measurement would decide the bytes and the rounding of all later tests.
+    """
+    from hpc_fl.collectives.dense import auto
+
+    margins = auto._MARGINS
+    with pytest.MonkeyPatch.context() as patch:
+        if launched() is None:
+            patch.setattr(auto, "_MARGINS", (0.0,) * len(margins))
+        yield margins
+
+
+@pytest.fixture
+def fastest_allreduce(_allreduce_margins, monkeypatch):
+    """Let the measurement choose the dense allreduce, as it does outside the tests."""
+    monkeypatch.setattr("hpc_fl.collectives.dense.auto._MARGINS", _allreduce_margins)
 
 
 @pytest.fixture(scope="session")

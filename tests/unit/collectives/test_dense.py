@@ -40,6 +40,7 @@ def test_dense_allreduce_property(
 @pytest.mark.sampled
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("law", auto_laws.LAWS)
+@pytest.mark.usefixtures("fastest_allreduce")
 def test_auto_choice_property(
     law: Callable[[Transport], None], size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +182,7 @@ def chosen(seconds: Mapping[str, float], index: int, measured: list[int]) -> lis
     return [choices.at(i).name for i in range(index + 1)]
 
 
+@pytest.mark.usefixtures("fastest_allreduce")
 def test_the_fastest_is_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for number, (seconds, name) in enumerate(
         [
@@ -195,6 +197,7 @@ def test_the_fastest_is_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         assert measured == [0, 1, 2, 3]  # what the file has is not measured again
 
 
+@pytest.mark.usefixtures("fastest_allreduce")
 def test_largest_size_is_not_measured_if_too_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     measured: list[int] = []

@@ -72,8 +72,7 @@ def test_fused_one_bit_equals_the_general_path(monkeypatch, size, n, block, opti
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("n", [1, 1003])
 @pytest.mark.parametrize("mean", [True, False])
-def test_short_mean_equals_the_general_path(monkeypatch, size, n, mean):
-    monkeypatch.setattr("hpc_fl.collectives.dense.auto._MARGINS", (0.0,) * 5)  # The default algorithm wins.
+def test_short_mean_equals_the_general_path(size, n, mean):
     expected = run_ranks(size, lambda t: history(t, n, mean=mean, dense=DenseAllreduce))
     assert run_ranks(size, lambda t: history(t, n, mean=mean)) == expected
 
