@@ -3,6 +3,7 @@
 import ast
 import json
 import re
+from math import log2
 from pathlib import Path
 
 import pytest
@@ -67,7 +68,8 @@ def test_per_step_example_trains(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_from_allreduce_to_gossip_in_one_line(tmp_path: Path) -> None:
     script = EXAMPLES / "per_step_gossip.py"
-    messages_by_call = {f"{script}": 1.0, f"{script},allreduce": 2 * (RANKS - 1) / RANKS}
+    # A measurement chooses the allreduce. Recursive doubling sends more than the other algorithms.
+    messages_by_call = {f"{script}": [1.0], f"{script},allreduce": [2 * (RANKS - 1) / RANKS, log2(RANKS)]}
     output = start([str(RELEASED / "run_examples.py"), *messages_by_call], tmp_path)
     for call, messages in messages_by_call.items():
         lines = [line.removeprefix(f"{call}: ") for line in output.splitlines()]
@@ -75,7 +77,7 @@ def test_from_allreduce_to_gossip_in_one_line(tmp_path: Path) -> None:
         assert len(said) == RANKS, output
         assert len({accuracy for _, accuracy, *_ in said}) == 1, f"ranks disagree: {output}"
         assert float(said[0][1].rstrip(",")) > 0.9, output
-        assert all(abs(float(sent) - 4 * messages) < 0.4 for _, _, sent, *_ in said), output
+        assert any(all(abs(float(line[2]) - 4 * one) < 0.4 for line in said) for one in messages), output
 
 
 @pytest.mark.slow
