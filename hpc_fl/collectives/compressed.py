@@ -54,6 +54,8 @@ class Compressed(Reduction):
         feedback: Whether to use error feedback, which adds one call's compression error to the next buffer.
         mean: Whether to divide the weighted sum by the total weight.
         decay: The factor, in (0, 1], by which the residual is multiplied before it is added.
+        deferred: Whether the buffer may lack the result until :meth:`deliver`. Until then it can hold the new
+            residual, which saves a buffer of its size and costs a copy. It must be on one device.
 
     Raises:
         TransportError: From a call, on every rank, if size, dtype, codec or call number differ between ranks.
@@ -69,10 +71,16 @@ class Compressed(Reduction):
     feedback: bool
     mean: bool = True
     decay: float = 1.0
+    deferred: bool = False
+
+    defers = False
+    """Whether the class makes use of ``deferred``, by writing its result only through :meth:`_write`."""
 
     def __post_init__(self) -> None:
         self._transport = self.transport.dup()
-        self._residual = Residual(self.decay) if self.feedback else None
+        self._in_place = self.deferred and self.defers and self.feedback
+        self._residual = Residual(self.decay, in_place=self._in_place) if self.feedback else None
+        self._writes: list[Callable[[], object]] = []
         self._lane = CollectiveQueue(f"{self.name} allreduce")
         self._facts: dict[object, CallSignature] = {}
 
@@ -112,9 +120,24 @@ class Compressed(Reduction):
             x = as_tensor(array)
             if self._residual is not None:
                 self._residual.begin(x)
+                self._writes = [self._residual.store] if self._in_place else []
             left_out = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
         total_weight = sum(one for rank, one in enumerate(call.weights) if rank not in left_out)
         return Reduced(total_weight, left_out, agreement.notes)
+
+    def _write(self, write: Callable[[], object]) -> None:
+        """Run a function that writes to the buffer, or keep it for :meth:`deliver`."""
+        if self._in_place:
+            self._writes.append(write)
+        else:
+            write()
+
+    def deliver(self, buffer: Tensor) -> None:
+        """Complete a ``deferred`` call on ``buffer``, unless it has been rolled back. Nothing is sent."""
+        writes, self._writes = self._writes, []
+        with on_device(as_array(buffer)):
+            for write in writes:
+                write()
 
     def _facts_of(self, buffer: object) -> CallSignature:
         """Return the call's signature, cached by the buffer's type, dtype and shape."""
@@ -156,12 +179,13 @@ class Compressed(Reduction):
         """Return a function that undoes the effect of the next call on :meth:`state`.
 
         No buffer is copied, because a call writes its residual beside the previous one. The function is
-        therefore valid only until a second call begins. Run it on all ranks or on none.
+        therefore valid only until a second call begins, or until :meth:`deliver`. Run it on all ranks or on
+        none.
         """
         residual = copy(self._residual)
 
         def roll_back() -> None:
-            self._residual = residual
+            self._residual, self._writes = residual, []
 
         return roll_back
 

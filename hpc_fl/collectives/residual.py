@@ -44,21 +44,23 @@ class Residual:
 
     Args:
         decay: The factor by which the residual is multiplied before it is added to the next buffer.
+        in_place: Whether the input buffer takes the place of the second buffer. The new residual then
+            overwrites the input, and takes effect only when :meth:`store` copies it from there.
 
     Raises:
         CodecError: If ``decay`` is not in (0, 1].
     """
 
-    def __init__(self, decay: float = 1.0) -> None:
+    def __init__(self, decay: float = 1.0, *, in_place: bool = False) -> None:
         require_decay(decay)
-        self.decay = decay
+        self.decay, self.in_place = decay, in_place
         self._kept: dict[Piece, tuple[Codec, Kept]] = {}
         """For each piece, the codec that encoded it and that codec's state apart from the residual."""
         self._new: dict[Piece, tuple[Codec, Kept]] = {}
         self._layout: DeviceLayout | None = None
         self._omitted = Piece(0, 0)
         self._buffers: tuple[Tensor, Tensor] | None = None
-        self._over = False
+        self._over = self._committed = False
         self._restored: Tensor | None = None
         """A restored residual, until the next commit. It waits on the host to save device memory."""
 
@@ -81,9 +83,9 @@ class Residual:
         if self._layout is None:
             self._layout = layout_of(x)
         _require_length(x, self._layout.n)
-        if over:
+        if over or self.in_place:
             self._buffers = _zeros(self._layout) if self._buffers is None else self._buffers[0], x
-        self._new, self._over = {}, over
+        self._new, self._over, self._committed = {}, over, False
 
     def omit(self, piece: Piece) -> None:
         """Allocate no memory for a piece that is never encoded. This has no effect after the allocation."""
@@ -140,8 +142,20 @@ class Residual:
 
     def commit(self) -> None:
         """Make the residual of everything encoded since :meth:`begin` the current one."""
+        if self.in_place:
+            self._committed = True
+            return
         now, after = self.both()
         self._buffers, self._kept, self._restored = (after, now), self._new, None
+
+    def store(self) -> None:
+        """Copy a residual that was committed ``in_place`` out of the input, and release the input."""
+        now, x = self.both()
+        if self._committed:
+            for piece in self._new:
+                piece.of(now).copy_(piece.of(x))
+            self._kept, self._restored, self._committed = self._new, None, False
+        self._buffers = now, now
 
     def scale(self, factor: float) -> None:
         """Multiply the residual that was just committed by ``factor``."""

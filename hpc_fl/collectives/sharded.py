@@ -20,6 +20,7 @@ Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -77,6 +78,11 @@ def add_up(
         out.zero_()
 
 
+def _decode(coder: PieceCoder, source: int, payload: Payload, piece: Piece) -> None:
+    with sent_by(source):
+        coder.decode(payload, piece)
+
+
 @dataclass(eq=False)
 class Sharded(ShardedState):
     """A compressed reduce-scatter and allgather, for any codec that accepts buffers of any length.
@@ -89,6 +95,7 @@ class Sharded(ShardedState):
     """
 
     name = "sharded"
+    defers = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -160,7 +167,7 @@ class Sharded(ShardedState):
         result = join([payloads[piece] for owned in shards for piece in owned])
         if result is None:
             raise sum_overflow_error()
-        SignBatch.decode(result, x)
+        self._write(partial(SignBatch.decode, result, x))
         self._commit_sums()
 
     def _expect(self, source: int, piece: Piece) -> PendingPayload:
@@ -243,15 +250,14 @@ class Sharded(ShardedState):
             progress(sends)
         for piece, payload in zip(self._shards.of[rank], sums, strict=True):
             if payload is not None:
-                coder.decode(payload, piece)
+                self._write(partial(coder.decode, payload, piece))
             progress(sends)
         finite = None not in sums
         for arrival, piece in arrivals:
             payload = arrival.payload()
             finite = finite and payload is not None
             if payload is not None:
-                with sent_by(arrival.source):
-                    coder.decode(payload, piece)
+                self._write(partial(_decode, coder, arrival.source, payload, piece))
         wait_for(sends)
         if not finite:
             raise sum_overflow_error()

@@ -29,6 +29,7 @@ class Vote(Sharded):
 
     name = "vote"
     encodes_own = True
+    defers = False
 
     def _add_up(self, codec: Codec, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
         """Write the majority's signs to ``out``, counting the votes on its first device."""

@@ -2,7 +2,8 @@
 
 DDP rebuilds its buckets after the first step of every process, so residuals cannot belong to them. The
 engine has its own layout, which is fixed in the first step and stored in checkpoints. That layout is chosen
-to equal DDP's final one, and a float32 bucket that does is reduced in DDP's buffer without a copy.
+to equal DDP's final one, and a float32 bucket that does is reduced in DDP's buffer without a copy. That
+buffer holds the new residual until all buckets are known to be finite, so a rollback needs no copy.
 """
 
 from collections.abc import Callable, Iterable
@@ -57,7 +58,7 @@ class CompressedHook(Hook):
         super().__init__(replica, transport)
         self._codec, self._read_scale = codec, scale
         self._reductions = BucketReductions(
-            transport, partial(for_bucket, codec), ledger=self.ledger, method=method
+            transport, partial(for_bucket, codec), ledger=self.ledger, method=method, deferred=True
         )
         self._queue, self._thread = BucketQueue(self._send), CollectiveQueue("hpc_fl ddp")
         self._pending: Checkpoint | None = None
@@ -125,9 +126,9 @@ class CompressedHook(Hook):
         return [[by_name[name] for name in names] for names in checkpoint.buckets]
 
     def _install(self, layout: Layout) -> None:
-        self._reductions.close()
         self._borrowing.clear()
         self._queue.lay_out([Bucket(number, one, torch.float32, 1.0) for number, one in enumerate(layout)])
+        self._reductions.lay_out(self._queue.laid_out)
         for bucket in self._queue.laid_out:
             bucket.share = float(self._reductions.of(bucket).feedback)
 
@@ -209,6 +210,7 @@ class CompressedHook(Hook):
 
     def _deliver(self, bucket: Bucket, kinds: Iterable[str]) -> None:
         """Write a bucket's scaled mean to DDP's buffers."""
+        self._reductions.deliver(bucket)
         for parameter, mean, kind in bucket.results(kinds):
             target = self._ddp_views[parameter]
             if kind == NONE:

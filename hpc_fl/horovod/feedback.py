@@ -138,7 +138,7 @@ class RevocableReductions:
             bucket.carry = {parameter: self._unsent.pop(parameter).to(bucket.flat) for parameter in owed}
 
     def _reset(self, buckets: Sequence[Bucket]) -> None:
-        self._reductions.close()
+        self._reductions.lay_out(buckets)
         self._buckets, self.outcome = buckets, Outcome.APPLIED
         self._carries, self._roll_backs, self._before_step = {}, {}, {}
 

@@ -16,8 +16,9 @@ Learning, ICLR 2019.
 
 import inspect
 import math
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, Final, Self
 
 import torch
@@ -29,10 +30,14 @@ from hpc_fl.errors import CodecError, ModelError
 
 DEFAULT_RATIO: Final = 1 / 20
 LEAST_RATIO: Final = 1 / 100
-_HEADROOM: Final = 1.02
+_HEADROOM: Final = 1.01
 """Reserves bytes for the messages' headers."""
 _BLOCKS: Final = (32, 64, 128)
-_CHUNK: Final = 512
+_CHUNKS: Final = (512, 1024)
+"""The longer chunks cost more loss, and serve only where the shorter ones would keep too few elements."""
+_LEAST_KEEP: Final = 16
+_CHUNKS_SHARE: Final = 0.95
+"""The most that chunks take of the bytes. The rest is for the smallest tensors."""
 _DAMPING_LEVELS: Final = 16
 """The damping is rounded to so many levels, so that it rarely depends on how a device rounds a norm."""
 _MOST_SHARE: Final = 0.5
@@ -50,11 +55,13 @@ class Method:
         codec: The codec of each gradient bucket.
         decay: The factor by which the error-feedback residual shrinks in each step.
         lookahead: The steps by which the weights are extrapolated.
+        small_share: The share of all elements that may bypass the codec, in whole tensors of bf16.
     """
 
     codec: Codec
     decay: float
     lookahead: float
+    small_share: float = 0.0
 
     @classmethod
     def within(cls, ratio: float) -> Self:
@@ -72,13 +79,27 @@ class Method:
         for block in _BLOCKS:
             if 1 + 32 / block <= bits:
                 return cls(OneBit(block=block), 1.0, 3.0)
-        keep = max(keep for keep in range(8, _CHUNK // 4 + 1, 8) if _chunk_bits(keep) <= bits)
+        fitting = (
+            Chunks(size, keep, 1) for size in _CHUNKS for keep in range(size // 4, _LEAST_KEEP - 1, -8)
+        )
+        codec = next(one for one in fitting if _bits_of(one) <= _CHUNKS_SHARE * bits)
         # An element of a sparse gradient waits several steps. The decay keeps stale parts from being sent.
-        return cls(Chunks(_CHUNK, keep, 1), 0.9, 5.0)
+        return cls(codec, 0.9, 5.0, (bits - _bits_of(codec)) / 16)
+
+    def smallest(self, parameters: Sequence[Tensor]) -> set[Tensor]:
+        """Return the smallest tensors that fit into ``small_share``. Ties go to the earlier one.
+
+        Biases, norms and a new output layer have consistent gradients, whose sparse form slows Adam down.
+        """
+        ordered = sorted(parameters, key=torch.numel)
+        room = self.small_share * sum(map(torch.numel, ordered))
+        totals = accumulate(map(torch.numel, ordered))
+        return {one for one, total in zip(ordered, totals, strict=True) if 0 < total <= room}
 
 
-def _chunk_bits(keep: int) -> float:
-    return 8 * Chunks(_CHUNK, keep, 1).nbytes(_CHUNK) / _CHUNK
+def _bits_of(codec: Chunks) -> float:
+    """Return the most bits that ``codec`` sends per element."""
+    return 8 * codec.nbytes(codec.size) / codec.size
 
 
 def residual_damping(own: float, mean: float) -> float:

@@ -67,6 +67,7 @@ class SparseSum(Compressed):
     """
 
     name = "sparse"
+    defers = True
 
     codec: Sparse
     _: KW_ONLY
@@ -103,16 +104,18 @@ class SparseSum(Compressed):
         load = SparseCall(x.numel(), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
         if any(load.counts):
             scaled = selected.scaled(call.shares(left_out)[rank])
-            union = self.choose(load).reduce(scaled, load, output.put)
-            output.flush()
+            union = self.choose(load).reduce(
+                scaled, load, lambda *part: self._write(partial(output.put, *part))
+            )
+            self._write(output.flush)
             if union is not None:
                 self._growth = growth_exponent(union, load.most, load.ranks)
         else:
-            x.zero_()
-        if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
+            self._write(x.zero_)
+        if (residual := self._residual) is not None and call.weights[rank] > 0 and rank not in left_out:
+            residual.commit()
             if self.global_k or Regions.name in self._schemes:
-                output.return_dropped(selected, self._residual.both()[1], self.decay)
-            self._residual.commit()
+                self._write(lambda: output.return_dropped(selected, residual.both()[0], self.decay))
         return left_out
 
     def _selected(self, x: Tensor, call: CollectiveCall) -> tuple[SparseVector, int]:

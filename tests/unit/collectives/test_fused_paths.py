@@ -9,7 +9,7 @@ from hpc_fl.collectives.dense import chunked
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.sign_coder import SignCoder
 from hpc_fl.comm.threads.transport import InProcessTransport, run_ranks
-from hpc_fl.compression import BF16, FP16, OneBit, Payload, TopK
+from hpc_fl.compression import BF16, FP16, Chunks, OneBit, Payload, SignSGD, TopK
 from hpc_fl.compression.payload import Frame
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportError, WireError
@@ -39,6 +39,7 @@ def history(transport, n, codec=None, **options):
     for call in range(CALLS):
         x, weight = inputs(call, transport.rank, transport.size, n)
         outcome = reducer.allreduce(x, 0.0 if serves else weight)
+        reducer.deliver(x)
         state = {name: tensor.clone() for name, tensor in reducer.state().items()} if call % 2 else {}
         if call == 1:
             reducer.restore(state)
@@ -209,3 +210,39 @@ def test_fused_one_bit_names_the_sender_of_an_invalid_payload(monkeypatch, phase
     monkeypatch.setattr(SignCoder, "decode", lambda c, *rest: None if c.transport.rank else decode(c, *rest))
     with pytest.raises(WireError, match=f"message of rank 1: .*{named}"):
         run_ranks(2, lambda transport: reduction(transport, OneBit()).allreduce(torch.ones(16)))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("size", "n"), [(1, 9), (2, 20_011), (3, 1003), (4, 77)])
+@pytest.mark.parametrize(
+    ("codec", "options"),
+    [
+        (OneBit(block=64), {}),
+        (Chunks(64, 8, 1), {"decay": 0.9}),
+        (TopK(ratio=0.1), {}),
+        (TopK(ratio=0.1), {"scheme": "regions", "decay": 0.9}),
+        (SignSGD(0.1), {"feedback": True}),
+    ],
+    ids=str,
+)
+def test_a_deferred_call_delivers_the_result_and_state_of_a_plain_one(size, n, codec, options):
+    def work(transport):
+        assert history(transport, n, codec, deferred=True, **options) == history(
+            transport, n, codec, **options
+        )
+
+    run_ranks(size, work)
+
+
+@pytest.mark.parametrize("codec", [OneBit(block=64), TopK(ratio=0.1)], ids=str)
+def test_a_deferred_reduction_keeps_one_residual_and_no_reference_to_the_buffer(codec):
+    def work(transport):
+        reducer, x = reduction(transport, codec, deferred=True), torch.randn(1003)
+        for _ in range(2):
+            reducer.allreduce(x)
+            reducer.deliver(x)
+        assert len(held := {one.data_ptr() for one in reducer._residual.both()}) == 1
+        assert x.data_ptr() not in held
+        reducer.close()
+
+    run_ranks(2, work)

@@ -64,6 +64,26 @@ def test_the_residual_of_a_spike_does_not_dominate_later_gradients(size, ratio):
     assert 0.1 < min(later, last) <= max(later, last) < 1
 
 
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_sparse_method_sends_the_smallest_tensors_whole_within_its_bytes(size):
+    module = nn.Sequential(nn.Linear(1501, 401), nn.Linear(401, 9))
+    inputs = torch.randn(size, 5, 1501, generator=torch.Generator().manual_seed(0))
+    exact = torch.autograd.grad(module(inputs).square().mean(), list(module.parameters()))
+
+    def work(group):
+        own = copy.deepcopy(module)
+        ddp = nn.parallel.DistributedDataParallel(own, process_group=group, init_sync=False)
+        state = ddp_ranks.compress(ddp, optimizer=ADAMW(own.parameters()), ratio=0.02)
+        ddp(inputs[group.rank()]).square().mean().backward()
+        assert state.bytes_sent <= 0.02 * state.dense_bytes
+        return [one.grad for one in own.parameters()]
+
+    first, *others = on_ranks(size, work)
+    assert all(torch.equal(a, b) for other in others for a, b in zip(first, other, strict=True))
+    errors = [(ours - theirs).norm() / theirs.norm() for ours, theirs in zip(first, exact, strict=True)]
+    assert [bool(error < 0.02) for error in errors] == [False, True, False, True]
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(("size", "ratio"), [(2, None), (3, 0.02)])
