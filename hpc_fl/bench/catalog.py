@@ -37,6 +37,7 @@ _WARMUP: Final = ("8", "Untimed calls of each scheme that has an error-feedback 
 _CONFIG: Final = (None, "Configuration file (default: the digits example).")
 _FIGURE: Final = ("", "Write a plot to this file.")
 _ENCODER: Final = ("sentence-transformers/all-MiniLM-L6-v2", "A Hugging Face encoder's name, or its folder.")
+_TEXT: Final = ("", "The decoder's text file (default: WordNet's definitions).")
 _WORDNET: Final = ("/usr/share/wordnet", "Folder of the WordNet database (Debian's wordnet-base).")
 _ROUNDS: Final = "Rounds of each run."
 
@@ -218,17 +219,19 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "n": ("25000000", "encode: buffer size in elements."),
     }),
     "time_to_loss": Benchmark(
-        "Time to a held-out loss when fine-tuning, against Horovod and torch.",
+        "Time to a held-out loss on two hosts, against Horovod and torch.",
         60, "steps=2 batch=2 tuning=8 held_out=8 seeds=0 stage=curves", {
+        "task": ("minilm", "Fine-tune an encoder (minilm), or train a decoder from scratch (decoder)."),
         "stage": ("curves,times", "Loss curves in shared memory; step times on virtual hosts (needs root)."),
         "results": ("runs/time_to_loss", "Folder of finished runs and timings, from which a run resumes."),
         "model": _ENCODER,
         "data": _WORDNET,
-        "steps": ("80", "Steps of dense training, which sets the target. Any method may take twice as many."),
-        "batch": ("16", "Rows of each host in a step."),
-        "tokens": ("12", "Tokens of each row."),
-        "tuning": ("384", "Rows on which settings are chosen."),
-        "held_out": ("768", "Rows on which the loss is reported."),
+        "text": _TEXT,
+        "steps": ("", "Steps of dense training, which sets the target (default: 80; 600 for decoder)."),
+        "batch": ("", "Rows of each host in a step (default: 16; 4)."),
+        "tokens": ("", "Tokens of each row (default: 12; 64)."),
+        "tuning": ("", "Rows on which settings are chosen (default: 384; 256)."),
+        "held_out": ("", "Rows on which the loss is reported (default: 768; 640)."),
         "seeds": _SEEDS,
         "rates": ("1gbit,100mbit", "Link rates. One run is confirmed end to end on the last."),
         "figure": _FIGURE,
@@ -241,7 +244,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "lr": ("100,50,200", "Learning rates, in per cent of each task's."),
         "steps": ("", "Steps of each run (default: 600, 80 and 200)."),
         "seeds": _SEEDS,
-        "text": ("", "The decoder's text file (default: WordNet's definitions)."),
+        "text": _TEXT,
         "model": _ENCODER,
         "data": _WORDNET,
     }),

@@ -1,11 +1,11 @@
-"""``hpc-fl bench time_to_loss``: wall time to a held-out loss when two hosts fine-tune a pretrained model.
+"""``hpc-fl bench time_to_loss``: wall time to a held-out loss when two hosts train a model.
 
 Loss curves do not depend on the link, so they are taken in shared memory and combined with step times from
 the virtual cluster. One whole run on the virtual cluster checks that combination.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -17,15 +17,17 @@ from hpc_fl.bench.processes import TIME_LIMIT, run_worker
 from hpc_fl.bench.record import Record
 from hpc_fl.bench.time_to_loss.experiment import Experiment, Timing
 from hpc_fl.bench.time_to_loss.methods import METHODS, NO_TIME_LIMIT
-from hpc_fl.bench.time_to_loss.protocol import CURVES, RANKS, TUNING_SEED, Outcome, Task, crossing
+from hpc_fl.bench.time_to_loss.protocol import CURVES, RANKS, TUNING_SEED, Outcome, crossing
 from hpc_fl.bench.time_to_loss.ranks import TURNS, measure, train_curve
 from hpc_fl.bench.time_to_loss.results import Link, curve_record, table, trial_lines
+from hpc_fl.bench.time_to_loss.workloads import WORKLOADS
 from hpc_fl.cluster.netlab import namespaces as netns
 from hpc_fl.cluster.netlab.lab import NetLab
 from hpc_fl.core.telemetry.track import say, track
 from hpc_fl.errors import ConfigError
 
 _STAGES: Final = dict.fromkeys(("curves", "times"))
+_LEAST: Final = {"steps": 1, "batch": 1, "tokens": 3, "tuning": RANKS, "held_out": RANKS}
 _PREDICTION_ERROR: Final = 1.15
 """The largest acceptable ratio of a whole run's time to its prediction."""
 
@@ -34,10 +36,12 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the records of the selected stages, measuring only what the results folder lacks."""
     opts = BenchmarkOptions("time_to_loss", options)
     stages, rates = opts.names("stage", _STAGES), [rate for rate in opts["rates"].split(",") if rate]
-    sizes = {"steps": 1, "batch": 1, "tokens": 3, "tuning": RANKS, "held_out": RANKS}
-    task, seeds = Task(*(opts.number(*size) for size in sizes.items())), opts.numbers("seeds", 0)
+    if len(opts.names("task", WORKLOADS)) != 1:
+        raise ConfigError(f"task: got {opts['task']!r}, expected one of {', '.join(WORKLOADS)}")
+    [workload], seeds = opts.names("task", WORKLOADS), opts.numbers("seeds", 0)
+    given: dict[str, Any] = {key: opts.number(key, least) for key, least in _LEAST.items() if opts[key]}
     _check(stages, rates, seeds, opts["figure"])
-    experiment = Experiment.open(task, seeds, opts["model"], Path(opts["data"]), Path(opts["results"]))
+    experiment = Experiment.open(workload, replace(WORKLOADS[workload].default, **given), seeds, opts)
     outcomes = {}
     for name in track({f"curve {name}": name for name in CURVES}):
         outcomes[name] = _outcome(experiment, name, train="curves" in stages)
@@ -53,7 +57,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     print(f"\n{table(links)}", flush=True)
     if opts["figure"]:
         size = next(iter(links[0].timings.values())).parameters / 1e6
-        title = f"Fine-tuning {Path(opts['model']).name} ({size:.1f} million parameters) to a target loss"
+        title = f"{WORKLOADS[workload].title} ({size:.1f} million parameters) to a target loss"
         import_module(f"{__name__}.figure").draw(links, title, Path(opts["figure"]))
 
 
@@ -104,7 +108,7 @@ def _link(experiment: Experiment, outcomes: Mapping[str, Outcome], rate: str) ->
     names = [name for name in METHODS if not name.startswith("Horovod") or installed(HOROVOD)]
     keys = [experiment.key(rate, name, outcomes[METHODS[name].curve].setting) for name in names]
     timings = (Timing(*fields) for fields in _measured(experiment, rate, keys))
-    return Link(rate, outcomes, dict(zip(names, timings, strict=True)))
+    return Link(experiment.workload, rate, outcomes, dict(zip(names, timings, strict=True)))
 
 
 def _confirm(experiment: Experiment, link: Link) -> list[Record]:

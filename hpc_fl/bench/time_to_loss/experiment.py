@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from hpc_fl.bench.record import header
-from hpc_fl.bench.time_to_loss.glosses import FILES, Splits, read_glosses
-from hpc_fl.bench.time_to_loss.model import MODEL_FILES, model_folder
-from hpc_fl.bench.time_to_loss.protocol import RANKS, Curve, Outcome, Point, Run, Setting, Task, outcome_of
+from hpc_fl.bench.time_to_loss.protocol import Curve, Outcome, Point, Run, Setting, Task, Train, outcome_of
 from hpc_fl.bench.time_to_loss.store import Store, digest_of
+from hpc_fl.bench.time_to_loss.workloads import WORKLOADS
 from hpc_fl.compression.backends.library import find_library
 from hpc_fl.core.versions import version_of
 
-_TRAINING_VERSION: Final = 2
+_TRAINING_VERSION: Final = 3
 """Part of every key. Raise it when a change to this benchmark's code alters curves or timings."""
 _TIMED_PACKAGES: Final = ("collectives", "comm", "compression", "exchange", "horovod", "optimizers")
 """The packages whose code is timed, so that a change in them invalidates stored timings."""
@@ -53,37 +52,36 @@ class Experiment:
     """The inputs of the benchmark, as JSON types.
 
     Attributes:
+        workload: A key of ``WORKLOADS``.
         task: The settings that all runs share.
         seeds: The seeds of the held-out runs.
-        model: The pretrained model's folder.
-        data: WordNet's folder.
+        sources: The paths of the workload's model and data.
         results: The results folder.
         inputs: Everything besides a run's own settings that its curve depends on.
         system: Everything else that a timing depends on.
     """
 
+    workload: str
     task: Task
     seeds: Sequence[int]
-    model: str
-    data: str
+    sources: Sequence[str]
     results: str
     inputs: Mapping[str, Any]
     system: Mapping[str, Any]
 
     @classmethod
-    def open(cls, task: Task, seeds: Sequence[int], model: str, data: Path, results: Path) -> Self:
-        """Check the data, fetch the model and create the results folder.
+    def open(cls, workload: str, task: Task, seeds: Sequence[int], paths: Mapping[str, str]) -> Self:
+        """Check the data, fetch the model and create the results folder, which the options ``paths`` name.
 
         Raises:
             HpcFlError: If the data, the model or a library is missing, or the folder cannot be created.
         """
-        _splits(data, task)
-        folder = model_folder(model)
+        sources = WORKLOADS[workload].locate(task, paths)
         inputs = {
             **asdict(task),
             "version": _TRAINING_VERSION,
-            "model": digest_of(folder / name for name in MODEL_FILES),
-            "data": digest_of(data / name for name in FILES),
+            "workload": workload,
+            "files": digest_of(WORKLOADS[workload].files(sources)),
             **{name: version_of(name) for name in ("torch", "transformers", "numpy")},
         }
         package = Path(__file__).parents[2]
@@ -98,7 +96,7 @@ class Experiment:
             "code": digest_of(filter(None, [*code, find_library()])),
         }
         experiment = cls(
-            task, seeds, str(folder), str(data.resolve()), str(results.resolve()), inputs, system
+            workload, task, seeds, sources, str(Path(paths["results"]).resolve()), inputs, system
         )
         experiment.curves.create()
         experiment.times.create()
@@ -124,9 +122,10 @@ class Experiment:
         """Return the key of a method's timing, or with ``seed`` and ``steps`` that of a whole run."""
         return {"rate": rate, "method": method, "setting": asdict(setting), **run}
 
-    def splits(self) -> Splits:
-        """Read and split the data."""
-        return _splits(Path(self.data), self.task)
+    def tune(self, name: str, train: Train) -> Outcome:
+        """Return the outcome of the curve ``name``, whose runs ``train`` carries out."""
+        workload = WORKLOADS[self.workload]
+        return outcome_of(name, workload.starts.get(name, {}), workload.lr, self.task, self.seeds, train)
 
     def curve(self, run: Run) -> Curve | None:
         """Return the stored curve of a run, or None."""
@@ -142,10 +141,6 @@ class Experiment:
             return curve
 
         try:
-            return outcome_of(name, self.task, self.seeds, stored)
+            return self.tune(name, stored)
         except _NotStoredError:
             return None
-
-
-def _splits(data: Path, task: Task) -> Splits:
-    return Splits.of(read_glosses(data), task.tuning, task.held_out, RANKS * task.batch * task.limit)

@@ -20,8 +20,6 @@ _COLOURS: Final = (
     STACK[1],
     STACK[5],
     STACK[0],
-    STACK[2],
-    "#7C3AED",
     STACK[3],
     GREY,
 )

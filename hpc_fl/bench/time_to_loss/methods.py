@@ -16,13 +16,17 @@ from torch.optim import Optimizer
 
 from hpc_fl import horovod as hvd
 from hpc_fl.bench.time_to_loss.protocol import DENSE, Knobs
-from hpc_fl.compression import Chunks, OneBit, TopK
-from hpc_fl.optimizers import DiLoCo
+from hpc_fl.compression import Chunks
+from hpc_fl.optimizers import DiLoCo, delay_compensation
 
 NO_TIME_LIMIT: Final = timedelta(days=20)
 """A limit that a paused benchmark does not reach. ``poll`` accepts at most 24 days."""
 _POWERSGD_DENSE_STEPS: Final = 2
 """The fewest uncompressed steps that torch's hook allows with error feedback."""
+_OUTER_STEP_SECONDS: Final = 6e-9
+_SIGNS_SECONDS: Final = 9e-9
+_CHUNKS_SECONDS: Final = 17e-9
+"""The nominal processor time per parameter of an exchange, from ``hpc-fl bench step case=overhead``."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +38,7 @@ class Trainer:
         optimizer: The optimiser to step.
         step_bytes: The nominal bytes that a rank sends per step, which only the tuning uses.
         start_bytes: The further nominal bytes of the first steps.
+        codec_seconds: The nominal processor time of compression in a step, where it depends on the options.
         after_step: Is called after each step of the optimiser.
         synchronised: Returns a context in which the model holds the weights that all ranks share.
     """
@@ -42,8 +47,21 @@ class Trainer:
     optimizer: Optimizer
     step_bytes: float
     start_bytes: float = 0.0
+    codec_seconds: float = 0.0
     after_step: Callable[[], object] = lambda: None
     synchronised: Callable[[], AbstractContextManager[None]] = nullcontext
+
+    def step(self, max_norm: float | None) -> None:
+        """Clip the gradients if ``max_norm`` is given, and take the optimiser's step."""
+        optimizer: Any = self.optimizer
+        is_horovod = hasattr(optimizer, "synchronize")
+        if is_horovod:
+            optimizer.synchronize()
+        if max_norm is not None:
+            nn.utils.clip_grad_norm_(self.module.parameters(), max_norm)
+        with optimizer.skip_synchronize() if is_horovod else nullcontext():
+            optimizer.step()
+        self.after_step()
 
 
 Open: TypeAlias = Callable[[nn.Module, Optimizer, Knobs], AbstractContextManager[Trainer]]
@@ -109,9 +127,12 @@ def _local_sgd(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator
 
 
 @contextmanager
-def _per_step(model: nn.Module, optimizer: Optimizer, compression: Any, sent: int) -> Iterator[Trainer]:
+def _per_step(
+    model: nn.Module, optimizer: Optimizer, compression: Any, sent: int, codec_seconds: float = 0.0
+) -> Iterator[Trainer]:
     hvd.init()
-    yield Trainer(model, hvd.DistributedOptimizer(optimizer, compression=compression), sent)
+    wrapped = hvd.DistributedOptimizer(optimizer, compression=compression)
+    yield Trainer(model, wrapped, sent, codec_seconds=codec_seconds)
     hvd.shutdown()
 
 
@@ -119,23 +140,16 @@ def _dense(model: nn.Module, optimizer: Optimizer, _: Knobs) -> AbstractContextM
     return _per_step(model, optimizer, hvd.Compression.none, 4 * _size(model))
 
 
-def _topk(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> AbstractContextManager[Trainer]:
-    return _per_step(model, optimizer, hvd.Compression.topk(**knobs), TopK(**knobs).nbytes(_size(model)))
-
-
-def _onebit(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> AbstractContextManager[Trainer]:
-    return _per_step(model, optimizer, hvd.Compression.onebit(**knobs), OneBit(**knobs).nbytes(_size(model)))
-
-
 def _compensated(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> AbstractContextManager[Trainer]:
-    sent = round(4 * knobs["ratio"] * _size(model))
-    return _per_step(model, optimizer, hvd.Compression.compensated(**knobs), sent)
+    codec, n = delay_compensation.Method.within(knobs["ratio"]).codec, _size(model)
+    seconds = n * (_CHUNKS_SECONDS if isinstance(codec, Chunks) else _SIGNS_SECONDS)
+    return _per_step(model, optimizer, hvd.Compression.compensated(**knobs), codec.nbytes(n), seconds)
 
 
 @contextmanager
 def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Trainer]:
     codec, period = Chunks(keep=knobs["keep"]), knobs["period"]
-    outer = DiLoCo(model, every=period, lr=1.0, momentum=0.0, codec=codec, local=True)
+    outer = DiLoCo(model, every=period, lr=1.0, momentum=knobs["momentum"], codec=codec, local=True)
 
     @contextmanager
     def global_model() -> Iterator[None]:
@@ -147,8 +161,10 @@ def _diloco(model: nn.Module, optimizer: Optimizer, knobs: Knobs) -> Iterator[Tr
         for one, data in zip(parameters, own, strict=True):
             one.data = data
 
-    sent = codec.nbytes(_size(model)) / period
-    yield Trainer(model, optimizer, sent, after_step=outer.step, synchronised=global_model)
+    sent, seconds = codec.nbytes(_size(model)) / period, _OUTER_STEP_SECONDS * _size(model) / period
+    yield Trainer(
+        model, optimizer, sent, codec_seconds=seconds, after_step=outer.step, synchronised=global_model
+    )
     outer.close()
 
 
@@ -159,31 +175,31 @@ class Method(NamedTuple):
         curve: The name of its loss curve.
         open: Connects a model and its optimiser. Every rank must call it.
         warmup: The first steps, which allocate buffers or are uncompressed, and are timed separately.
-        timed: The least number of steps that are timed afterwards.
+        timed: The least share of the task's steps that is timed afterwards.
         ours: Whether the method is part of hpc_fl.
     """
 
     curve: str
     open: Open
     warmup: int
-    timed: int
+    timed: float
     ours: bool = False
 
 
+_SLOW, _FAST = 1 / 80, 1 / 5
+"""The timed share of a task's steps, for methods that wait for the link and for those that mostly compute."""
 HOROVOD_FP32: Final = "Horovod fp32"
 FREE: Final = "free communication"
 METHODS: Final[Mapping[str, Method]] = {
-    HOROVOD_FP32: Method(DENSE, partial(_horovod, "none"), 1, 2),
-    "Horovod fp16": Method(DENSE, partial(_horovod, "fp16"), 1, 2),
-    "DDP": Method(DENSE, _ddp, 2, 2),
-    "DDP + PowerSGD": Method("powersgd", _powersgd, _POWERSGD_DENSE_STEPS + 1, 10),
-    "torch local SGD": Method("local_sgd", _local_sgd, 1, 10),
-    "hpc_fl dense": Method(DENSE, _dense, 2, 2, ours=True),
-    "hpc_fl top-k": Method("topk", _topk, 3, 10, ours=True),
-    "hpc_fl 1-bit": Method("onebit", _onebit, 3, 10, ours=True),
-    "hpc_fl compensated": Method("compensated", _compensated, 3, 10, ours=True),
-    "hpc_fl DiLoCo + chunks": Method("diloco", _diloco, 1, 10, ours=True),
-    FREE: Method(DENSE, _alone, 2, 10),
+    HOROVOD_FP32: Method(DENSE, partial(_horovod, "none"), 1, _SLOW),
+    "Horovod fp16": Method(DENSE, partial(_horovod, "fp16"), 1, _SLOW),
+    "DDP": Method(DENSE, _ddp, 2, _SLOW),
+    "DDP + PowerSGD": Method("powersgd", _powersgd, _POWERSGD_DENSE_STEPS + 1, _FAST),
+    "torch local SGD": Method("local_sgd", _local_sgd, 1, _FAST),
+    "hpc_fl dense": Method(DENSE, _dense, 2, _SLOW, ours=True),
+    "hpc_fl compensated": Method("compensated", _compensated, 3, _FAST, ours=True),
+    "hpc_fl DiLoCo + chunks": Method("diloco", _diloco, 1, _FAST, ours=True),
+    FREE: Method(DENSE, _alone, 2, _FAST),
 }
 CURVE_METHODS: Final = {one.curve: name for name, one in METHODS.items() if one.ours or one.curve != DENSE}
 """The method that trains each curve."""

@@ -74,10 +74,6 @@ class Pretrained:
         self._tokenizer = import_module("tokenizers").Tokenizer.from_file(str(folder / "tokenizer.json"))
         self._tokenizer.enable_truncation(tokens)
         self._tokenizer.enable_padding(length=tokens, pad_id=encoder.config.pad_token_id or 0)
-        self.parameters = sum(one.numel() for one in self._model.parameters())
-        linear = (one for one in self._model.modules() if isinstance(one, nn.Linear))
-        self.flops_per_row = 6 * tokens * sum(one.weight.numel() for one in linear)
-        """The approximate floating-point operations of a forward and a backward pass."""
 
     def copy(self) -> Classifier:
         """Return a new model with the pretrained weights."""

@@ -4,26 +4,28 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias
 
 RANKS: Final = 2
 DENSE: Final = "dense"
 TUNING_SEED: Final = 1000
 Knobs: TypeAlias = Mapping[str, Any]
+Split: TypeAlias = Literal["tuning", "held_out"]
 
-DENSE_RATES: Final = (1e-4, 2e-4, 4e-4, 8e-4)
-GRIDS: Final[Mapping[str, Sequence[Knobs]]] = {
-    "powersgd": ({"rank": 4}, {"rank": 8}, {"rank": 2}),
-    "local_sgd": ({"period": 20}, {"period": 40}, {"period": 8}),
-    "topk": ({"ratio": 0.01}, {"ratio": 0.03}, {"ratio": 0.003}),
-    "onebit": ({"block": 384}, {"block": 128}, {"block": 32}),
-    "compensated": ({"ratio": 0.04}, {"ratio": 0.02}, {"ratio": 0.01}),
-    "diloco": ({"period": 8, "keep": 1024}, {"period": 4, "keep": 1024}, {"period": 4, "keep": 256}),
+GRIDS: Final[Mapping[str, Mapping[str, Sequence[float]]]] = {
+    "powersgd": {"rank": (1, 2, 4, 8, 16, 32, 64)},
+    "local_sgd": {"period": (1, 2, 5, 10, 20, 40, 80, 160)},
+    "compensated": {"ratio": (0.01, 0.02, 0.04, 0.07)},
+    "diloco": {
+        "momentum": (0, 0.3, 0.5, 0.7),
+        "period": (1, 2, 4, 8, 20, 40),
+        "keep": (64, 128, 256, 512, 1024),
+    },
 }
-"""The other curves' three settings, which are tried at the dense learning rate."""
-_LAST_TRIAL_FACTOR: Final = 1.5
-"""The fourth trial repeats the best setting with this multiple of the learning rate."""
+"""The values that the tuning may try for each option of each curve but the dense one."""
 CURVES: Final = (DENSE, *GRIDS)
+_RATE_FACTORS: Final = tuple(1.5**power for power in range(-5, 6))
+"""The multiples of its first learning rate that the tuning may try."""
 
 
 @dataclass(frozen=True)
@@ -38,8 +40,6 @@ class Task:
         held_out: The rows of the held-out set.
         tolerance: The target's relative distance above the dense loss.
         patience: The most steps of any run, as a multiple of ``steps``.
-        head_factor: The head's learning rate, as a multiple of the encoder's.
-        floor: The learning rate from step ``steps`` on, as a fraction of the peak.
     """
 
     steps: int
@@ -49,19 +49,11 @@ class Task:
     held_out: int
     tolerance: float = 0.01
     patience: int = 2
-    head_factor: float = 50.0
-    floor: float = 0.25
 
     @property
     def limit(self) -> int:
         """The most steps of any run."""
         return self.patience * self.steps
-
-    def schedule(self, done: int) -> float:
-        """Return the learning rate's factor after ``done`` steps: warm-up, linear decay, then constant."""
-        warmup = max(1, self.steps // 10)
-        decayed = 1 - (1 - self.floor) * (done + 1 - warmup) / max(1, self.steps - warmup)
-        return min((done + 1) / warmup, max(self.floor, decayed))
 
     def evaluations(self, period: int, limit: int) -> list[int]:
         """Return the steps to evaluate, for a method that synchronises every ``period`` steps.
@@ -77,7 +69,7 @@ class Task:
 
 @dataclass(frozen=True)
 class Setting:
-    """A curve's name, with the encoder's peak learning rate and the method's own options."""
+    """A curve's name, with the peak learning rate and the method's own options."""
 
     curve: str
     lr: float
@@ -88,8 +80,14 @@ class Setting:
         """The steps between synchronisations."""
         return int(self.knobs.get("period", 1))
 
+    def with_value(self, option: str, value: float) -> Self:
+        """Return a copy with another value of ``lr`` or of one of the method's options."""
+        return (
+            replace(self, lr=value) if option == "lr" else replace(self, knobs={**self.knobs, option: value})
+        )
+
     def __str__(self) -> str:
-        return ", ".join(f"{name} {value:g}" for name, value in {**self.knobs, "lr": self.lr}.items())
+        return ", ".join([*(f"{name} {value:g}" for name, value in self.knobs.items()), f"lr {self.lr:.3g}"])
 
 
 @dataclass(frozen=True)
@@ -98,16 +96,18 @@ class Run:
 
     setting: Setting
     seed: int
-    split: Literal["tuning", "held_out"]
+    split: Split
     limit: int
     target: float | None = None
     max_cost: float | None = None
 
     def stops_at(self, point: "Point") -> bool:
-        """Return whether the run has reached its target, has diverged, or can no longer win the search."""
-        reached = self.target is not None and point.loss <= self.target
-        beaten = self.max_cost is not None and point.cost >= self.max_cost
-        return reached or beaten or not math.isfinite(point.loss)
+        """Return whether the run has reached its target or has diverged."""
+        return (self.target is not None and point.loss <= self.target) or not math.isfinite(point.loss)
+
+    def is_beaten_at(self, cost: float) -> bool:
+        """Return whether an evaluation at ``cost`` could no longer win the search."""
+        return self.max_cost is not None and cost > self.max_cost
 
 
 class Point(NamedTuple):
@@ -119,6 +119,7 @@ class Point(NamedTuple):
 
 
 Curve: TypeAlias = Sequence[Point]
+Trial: TypeAlias = tuple[Setting, Curve]
 Train: TypeAlias = Callable[[Run], Curve]
 
 
@@ -137,7 +138,7 @@ class Outcome:
     """The chosen setting of a curve, its tuning trials, the held-out target, and a curve for each seed."""
 
     setting: Setting
-    trials: Sequence[tuple[Setting, Curve]]
+    trials: Sequence[Trial]
     target: float
     curves: Sequence[Curve]
 
@@ -148,14 +149,20 @@ class Outcome:
         return [point.step for point in points] if len(points) == len(self.curves) else None
 
 
-def outcome_of(name: str, task: Task, seeds: Sequence[int], train: Train) -> Outcome:
+def outcome_of(name: str, knobs: Knobs, lr: float, task: Task, seeds: Sequence[int], train: Train) -> Outcome:
     """Tune the curve ``name``, and then train it with each seed.
 
-    Every curve asks for the dense runs that define the targets, so ``train`` should store its results.
+    Dense training is tuned from the learning rate ``lr`` for its final loss, which defines the targets. Any
+    other curve is tuned from ``knobs`` and the dense learning rate, for the least cost to the target. Every
+    curve asks for the dense runs, so ``train`` should store its results.
     """
-    settings = [Setting(DENSE, lr) for lr in DENSE_RATES]
-    trials = [(one, train(Run(one, TUNING_SEED, "tuning", task.steps))) for one in settings]
-    dense, tuned = min(trials, key=lambda trial: best_loss(trial[1][-1:]))
+    trials = _climb(
+        Setting(DENSE, lr),
+        task,
+        lambda setting, _: train(Run(setting, TUNING_SEED, "tuning", task.steps)),
+        lambda curve: (0, best_loss(curve[-1:])),
+    )
+    dense, tuned = trials[0]
     baselines = [train(Run(dense, seed, "held_out", task.steps)) for seed in seeds]
     target = (1 + task.tolerance) * fmean(curve[-1].loss for curve in baselines)
     if name == DENSE:
@@ -165,28 +172,50 @@ def outcome_of(name: str, task: Task, seeds: Sequence[int], train: Train) -> Out
             for seed, curve in zip(seeds, baselines, strict=True)
         ]
         return Outcome(dense, trials, target, curves)
-    chosen, trials = _search(name, dense.lr, task, (1 + task.tolerance) * tuned[-1].loss, train)
+    tuning_target = (1 + task.tolerance) * tuned[-1].loss
+
+    def attempt(setting: Setting, least_cost: float) -> Curve:
+        max_cost = least_cost if math.isfinite(least_cost) else None
+        return train(Run(setting, TUNING_SEED, "tuning", task.limit, tuning_target, max_cost))
+
+    def score(curve: Curve) -> tuple[float, float]:
+        point = crossing(curve, tuning_target)
+        return point.cost if point else math.inf, best_loss(curve)
+
+    trials = _climb(Setting(name, dense.lr, knobs), task, attempt, score)
+    chosen = trials[0][0]
     curves = [train(Run(chosen, seed, "held_out", task.limit, target)) for seed in seeds]
     return Outcome(chosen, trials, target, curves)
 
 
-def _search(
-    name: str, lr: float, task: Task, target: float, train: Train
-) -> tuple[Setting, list[tuple[Setting, Curve]]]:
-    """Return the setting that reaches the tuning target at the least cost, or else the lowest loss."""
-    trials: list[tuple[Setting, Curve]] = []
+def _climb(
+    start: Setting,
+    task: Task,
+    attempt: Callable[[Setting, float], Curve],
+    score: Callable[[Curve], tuple[float, float]],
+) -> list[Trial]:
+    """Move one option after another along its grid while the score falls. Return the trials, best first.
 
-    def score(trial: tuple[Setting, Curve]) -> tuple[float, float]:
-        point = crossing(trial[1], target)
-        return point.cost if point else math.inf, best_loss(trial[1])
-
-    def attempt(setting: Setting) -> None:
-        least = min((score(trial)[0] for trial in trials), default=math.inf)
-        max_cost = least if math.isfinite(least) else None
-        trials.append((setting, train(Run(setting, TUNING_SEED, "tuning", task.limit, target, max_cost))))
-
-    for knobs in GRIDS[name]:
-        capped = {"period": min(knobs["period"], task.steps)} if "period" in knobs else {}
-        attempt(Setting(name, lr, {**knobs, **capped}))
-    attempt(replace(min(trials, key=score)[0], lr=lr * _LAST_TRIAL_FACTOR))
-    return min(trials, key=score)[0], trials
+    Each option thus ends between two worse values, or at an end of its grid. ``attempt`` trains a setting,
+    given the cost to beat, and ``score`` returns a curve's cost and loss.
+    """
+    grids = {"lr": [start.lr * factor for factor in _RATE_FACTORS], **GRIDS.get(start.curve, {})}
+    if "period" in grids:
+        grids["period"] = [period for period in grids["period"] if period <= task.steps]
+        start = start.with_value("period", min(start.period, grids["period"][-1]))
+    best = start, attempt(start, math.inf)
+    others: list[Trial] = []
+    for option, values in grids.items():
+        place, before = values.index({"lr": start.lr, **start.knobs}[option]), best
+        for further in (values[place + 1 :], values[:place][::-1]):
+            for value in further:
+                setting = best[0].with_value(option, value)
+                trial = setting, attempt(setting, score(best[1])[0])
+                if score(trial[1]) >= score(best[1]):
+                    others.append(trial)
+                    break
+                others.append(best)
+                best = trial
+            if best is not before:
+                break
+    return [best, *others]

@@ -1,31 +1,30 @@
 """The per-rank side of ``hpc-fl bench time_to_loss``: training runs and timed steps."""
 
 import gc
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import cached_property
-from pathlib import Path
 from statistics import median_low
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import numpy as np
 import torch
+from torch import nn
 
 from hpc_fl.bench.collectives.cases import gloo_group
 from hpc_fl.bench.collectives.wire import wire_bytes
 from hpc_fl.bench.processes import worker
 from hpc_fl.bench.time_to_loss.experiment import Experiment, Timing
 from hpc_fl.bench.time_to_loss.methods import CURVE_METHODS, METHODS, Trainer
-from hpc_fl.bench.time_to_loss.model import Batch, Classifier, Pretrained
-from hpc_fl.bench.time_to_loss.protocol import TUNING_SEED, Curve, Point, Run, Setting, outcome_of
+from hpc_fl.bench.time_to_loss.protocol import TUNING_SEED, Curve, Point, Run, Setting, Split
+from hpc_fl.bench.time_to_loss.workloads import WORKLOADS, Batches
 from hpc_fl.comm.measurement_cache import max_over_ranks
 from hpc_fl.comm.transport import Transport
 
 TURNS: Final = 3
 """How often each method is timed on a link."""
-_EVALUATION_ROWS: Final = 64
 _NOMINAL_FLOPS: Final = 50e9
 _NOMINAL_BYTES_PER_SECOND: Final = 100e6 / 8
 """The tuning compares settings on this nominal host and link, so that its choice depends on no clock."""
@@ -35,10 +34,11 @@ class Training:
     """A run in progress on one rank. Every rank must call each method."""
 
     def __init__(
-        self, transport: Transport, model: Classifier, trainer: Trainer, step: Callable[[int], None]
+        self, transport: Transport, model: nn.Module, trainer: Trainer, step: Callable[[int], None]
     ) -> None:
         self._transport, self._model, self._step = transport, model, step
         self.trainer, self.steps = trainer, 0
+        self.parameters = sum(one.numel() for one in model.parameters())
 
     def advance(self, until: int) -> float:
         """Train up to step ``until``, and return the seconds that the slower rank took."""
@@ -50,12 +50,12 @@ class Training:
         return max_over_ranks(self._transport, time.perf_counter() - start)
 
     @torch.no_grad()
-    def loss(self, batches: Sequence[Batch]) -> float:
+    def loss(self, batches: Batches) -> float:
         """Return the synchronised model's mean loss over the batches of all ranks."""
         totals = np.zeros(2)
         with self.trainer.synchronised():
             for batch in batches:
-                totals += len(batch.labels) * np.array([float(self._model(*batch)), 1.0])
+                totals += len(batch[0]) * np.array([float(self._model(*batch)), 1.0])
         self._transport.allreduce(totals)
         return float(totals[0] / totals[1])
 
@@ -65,50 +65,52 @@ class Host:
 
     def __init__(self, transport: Transport, experiment: Experiment) -> None:
         self._transport, self._experiment, self._task = transport, experiment, experiment.task
-        self._splits = experiment.splits()
-        self._pretrained = Pretrained(Path(experiment.model), self._task.tokens)
-
-    @cached_property
-    def _evaluation(self) -> dict[str, list[Batch]]:
-        own = slice(self._transport.rank, None, self._transport.size)
-        splits = {"tuning": self._splits.tuning, "held_out": self._splits.held_out}
-        return {name: self._pretrained.batches(rows[own], _EVALUATION_ROWS) for name, rows in splits.items()}
+        self._workload = WORKLOADS[experiment.workload](experiment.task, experiment.sources)
+        own = slice(transport.rank, None, transport.size)
+        self._evaluation = {split: self._workload.evaluation(split)[own] for split in get_args(Split)}
 
     @contextmanager
     def _start(self, method: str, setting: Setting, seed: int, steps: int) -> Iterator[Training]:
-        """Begin a run of at most ``steps`` steps from the pretrained weights."""
+        """Begin a run of at most ``steps`` steps from the initial weights."""
         gc.collect()  # Hooks tie the previous run's model and optimiser into cycles.
-        task, transport, model = self._task, self._transport, self._pretrained.copy()
-        rows = self._splits.stream(transport.rank, transport.size, seed, steps * task.batch)
-        batches = self._pretrained.batches(rows, task.batch)
-        groups = [{"params": part.parameters()} for part in (model.encoder, model.head)]
-        peaks = setting.lr, setting.lr * task.head_factor
-        with METHODS[method].open(model, torch.optim.Adam(groups, fused=True), setting.knobs) as trainer:
+        workload, transport = self._workload, self._transport
+        model, optimizer = workload.build(seed, setting.lr)
+        batches = workload.batches(transport.rank, transport.size, seed, steps)
+        peaks = [group["lr"] for group in optimizer.param_groups]
+        with METHODS[method].open(model, optimizer, setting.knobs) as trainer:
 
             def step(done: int) -> None:
                 for group, peak in zip(trainer.optimizer.param_groups, peaks, strict=True):
-                    group["lr"] = peak * task.schedule(done)
+                    group["lr"] = peak * workload.schedule(done)
                 trainer.optimizer.zero_grad()
                 # Timing a long period can take more steps than a short task has rows for.
                 trainer.module(*batches[done % len(batches)]).backward()
-                trainer.optimizer.step()
-                trainer.after_step()
+                trainer.step(workload.max_norm)
 
             yield Training(transport, model, trainer, step)
 
     def train(self, run: Run) -> Curve:
         """Carry out a run, and return its evaluations."""
-        marks, curve = self._task.evaluations(run.setting.period, run.limit), []
-        compute = self._task.batch * self._pretrained.flops_per_row / _NOMINAL_FLOPS
+        marks = self._task.evaluations(run.setting.period, run.limit)
+        if run.split == "tuning":  # Early evaluations serve only the plot.
+            marks = [mark for mark in marks if 2 * mark > self._task.steps]
+        curve: list[Point] = []
         with self._start(CURVE_METHODS[run.setting.curve], run.setting, run.seed, marks[-1]) as training:
             for mark in marks:
+                cost = self._nominal_seconds(training.trainer, mark)
+                if curve and run.is_beaten_at(cost):
+                    break
                 training.advance(mark)
-                sent = training.trainer.start_bytes + mark * training.trainer.step_bytes
-                cost = mark * compute + sent / _NOMINAL_BYTES_PER_SECOND
                 curve.append(Point(mark, training.loss(self._evaluation[run.split]), cost))
                 if run.stops_at(curve[-1]):
                     break
         return curve
+
+    def _nominal_seconds(self, trainer: Trainer, steps: int) -> float:
+        weights = sum(one.weight.numel() for one in trainer.module.modules() if isinstance(one, nn.Linear))
+        flops = 6 * weights * self._task.batch * self._task.tokens  # A forward and a backward pass
+        sent = trainer.start_bytes + steps * trainer.step_bytes
+        return steps * (flops / _NOMINAL_FLOPS + trainer.codec_seconds) + sent / _NOMINAL_BYTES_PER_SECOND
 
     def stored_or_trained(self, run: Run) -> Curve:
         """Return a run's stored curve, after training and storing it if there is none."""
@@ -121,14 +123,14 @@ class Host:
 
     def time(self, method: str, setting: Setting) -> Timing:
         """Time a method's first steps, and then whole periods."""
-        least = METHODS[method].warmup, METHODS[method].timed
+        least = METHODS[method].warmup, math.ceil(METHODS[method].timed * self._task.steps)
         warmup, timed = (-(-steps // setting.period) * setting.period for steps in least)
         with self._start(method, setting, TUNING_SEED, warmup + timed) as training:
             first = training.advance(warmup)
             before = wire_bytes()
             seconds = training.advance(warmup + timed)
             sent = max_over_ranks(self._transport, float(wire_bytes() - before))
-        return Timing(warmup, first, seconds / timed, round(sent / timed), self._pretrained.parameters)
+        return Timing(warmup, first, seconds / timed, round(sent / timed), training.parameters)
 
     def confirm(self, method: str, setting: Setting, seed: int, steps: int) -> tuple[float, float]:
         """Train for ``steps`` steps without a break, and return the seconds and the held-out loss."""
@@ -146,7 +148,7 @@ def _host(described: dict[str, Any]) -> Iterator[tuple[Host, Experiment, int]]:
 def train_curve(described: dict[str, Any], name: str) -> None:
     """Store the missing runs of the curve ``name``, in a worker. Every rank must call this."""
     with _host(described) as (host, experiment, _):
-        outcome_of(name, experiment.task, experiment.seeds, host.stored_or_trained)
+        experiment.tune(name, host.stored_or_trained)
 
 
 def time_in_turns(time_one: Callable[[str, Setting], Timing], keys: Sequence[dict[str, Any]]) -> list[Timing]:

@@ -11,17 +11,22 @@ from hpc_fl.bench.time_to_loss.methods import FREE, HOROVOD_FP32, METHODS
 from hpc_fl.bench.time_to_loss.protocol import RANKS, Outcome, best_loss, crossing
 
 _LOCAL_SGD, _POWERSGD = "torch local SGD", "DDP + PowerSGD"
-_TARGETS: Final[Mapping[str, Mapping[str, float]]] = {
-    "100mbit": {_LOCAL_SGD: 0.75, _POWERSGD: 0.75, FREE: 1.35, HOROVOD_FP32: 1 / 8},
-    "1gbit": {_LOCAL_SGD: 1.1, _POWERSGD: 1.1},
+_PEERS_AT_100: Final = {_LOCAL_SGD: 0.75, _POWERSGD: 0.75}
+_PEERS_AT_1000: Final = {_LOCAL_SGD: 1.1, _POWERSGD: 1.1}
+_TARGETS: Final[Mapping[tuple[str, str], Mapping[str, float]]] = {
+    ("minilm", "100mbit"): {**_PEERS_AT_100, FREE: 1.35, HOROVOD_FP32: 1 / 8},
+    ("decoder", "100mbit"): {**_PEERS_AT_100, FREE: 1.7},
+    ("minilm", "1gbit"): _PEERS_AT_1000,
+    ("decoder", "1gbit"): _PEERS_AT_1000,
 }
-"""The most time of hpc_fl's fastest method relative to another method's, by link. It is 1 for other peers."""
+"""The most time of hpc_fl's fastest method relative to another's, by task and link. Other peers have 1."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """The results on one link: the outcome of each curve, and the timing of each installed method."""
+    """A workload's results on one link: each curve's outcome, and each installed method's timing."""
 
+    workload: str
     rate: str
     outcomes: Mapping[str, Outcome]
     timings: Mapping[str, Timing]
@@ -40,7 +45,7 @@ class Link:
     def fastest(self) -> tuple[str, float] | None:
         """Return the method of hpc_fl that reaches the target first, and its time, or None if none does."""
         ours = {
-            name: seconds for name, one in METHODS.items() if one.ours and (seconds := self.seconds(name))
+            name: seconds for name in self.timings if METHODS[name].ours and (seconds := self.seconds(name))
         }
         return min(ours.items(), key=lambda pair: pair[1], default=None)
 
@@ -55,7 +60,7 @@ class Link:
             return records
         best, seconds = fastest
         targets = {name: None if name == FREE else 1.0 for name, one in METHODS.items() if not one.ours}
-        targets |= _TARGETS.get(self.rate, {})
+        targets |= _TARGETS.get((self.workload, self.rate), {})
         case = f"fastest of hpc_fl ({best})"
         return records + [self._record(case, seconds, best, peer, target) for peer, target in targets.items()]
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import jobs
 import pytest
+import torch
 
 from hpc_fl.bench import time_to_loss
 from hpc_fl.bench.time_to_loss import model
@@ -17,7 +18,6 @@ from hpc_fl.bench.time_to_loss.methods import FREE, HOROVOD_FP32, METHODS
 from hpc_fl.bench.time_to_loss.protocol import (
     CURVES,
     DENSE,
-    DENSE_RATES,
     GRIDS,
     TUNING_SEED,
     Outcome,
@@ -30,11 +30,12 @@ from hpc_fl.bench.time_to_loss.protocol import (
 )
 from hpc_fl.bench.time_to_loss.ranks import time_in_turns
 from hpc_fl.bench.time_to_loss.results import Link, curve_record, table
+from hpc_fl.bench.time_to_loss.workloads import WORKLOADS, FineTuning, FromScratch
 from hpc_fl.errors import ConfigError, DataError, HpcFlError, ModelError
 
 SIZES = {"steps": 2, "batch": 4, "tokens": 4, "tuning": 7, "held_out": 9}
 TASK = Task(**SIZES)
-RUN = Run(Setting("topk", 1e-4, {"ratio": 0.01}), 0, "held_out", 4, 1.0)
+RUN = Run(Setting("compensated", 1e-4, {"ratio": 0.01}), 0, "held_out", 4, 1.0)
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -61,7 +62,7 @@ def folder(tmp_path):
 
 
 def experiment_in(folder, task=TASK):
-    return Experiment.open(task, [0], str(folder / "model"), folder, folder / "results")
+    return Experiment.open("minilm", task, [0], options(folder))
 
 
 def curve_of(*losses):
@@ -100,51 +101,70 @@ def test_evaluations_fall_on_synchronisations_and_cover_the_limit(steps, period)
     assert period > 1 or steps in marks
 
 
-def test_schedule_warms_up_decays_and_then_stays_at_the_floor():
-    task = replace(TASK, steps=80)
-    factors = [task.schedule(done) for done in range(task.limit)]
-    assert factors[:8] == [done / 8 for done in range(1, 9)]
-    assert factors[7:] == sorted(factors[7:], reverse=True)
-    assert factors[78] > factors[79] == factors[-1] == task.floor
+@pytest.mark.parametrize(("kind", "warmup", "floor"), [(FineTuning, 12, 0.25), (FromScratch, 10, 0.1)])
+def test_schedule_warms_up_decays_and_then_stays_at_the_floor(kind, warmup, floor):
+    workload = object.__new__(kind)
+    workload.task = replace(TASK, steps=120)
+    factors = [workload.schedule(done) for done in range(workload.task.limit)]
+    assert factors[: warmup - 1] == pytest.approx([done / warmup for done in range(1, warmup)])
+    assert factors[warmup - 1 :] == sorted(factors[warmup - 1 :], reverse=True)
+    assert factors[118] > factors[119] == factors[-1] == pytest.approx(floor)
 
 
-@pytest.mark.parametrize("name", CURVES)
-def test_every_curve_gets_equal_tuning_that_never_sees_the_held_out_set(name):
-    runs, task = [], replace(TASK, steps=80)
+def test_the_decoder_is_tuned_and_scored_on_separate_text_that_it_never_trains_on(tmp_path):
+    (tmp_path / "text").write_bytes(bytes(range(250)))
+    task = Task(steps=400, batch=4, tokens=3, tuning=2, held_out=100)
+    workload = FromScratch(task, FromScratch.locate(task, {"text": str(tmp_path / "text")}))
+    parts = workload.batches(0, 2, 0, task.limit), *map(workload.evaluation, ("tuning", "held_out"))
+    trained, tuning, held_out = (
+        {int(token) for batch in batches for token in torch.cat(batch).unique()} for batches in parts
+    )
+    assert max(trained) < min(held_out) < max(held_out) < min(tuning)
+    assert all(torch.equal(inputs + 1, targets) for inputs, targets in parts[0])
+    assert torch.equal(workload.batches(0, 2, 0, 5)[4][0], parts[0][4][0])
 
-    def train(run):
-        runs.append(run)
-        return curve_of(2.0, 1.0 + run.seed % 10 / 10 + abs(run.setting.lr - DENSE_RATES[1]))
 
-    outcome = outcome_of(name, task, [0, 1, 2], train)
-    assert all((run.split == "tuning") == (run.seed == TUNING_SEED) for run in runs)
-    tried = {str(run.setting) for run in runs if run.split == "tuning" and run.setting.curve == name}
-    assert len(tried) == len(outcome.trials) == 4
-    assert outcome.target == pytest.approx(1.01 * 1.1)
-    assert outcome.steps is None
-    continued = [run.seed for run in runs if run.split == "held_out" and run.limit == 160]
-    assert continued == ([2] if name == DENSE else [0, 1, 2])
+@pytest.mark.parametrize("workload", WORKLOADS.values())
+@pytest.mark.parametrize("place", [0, 2, -1])
+def test_tuning_finds_the_best_value_anywhere_in_the_grids_and_never_sees_the_held_out_set(workload, place):
+    task = replace(TASK, steps=160)
+    for name, knobs in {DENSE: {}, **workload.starts}.items():
+        runs, best = [], {option: values[place] for option, values in GRIDS.get(name, {}).items()}
+
+        def train(run, runs=runs, best=best):
+            runs.append(run)
+            distance = abs(math.log(run.setting.lr / (2.25 if run.setting.curve == DENSE else 1 / 1.5)))
+            distance += sum(abs(value - best[option]) for option, value in run.setting.knobs.items())
+            return curve_of(2000.0, 1.0 + run.seed % 10 / 10 + distance)
+
+        outcome = outcome_of(name, knobs, 1.0, task, [0, 1, 2], train)
+        assert outcome.setting.knobs == best
+        assert outcome.setting.lr == pytest.approx(2.25 if name == DENSE else 1 / 1.5)
+        assert all((run.split == "tuning") == (run.seed == TUNING_SEED) for run in runs)
+        assert len({str(setting) for setting, _ in outcome.trials}) == len(outcome.trials)
+        assert outcome.target == pytest.approx(1.01 * 1.1)
+        assert outcome.steps is None
+        continued = [run.seed for run in runs if run.split == "held_out" and run.limit == task.limit]
+        assert continued == ([2] if name == DENSE else [0, 1, 2])
 
 
 def test_search_prefers_the_cheapest_crossing_to_the_lowest_loss_and_bounds_later_trials():
-    first, second, third = GRIDS["topk"]
-    ends = {str(first): (0.5, 9.0), str(second): (1.0, 5.0), str(third): (1.5, 1.0)}
-    bounds = []
+    ends, bounds = {0.01: (0.5, 9.0), 0.02: (1.0, 5.0), 0.04: (1.5, 1.0)}, []
 
     def train(run):
         if run.setting.curve == DENSE:
             return curve_of(1.0)
         bounds.append(run.max_cost)
-        return [Point(10, *ends[str(run.setting.knobs)])]
+        return [Point(10, *ends[run.setting.knobs["ratio"]])]
 
-    assert outcome_of("topk", TASK, [0], train).setting.knobs == second
-    assert bounds == [None, 9.0, 5.0, 5.0, None]
+    assert outcome_of("compensated", {"ratio": 0.01}, 1.0, TASK, [0], train).setting.knobs == {"ratio": 0.02}
+    assert bounds == [None, 9.0, 9.0, 9.0, 5.0, None]
 
 
 def test_run_stops_at_its_target_at_its_cost_and_on_divergence():
     run = replace(RUN, max_cost=5.0)
-    points = [Point(1, 1.1, 1), Point(1, 1.0, 1), Point(1, 1.1, 5), Point(1, math.nan, 1)]
-    assert [run.stops_at(point) for point in points] == [False, True, True, True]
+    assert [run.stops_at(Point(1, loss, 1)) for loss in (1.1, 1.0, math.nan)] == [False, True, True]
+    assert [run.is_beaten_at(5.0), run.is_beaten_at(5.1), RUN.is_beaten_at(1e9)] == [False, True, False]
 
 
 def test_stored_curve_is_found_only_with_the_same_run_and_task(folder):
@@ -186,18 +206,19 @@ def link():
         name: Outcome(Setting(name, 1e-4), [], 1.0, [curve_of(2.0, 1.0), curve_of(2.0, 1.5, 1.2, 0.9)])
         for name in CURVES
     }
-    outcomes["onebit"] = replace(outcomes["onebit"], curves=[curve_of(1.0), curve_of(2.0, 1.4)])
-    seconds = {"hpc_fl top-k": 1.0, "hpc_fl 1-bit": 0.1, "DDP + PowerSGD": 0.5, FREE: 0.1}
+    outcomes["compensated"] = replace(outcomes["compensated"], curves=[curve_of(1.0), curve_of(2.0, 1.4)])
+    seconds = {"hpc_fl DiLoCo + chunks": 1.0, "hpc_fl compensated": 0.1, "DDP + PowerSGD": 0.5, FREE: 0.1}
     timings = {name: Timing(2, 3.0, seconds.get(name, 10.0), 10**6, 99) for name in METHODS}
     del timings["Horovod fp16"]
-    return Link("100mbit", outcomes, timings)
+    return Link("minilm", "100mbit", outcomes, timings)
 
 
 def test_time_to_target_includes_the_first_steps_and_records_show_wins_and_losses(link):
-    assert link.fastest() == ("hpc_fl top-k", 3.0 + 28 * 1.0)
+    assert link.fastest() == ("hpc_fl DiLoCo + chunks", 3.0 + 28 * 1.0)
     verdicts = {(r.yardstick, r.bar): r.holds for r in link.records() if r.bar}
     assert verdicts[HOROVOD_FP32, 1 / 8] is True
     assert verdicts["DDP + PowerSGD", 0.75] is verdicts[FREE, 1.35] is False
+    assert {r.bar for r in replace(link, workload="decoder").records() if r.yardstick == FREE} == {1.7}
     assert verdicts["Horovod fp16 (not installed)", 1.0] is None
 
 
@@ -215,17 +236,19 @@ def test_methods_are_timed_in_turns_and_get_their_medians():
 
 def test_one_missed_seed_is_reported_as_not_reached_with_the_best_loss(link):
     rows = {line.split("|")[1].strip(): line for line in table([link]).splitlines()}
-    assert "1 of 2 seeds missed; best loss 1.200" in rows["hpc_fl 1-bit"]
-    assert "not reached" in rows["hpc_fl 1-bit"]
+    assert "1 of 2 seeds missed; best loss 1.200" in rows["hpc_fl compensated"]
+    assert "not reached" in rows["hpc_fl compensated"]
     assert "not installed" in rows["Horovod fp16"]
-    assert "31.0 s (9.1x)" in rows["hpc_fl top-k"]
-    assert curve_record("onebit", link.outcomes["onebit"]).holds is False
+    assert "31.0 s (9.1x)" in rows["hpc_fl DiLoCo + chunks"]
+    assert curve_record("compensated", link.outcomes["compensated"]).holds is False
 
 
 def test_figure_names_each_link_and_each_method_with_its_time(link, tmp_path):
     draw([replace(link, rate="1gbit"), link], "A title", tmp_path / "plot.svg")
     text = (tmp_path / "plot.svg").read_text()
-    assert all(part in text for part in ("1 Gbit/s", "100 Mbit/s", "top-k: 31 s", "1-bit: not reached"))
+    assert all(
+        part in text for part in ("1 Gbit/s", "100 Mbit/s", "chunks: 31 s", "compensated: not reached")
+    )
 
 
 @pytest.mark.parametrize(
@@ -245,6 +268,8 @@ def test_figure_names_each_link_and_each_method_with_its_time(link, tmp_path):
         ({"seeds": TUNING_SEED}, ConfigError, "which tunes"),
         ({"rates": ""}, ConfigError, "rates: got none"),
         ({"rates": "fast"}, ConfigError, "fast"),
+        ({"task": "minilm,decoder"}, ConfigError, "expected one of minilm, decoder"),
+        ({"task": "decoder", "tuning": 999}, DataError, "Choose one of at least"),
         ({"tokens": 2}, ConfigError, "at least 3"),
     ],
 )
@@ -278,10 +303,12 @@ def test_every_method_trains_on_two_ranks_and_a_second_run_trains_nothing(tmp_pa
         assert result["agree"] == (name != FREE), name
         if METHODS[name].curve == DENSE and name != FREE:
             assert result["loss"] == pytest.approx(found["methods"]["DDP"]["loss"], rel=1e-3), name
+    dense, *others = found["decoder"]
+    assert others == pytest.approx([dense] * len(others), rel=1e-4)
     uninterrupted, evaluated = found["losses"]
     assert uninterrupted == evaluated
     timing = Timing(*found["timing"])
-    assert (timing.first_steps, timing.step_bytes) == (7, 1400 / 14)
+    assert (timing.first_steps, timing.step_bytes) == (7, 1400 / 7)
 
     monkeypatch.setattr(time_to_loss, "run_worker", lambda *_, **__: pytest.fail("trained again"))
     records = [record for some in time_to_loss.run(options(tmp_path, stage="curves")) for record in some]

@@ -17,8 +17,9 @@ from hpc_fl.bench.collectives.cases import HOROVOD, gloo_group, installed
 from hpc_fl.bench.processes import worker
 from hpc_fl.bench.time_to_loss import ranks
 from hpc_fl.bench.time_to_loss.experiment import Experiment
-from hpc_fl.bench.time_to_loss.methods import METHODS
-from hpc_fl.bench.time_to_loss.protocol import CURVES, GRIDS, Setting, Task, outcome_of
+from hpc_fl.bench.time_to_loss.methods import FREE, METHODS
+from hpc_fl.bench.time_to_loss.protocol import CURVES, DENSE, Setting, Task
+from hpc_fl.bench.time_to_loss.workloads import FineTuning
 
 
 def write_model(folder):
@@ -33,7 +34,9 @@ def write_model(folder):
 
 def try_method(host, name):
     curve = METHODS[name].curve
-    setting = Setting(curve, 4e-4, GRIDS[curve][-1] if curve in GRIDS else {})
+    setting = Setting(
+        curve, 4e-4, {"period": 8} if curve == "local_sgd" else FineTuning.starts.get(curve, {})
+    )
     steps = max(8, setting.period)
     with host._start(name, setting, 0, steps) as training:
         training.advance(steps)
@@ -50,12 +53,16 @@ def main(folder, task):
         if transport.rank == 0:
             write_model(folder / "model")
         transport.barrier()
-        experiment = Experiment.open(task, [0], str(folder / "model"), folder, folder / "results")
+        paths = {"model": str(folder / "model"), "data": folder, "text": "", "results": folder / "results"}
+        experiment = Experiment.open("minilm", task, [0], paths)
         host = ranks.Host(transport, experiment)
         gc.freeze()  # Each run starts with a collection, which would otherwise scan all imported modules.
         names = [name for name in METHODS if not name.startswith("Horovod") or installed(HOROVOD)]
         found = {"methods": {name: try_method(host, name) for name in names}}
-        outcomes = {name: outcome_of(name, task, [0], host.stored_or_trained) for name in CURVES}
+        outcomes = {name: experiment.tune(name, host.stored_or_trained) for name in CURVES}
+        scratch = ranks.Host(transport, Experiment.open("decoder", task, [0], paths))
+        dense = [name for name in names if METHODS[name].curve == DENSE and name != FREE]
+        found["decoder"] = [scratch.confirm(name, Setting(DENSE, 1e-3), 0, 3)[1] for name in dense]
         setting, [curve] = outcomes["diloco"].setting, outcomes["diloco"].curves
         confirmed = host.confirm("hpc_fl DiLoCo + chunks", setting, 0, curve[-1].step)
         found["losses"] = [confirmed[1], curve[-1].loss]
