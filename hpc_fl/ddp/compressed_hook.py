@@ -97,14 +97,15 @@ class CompressedHook(Hook):
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
         future: Future[Tensor] = Future()
         self._received.append((bucket, future))
-        if self._queue.laid_out and self._pending is None:
+        is_first = not self._queue.laid_out or self._pending is not None
+        if not is_first:
             self._fill(bucket)
         elif last:
             self._lay_out()
             for received, _ in self._received:
                 self._fill(received)
         if last:
-            self._finish()
+            self._finish(is_first=is_first)
         return future
 
     def _lay_out(self) -> None:
@@ -155,9 +156,9 @@ class CompressedHook(Hook):
             self._borrowing.add(bucket)
             if not _shares_storage(bucket.flat, buffer):
                 bucket.work_in(buffer)
-        elif bucket in self._borrowing:
-            self._borrowing.remove(bucket)
-            bucket.work_in(torch.empty_like(bucket.flat))
+        elif bucket in self._borrowing or len(bucket.flat) < bucket.n:
+            self._borrowing.discard(bucket)
+            bucket.work_in(bucket.flat.new_empty(bucket.n))
 
     def _send(self, bucket: Bucket) -> BucketWait:
         note = bucket.kinds + (_SAVED if self._saved and bucket.number == 0 else "")
@@ -181,7 +182,7 @@ class CompressedHook(Hook):
         return [theirs.decode() for theirs in reduced.notes]
 
     @torch.no_grad()
-    def _finish(self) -> None:
+    def _finish(self, *, is_first: bool) -> None:
         """Wait for all buckets, and either write the means to DDP's buffers or undo an overflowed step."""
         arrivals = [(bucket, list(notes)) for bucket, notes in self._queue.arrivals()]
         if self._saved and not all(note.endswith(_SAVED) for note in arrivals[0][1]):
@@ -195,6 +196,8 @@ class CompressedHook(Hook):
         else:
             for bucket, notes in arrivals:
                 self._deliver(bucket, (note.removesuffix(_SAVED) for note in notes))
+                if is_first and bucket not in self._borrowing:
+                    bucket.release()  # DDP is about to rebuild its buckets, which this one may then borrow.
             self.steps += 1
             for compensation in self._compensations:
                 compensation.due = True

@@ -15,6 +15,7 @@ class Bucket:
     """A flat buffer for the gradients of ``parameters``, which share one device and dtype.
 
     Attributes:
+        n: The number of elements.
         flat: The buffer (n,) into which local gradients are copied.
         result: The buffer (n,) of reduced gradients. It is ``flat`` unless :meth:`collect_in` was called.
         factor: Multiplies gradients during the copy, which saves a pass over memory. It starts as 1 for
@@ -33,8 +34,8 @@ class Bucket:
         self, number: int, parameters: Sequence[nn.Parameter], dtype: torch.dtype | None, factor: float
     ) -> None:
         self.number, self.parameters = number, tuple(parameters)
-        n, first = sum(parameter.numel() for parameter in parameters), parameters[0]
-        self.work_in(torch.zeros(n, dtype=dtype or first.dtype, device=first.device))
+        self.n, first = sum(parameter.numel() for parameter in parameters), parameters[0]
+        self.work_in(torch.zeros(self.n, dtype=dtype or first.dtype, device=first.device))
         self._storage_uses = _storage_uses(self.result)
         self.factor = 1.0 if self.flat.itemsize < 4 else factor
         self._kinds = dict.fromkeys(self.parameters, NONE)
@@ -49,6 +50,11 @@ class Bucket:
         """Use ``flat`` (n,) for the local and for the reduced gradients from now on."""
         self.flat = self.result = flat
         self._input_views = self._result_views = views_of(flat, self.parameters)
+
+    def release(self) -> None:
+        """Give up the memory until the next :meth:`work_in`. ``flat`` keeps only its dtype and device."""
+        self.flat = self.result = self.flat.new_empty(0)
+        self._input_views = self._result_views = {}
 
     def collect_in(self, flat: Tensor) -> None:
         """Copy local gradients into ``flat`` from now on, instead of into ``result``."""

@@ -298,3 +298,16 @@ def test_the_buffers_that_ddp_replaces_after_its_first_step_are_freed(monkeypatc
 
     monkeypatch.setattr(CompressedHook, "_average", noted)
     on_ranks(1, work)
+
+
+def test_the_first_step_keeps_no_buffer_beside_the_ones_that_ddp_rebuilds():
+    def work(group):
+        rank = Rank(group, Net(), MAIN["topk"]).train([0])
+        hook = rank.state._hook
+        own = [one for one in hook._queue.laid_out if one not in hook._borrowing]
+        assert own
+        assert all(one.flat.numel() == 0 for one in own)
+        rank.train([1])
+        assert all(one.flat.numel() == one.n for one in own)
+
+    on_ranks(2, work)
