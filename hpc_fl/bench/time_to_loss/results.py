@@ -37,10 +37,14 @@ class Link:
 
     def seconds(self, method: str) -> float | None:
         """Return the mean time to the target, or None if the method is not installed or a seed missed it."""
-        steps = self.outcome(method).steps
-        if steps is None or method not in self.timings:
-            return None
-        return fmean(map(self.timings[method].until, steps))
+        reached = self.outcome(method).steps is not None and method in self.timings
+        return self.least_seconds(method) if reached else None
+
+    def least_seconds(self, method: str) -> float:
+        """Return a lower bound on the mean time, in which a seed that missed counts with its last step."""
+        outcome = self.outcome(method)
+        ends = (crossing(curve, outcome.target) or curve[-1] for curve in outcome.curves)
+        return fmean(self.timings[method].until(point.step) for point in ends)
 
     def fastest(self) -> tuple[str, float] | None:
         """Return the method of hpc_fl that reaches the target first, and its time, or None if none does."""
@@ -70,11 +74,12 @@ class Link:
         assert seconds is not None
         case, timing = f"{self.rate}, {case}", self.timings[method]
         n, sent = timing.parameters, timing.step_bytes
-        if (baseline := self.seconds(peer)) is not None:
-            return Record.of(case, seconds, peer, baseline, target, n=n, ranks=RANKS, bytes=sent)
-        # A peer that is not installed, or that missed the target, has no time to compare with.
-        name = f"{peer} ({'not reached' if peer in self.timings else 'not installed'})"
-        return Record(case, n, RANKS, 1, seconds, name, None, None, sent, target, None)
+        if peer not in self.timings:
+            return Record(
+                case, n, RANKS, 1, seconds, f"{peer} (not installed)", None, None, sent, target, None
+            )
+        name = peer if self.seconds(peer) else f"{peer} (not reached; a lower bound)"
+        return Record.of(case, seconds, name, self.least_seconds(peer), target, n=n, ranks=RANKS, bytes=sent)
 
 
 def curve_record(name: str, outcome: Outcome) -> Record:
@@ -120,5 +125,5 @@ def _time(link: Link, method: str) -> str:
         return "not installed"
     seconds, baseline = link.seconds(method), link.seconds(HOROVOD_FP32)
     if seconds is None:
-        return "not reached"
+        return f"not reached in {link.least_seconds(method):.1f} s"
     return f"{seconds:.1f} s" + ("" if baseline is None else f" ({baseline / seconds:.1f}x)")

@@ -222,6 +222,12 @@ def test_time_to_target_includes_the_first_steps_and_records_show_wins_and_losse
     assert verdicts["Horovod fp16 (not installed)", 1.0] is None
 
 
+def test_a_peer_that_misses_the_target_counts_with_the_time_that_it_has_used(link):
+    outcomes = {**link.outcomes, "local_sgd": link.outcomes["compensated"]}
+    [record] = (r for r in replace(link, outcomes=outcomes).records() if "local SGD (not" in r.yardstick)
+    assert (record.yardstick_seconds, record.holds) == (3.0 + 13 * 10.0, True)
+
+
 def test_methods_are_timed_in_turns_and_get_their_medians():
     calls, seconds = [], iter([1.0, 20.0, 9.0, 40.0, 2.0, 30.0])
 
