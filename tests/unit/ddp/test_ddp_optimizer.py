@@ -66,7 +66,7 @@ def test_the_residual_of_a_spike_does_not_dominate_later_gradients(size, ratio):
 
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_sparse_method_sends_the_smallest_tensors_whole_within_its_bytes(size):
-    module = nn.Sequential(nn.Linear(1501, 401), nn.Linear(401, 9))
+    module = nn.Sequential(nn.Linear(1501, 401), nn.Linear(401, 41))  # Only the biases fit.
     inputs = torch.randn(size, 5, 1501, generator=torch.Generator().manual_seed(0))
     exact = torch.autograd.grad(module(inputs).square().mean(), list(module.parameters()))
 
