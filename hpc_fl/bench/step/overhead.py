@@ -118,11 +118,13 @@ def _period_of(name: str, transport: Transport) -> Callable[[], float]:
         transport.barrier()
         start = time.perf_counter()
         for _ in range(_PERIOD):
-            optimizer.zero_grad()
             tokens = torch.randint(_WORDS, (_ROWS, _TOKENS), generator=generator)
             module(tokens, tokens[:, 0] % _CLASSES).backward()
             optimizer.step()
             after_step()
+            # Gradients that outlive a turn reserve the heap's large blocks for one subject, and the others
+            # then pay a page fault for each 4 KB of the embedding's gradient.
+            optimizer.zero_grad()
         return max_over_ranks(transport, time.perf_counter() - start) / _PERIOD
 
     return period
