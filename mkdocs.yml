@@ -134,6 +134,7 @@ nav:
   - Benchmarks:
       - benchmarks/README.md
       - benchmarks/final-loss.md
+      - benchmarks/nodes.md
       - benchmarks/time-to-loss.md
       - benchmarks/collectives.md
       - benchmarks/gossip.md

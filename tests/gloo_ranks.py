@@ -34,12 +34,12 @@ def in_threads(size, fn, seconds=60.0):
     return [results[rank] for rank in range(size)]
 
 
-def run_gloo_ranks(size, fn, timeout=60.0, **options):
+def run_gloo_ranks(size, fn, timeout=60.0, hosts=None, **options):
     """Return `fn(transport)` of every rank, like `run_ranks`. Each transport is closed afterwards."""
     store = dist.HashStore()
 
     def run(rank):
-        transport = connect(store, rank, size, timeout, **options)
+        transport = connect(store, rank, size, timeout, host=hosts and hosts[rank], **options)
         try:
             return fn(transport)
         finally:

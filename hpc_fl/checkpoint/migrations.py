@@ -211,7 +211,15 @@ class From3(Migration):
         return None
 
 
-STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3)
+class From4(Migration):
+    """Upgrade from format 4, in which every rank compressed its own sum."""
+
+    @staticmethod
+    def config(tree: Tree) -> None:
+        _add_missing(tree.get("exchange"), levels=1)
+
+
+STEPS: Final[tuple[type[Migration], ...]] = (From1, From2, From3, From4)
 FORMAT: Final = len(STEPS) + 1
 """The format of the run folders that this release writes."""
 

@@ -19,11 +19,12 @@ from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.reduction import DenseFirst, allreduce, reduction
 from hpc_fl.collectives.sharded import Sharded, sharded_bytes
 from hpc_fl.collectives.sparse import SparseSum
+from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.collectives.vote import Vote
 
 __all__ = [
     "Allgather", "AutoDense", "Collective", "Compressed", "DenseAllreduce", "DenseFirst", "Doubling",
     "Gathering", "Halves", "Handle", "Linear", "Link", "LowRankMean", "Reduced", "Reduction", "Ring",
-    "Running", "Sharded", "SparseSum", "Summed", "TwoLevel", "Vote", "allgather_bytes_sent", "allreduce",
-    "dense_bytes", "doubling_bytes", "reduction", "ring_bytes", "sharded_bytes",
+    "Running", "Sharded", "SparseSum", "Summed", "TwoLevel", "TwoLevels", "Vote", "allgather_bytes_sent",
+    "allreduce", "dense_bytes", "doubling_bytes", "reduction", "ring_bytes", "sharded_bytes",
 ]  # fmt: skip

@@ -3,11 +3,12 @@
 import json
 import struct
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
@@ -18,10 +19,14 @@ RECORD_BYTES: Final = _RECORD.size
 """Bytes that a rank sends to each other rank: the signature's digest and one float."""
 _LENGTH_BYTES: Final = 8
 _DIGEST_MODULUS: Final = 1 << 64
+_MARK_BITS: Final = 2
 _ROUND_MULTIPLIER: Final = 0x9E3779B97F4A7C15
 _ROLL_CALL_TAG: Final = 0x7FF0
 _ROLL_CALL_TIMEOUT: Final = 2.0
 _POLL_INTERVAL: Final = 0.01
+
+Gather = Callable[[NDArray[np.uint8], NDArray[np.uint8]], None]
+"""A function with the effect of ``Transport.allgather``."""
 
 
 class CallSignature:
@@ -45,11 +50,12 @@ def _digest(data: bytes) -> int:
 
 
 class Agreement(NamedTuple):
-    """Every rank's number and note, in rank order, and the ``nbytes`` sent to each other rank."""
+    """Every rank's number and note in rank order, the ``nbytes`` sent to each other rank, and all marks."""
 
     numbers: tuple[float, ...]
     notes: tuple[bytes, ...]
     nbytes: int = RECORD_BYTES
+    marks: frozenset[int] = frozenset()
 
 
 def handshake(
@@ -58,6 +64,9 @@ def handshake(
     number: float = 0.0,
     note: bytes = b"",
     round_: int = 0,
+    *,
+    mark: int = 0,
+    gather: Gather | None = None,
 ) -> Agreement:
     """Check that all ranks make the same call, and gather a number and a note from each.
 
@@ -69,25 +78,28 @@ def handshake(
         number: This rank's value to gather, usually its weight.
         note: This rank's bytes to gather.
         round_: The call's number, which must match too.
+        mark: This rank's number from 0 to 3, which costs no byte.
+        gather: Replaces the transport's allgather.
 
     Raises:
         TransportError: On every rank, naming the properties and the ranks that differ.
         TransportTimeout: Naming the ranks that did not join the call.
     """
     if transport.size == 1:
-        return Agreement((number,), (note,))
+        return Agreement((number,), (note,), marks=frozenset([mark]))
     facts = facts if isinstance(facts, CallSignature) else CallSignature(facts)
-    digest = facts.digest(round_, note)
-    mine = np.frombuffer(_RECORD.pack(digest, number), np.uint8)
+    digest = facts.digest(round_, note) % (_DIGEST_MODULUS >> _MARK_BITS) << _MARK_BITS
+    mine = np.frombuffer(_RECORD.pack(digest + mark, number), np.uint8)
     everyone = np.empty(transport.size * RECORD_BYTES, np.uint8)
     try:
-        transport.allgather(mine, everyone)
+        (gather or transport.allgather)(mine, everyone)
     except TransportTimeout as error:
         raise name_absent_ranks(transport, error) from error
-    records = list(_RECORD.iter_unpack(everyone.tobytes()))
-    numbers = tuple(value for _, value in records)
-    if all(theirs == digest for theirs, _ in records):
-        return Agreement(numbers, (note,) * transport.size)
+    records = struct.unpack("<" + "Qd" * transport.size, everyone.data)
+    digests, numbers = set(records[::2]), records[1::2]
+    marks = frozenset(theirs % (1 << _MARK_BITS) for theirs in digests)
+    if all(theirs >> _MARK_BITS == digest >> _MARK_BITS for theirs in digests):
+        return Agreement(numbers, (note,) * transport.size, marks=marks)
     described = facts.described(round_)
     sent = described + b"\0" + note  # JSON has no zeros
     parts = [one.split(b"\0", 1) for one in allgather_bytes(transport, sent)]
@@ -95,7 +107,8 @@ def handshake(
         raise TransportError(
             describe_mismatch({rank: json.loads(theirs) for rank, (theirs, _) in enumerate(parts)})
         )
-    return Agreement(numbers, tuple(theirs for _, theirs in parts), RECORD_BYTES + _LENGTH_BYTES + len(sent))
+    notes = tuple(theirs for _, theirs in parts)
+    return Agreement(numbers, notes, RECORD_BYTES + _LENGTH_BYTES + len(sent), marks)
 
 
 def describe_mismatch(everyone: Mapping[int, Mapping[str, str]]) -> str:

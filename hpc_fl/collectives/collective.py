@@ -202,7 +202,7 @@ class Reduction(ABC):
     def restore(self, *states: Mapping[str, Tensor]) -> None:
         """Load the :meth:`state` of one or several ranks, which may come from a job of another size."""
 
-    def agree_on_state(self) -> None:  # noqa: B027 - most reductions keep nothing that must be equal
+    def agree_on_state(self) -> None:  # noqa: B027 - the built-in reductions compare theirs in each call
         """Make the restored state consistent if the ranks have changed. Every rank must call this."""
 
     @abstractmethod

@@ -1,15 +1,17 @@
 """The base class of compressed reductions: handshake, error feedback and the ordering of calls."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import KW_ONLY, dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
-from hpc_fl.collectives.agreement import CallSignature, handshake
+from hpc_fl.collectives.agreement import Agreement, CallSignature, handshake
 from hpc_fl.collectives.allgather import allgather_bytes_sent
+from hpc_fl.collectives.call import CollectiveCall, Placement
 from hpc_fl.collectives.collective import CollectiveQueue, Reduced, Reduction, Running, check_threads
 from hpc_fl.collectives.residual import RESIDUAL, Piece, Residual
 from hpc_fl.comm.transport import Transport
@@ -17,27 +19,6 @@ from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
 from hpc_fl.compression.backends import on_device
 from hpc_fl.core.telemetry.ledger import Ledger
-from hpc_fl.errors import CodecError, NotFiniteError
-
-
-@dataclass(frozen=True)
-class CollectiveCall:
-    """The description of a call that all ranks share: its ``number`` (0, 1, ...) and their ``weights``."""
-
-    number: int
-    weights: tuple[float, ...]
-    mean: bool
-
-    def shares(self, left_out: Sequence[int] = ()) -> list[float]:
-        """Return each rank's factor: its weight, normalised for a mean, or 0 if it is in ``left_out``."""
-        weights = [0.0 if rank in left_out else weight for rank, weight in enumerate(self.weights)]
-        return shares_of(weights, mean=self.mean)
-
-
-def shares_of(weights: list[float], *, mean: bool) -> list[float]:
-    """Return the ``weights``, divided by their sum if it is positive and ``mean`` is set."""
-    total = sum(weights)
-    return [weight / total for weight in weights] if mean and total > 0 else weights
 
 
 @dataclass(eq=False)
@@ -110,20 +91,35 @@ class Compressed(Reduction):
         return self._lane.submit(lambda: self._call(buffer, weight, number))
 
     def _call(self, buffer: Tensor, weight: float, number: int, note: bytes = b"") -> Reduced:
-        agreement = handshake(self._transport, self._facts_of(buffer), weight, note, number)
-        call = CollectiveCall(number, agreement.numbers, self.mean)
+        agreement = self._handshake(self._facts_of(buffer), weight, note, number, Placement.of(buffer))
+        call = CollectiveCall.agreed(agreement, number, mean=self.mean)
+        left_out = self.run(buffer, call)
+        return Reduced(sum(call.weights_without(left_out)), left_out, agreement.notes)
+
+    def _handshake(
+        self, facts: CallSignature, weight: float, note: bytes, number: int, placement: Placement
+    ) -> Agreement:
+        agreement = handshake(self._transport, facts, weight, note, number, mark=placement)
         self._charge_headers(agreement.nbytes)
-        if any(not 0 <= one < float("inf") for one in call.weights):
-            raise CodecError(f"weights of the ranks: {call.weights[:8]}; finite and 0 or more expected")
+        return agreement
+
+    def run(self, buffer: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        """Reduce ``buffer`` without a handshake, in a call that the ranks have agreed on for many buffers.
+
+        Returns:
+            The excluded ranks. In an optimistic call, these count as a failure of its checks.
+        """
         array = as_array(buffer)
         with on_device(array):
             x = as_tensor(array)
             if self._residual is not None:
                 self._residual.begin(x)
                 self._writes = [self._residual.store] if self._in_place else []
-            left_out = self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
-        total_weight = sum(one for rank, one in enumerate(call.weights) if rank not in left_out)
-        return Reduced(total_weight, left_out, agreement.notes)
+            return self._reduce(x, call) if self._transport.size > 1 else self._alone(x, call)
+
+    def describe(self) -> str:
+        """Return the name of the algorithm, with the choices that it made in the last call."""
+        return self.name
 
     def _write(self, write: Callable[[], object]) -> None:
         """Run a function that writes to the buffer, or keep it for :meth:`deliver`."""
@@ -160,20 +156,28 @@ class Compressed(Reduction):
     def _not_finite(self, finite: bool, *, commit: bool = True) -> tuple[int, ...]:
         """Gather the ranks whose buffers were not finite, and commit this rank's residual if its own was."""
         flags = np.zeros(self._transport.size, np.uint8)
-        self._transport.allgather(np.array([not finite], np.uint8), flags)
-        self._charge_headers(1)
+        self._gather_flags(np.array([not finite], np.uint8), flags)
         if finite and commit and self._residual is not None:
             self._residual.commit()
         return tuple(np.flatnonzero(flags).tolist()) if flags.any() else ()
 
-    def _encode(self, codec: Codec, x: Tensor) -> Payload:
-        """Encode the whole buffer, plus its residual if error feedback is on."""
+    def _gather_flags(self, flag: NDArray[np.uint8], flags: NDArray[np.uint8]) -> None:
+        self._transport.allgather(flag, flags)
+        self._charge_headers(1)
+
+    def _encode(self, codec: Codec, x: Tensor, piece: Piece) -> Payload:
+        """Encode a piece of the buffer, plus its residual if error feedback is on."""
         if self._residual is None:
-            return codec.encode(x)
-        return self._residual.encode(codec, x, Piece(0, x.numel()))
+            return codec.encode(piece.of(x))
+        return self._residual.encode(codec, x, piece)
 
     def _charge_headers(self, nbytes: int) -> None:
         self.ledger.add("headers", allgather_bytes_sent(nbytes, self._transport.size))
+
+    def scale_residuals(self, factor: float) -> None:
+        """Multiply this rank's residuals by ``factor``, after a call to which the rank has contributed."""
+        if self._residual is not None:
+            self._residual.scale(factor)
 
     def savepoint(self) -> Callable[[], None]:
         """Return a function that undoes the effect of the next call on :meth:`state`.
@@ -206,11 +210,6 @@ class Compressed(Reduction):
     def close(self) -> None:
         self._lane.close()
         self._transport.close()
-
-
-def sum_overflow_error() -> NotFiniteError:
-    """Return the error to raise when the sum of finite buffers overflows."""
-    return NotFiniteError("the sum over the ranks is not finite: the buffers are too large to add")
 
 
 def _described(buffer: object) -> dict[str, object]:

@@ -9,14 +9,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpc_fl.collectives.call import CollectiveCall
 from hpc_fl.collectives.collective import Collective, Reduced
-from hpc_fl.collectives.compressed import CollectiveCall, Compressed
+from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.dense.algorithm import Algorithm, DenseAllreduce, floats
 from hpc_fl.collectives.dense.auto import AutoDense
 from hpc_fl.collectives.dense.halves import Halves
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
 from hpc_fl.collectives.dense.twolevel import TwoLevel
+from hpc_fl.collectives.ownership import codec_for, kernel_sized
+from hpc_fl.collectives.rows import RowLink, not_finite
 from hpc_fl.comm.buffers import is_split
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.staging import on_host, uses_nccl
@@ -33,6 +36,7 @@ _DENSE: Final[dict[type[Codec], MakeCollective]] = {
     BF16: lambda transport, ledger: Halves(transport, ledger, "bf16"),
 }
 """The dense allreduce for each codec. The 16-bit codecs only change the wire format."""
+_HALVES: Final[dict[type[Codec], torch.dtype]] = {FP16: torch.float16, BF16: torch.bfloat16}
 
 
 @dataclass(eq=False)
@@ -92,12 +96,27 @@ class Summed(Compressed):
         return reduced
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        if type(self.codec) in _HALVES and self.dense is None and call.stays_on_gpus(self._transport):
+            return self._reduce_halves_on_gpus(x, call)
         rank, shared = self._transport.rank, self._shared_mean(x)
         if shared is None:
             left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x))
         elif not (left_out := self._reduce_shared(shared, x, call)):
             return ()
         self._add_scaled(x, call.shares(left_out)[rank])
+        return left_out
+
+    def _reduce_halves_on_gpus(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        """Sum each shard on one rank in float32, so that a value is rounded twice for any number of ranks."""
+        link, dtype = RowLink(self._transport, self.ledger, call), _HALVES[type(self.codec)]
+        takes_part, width = call.weights[link.rank] > 0, max(1, -(-len(x) // link.size))
+        left_out = self._not_finite(not takes_part or all_finite(x)) if call.checks is None else ()
+        if takes_part and call.checks is not None:
+            call.checks.flags.append(not_finite(x))
+        link.reduce_scatter(scale_by_share(x, call.shares(left_out)[link.rank]), width, dtype)
+        link.allgather(x, width, dtype)
+        if call.checks is None:
+            link.checks.wait()
         return left_out
 
     def _shared_mean(self, x: Tensor) -> SharedMean | None:
@@ -152,17 +171,18 @@ class Linear(Summed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank = self._transport.rank
         takes_part = call.weights[rank] > 0
-        codec = self.codec.at(call.number, 0)
-        payload = None
+        parts = kernel_sized(x.numel())
+        codecs = [codec_for(self.codec.at(call.number, 0), part, x.numel()) for part in parts]
+        payloads = None
         if takes_part:
             with suppress(NotFiniteError):
-                payload = self._encode(codec, x)
-        left_out = self._not_finite(payload is not None or not takes_part, commit=takes_part)
-        payload = payload or codec.encode(torch.zeros_like(x))
-        (values,) = payload.parts
-        values = as_tensor(values).mul_(call.shares(left_out)[rank])
-        self._add(values)
-        codec.decode(Payload(payload.codec, payload.n, (as_array(values),), payload.meta), x)
+                payloads = [self._encode(codec, x, part) for codec, part in zip(codecs, parts, strict=True)]
+        left_out = self._not_finite(payloads is not None or not takes_part, commit=takes_part)
+        for number, (codec, part) in enumerate(zip(codecs, parts, strict=True)):
+            payload = payloads[number] if payloads else codec.encode(part.of(x).zero_())
+            values = as_tensor(payload.parts[0]).mul_(call.shares(left_out)[rank])
+            self._add(values)
+            codec.decode(Payload(payload.codec, payload.n, (as_array(values),), payload.meta), part.of(x))
         return left_out
 
 

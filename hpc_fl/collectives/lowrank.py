@@ -20,7 +20,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.compressed_sum import Summed, scale_by_share
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.collectives.lowrank_batches import multiply, subtract_product, transposed

@@ -11,8 +11,11 @@ from functools import partial
 from typing import Final, Self
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
+from hpc_fl.collectives.device_payloads import BODY_TAG, MARKER, header_and_body, is_on_gpu, receive_body
+from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Payload
 from hpc_fl.compression.payload import ENVELOPE, Frame
@@ -20,6 +23,7 @@ from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, WireError
 
 _MAGIC: Final = 4
+_HOST: Final = torch.device("cpu")
 
 
 @dataclass(frozen=True)
@@ -56,10 +60,16 @@ def send_payload(
 ) -> list[Request]:
     """Start sending a payload, or an empty message for None, to each of ``ranks``, and return the requests.
 
-    The ledger counts the payload's body as ``kind`` and its header as "headers".
+    The ledger counts the payload's body as ``kind`` and its header as "headers". A body on a GPU is sent
+    from there if the transport can, and that send is complete only once the receiver asks for the payload.
     """
     if not ranks:
         return []
+    if payload is not None and is_on_gpu(payload) and takes_device_memory(transport):
+        header, body = header_and_body(payload)
+        ledger.add(kind, len(ranks) * payload.nbytes)
+        ledger.add("headers", len(ranks) * (len(header) + len(body) - payload.nbytes))
+        return [transport.isend(*sent) for to in ranks for sent in ((header, to, 0), (body, to, BODY_TAG))]
     message = np.empty(0, np.uint8) if payload is None else payload.message()
     if payload is not None:
         nbytes = payload.nbytes
@@ -77,6 +87,7 @@ class PendingPayload:
 
     source: int
     n: int
+    _transport: Transport
     _memory: NDArray[np.uint8]
     _request: Request
     _frame: Frame | None = None
@@ -86,13 +97,13 @@ class PendingPayload:
         """Post a nonblocking receive with room for a payload body of ``nbytes``."""
         memory = np.empty(nbytes + ENVELOPE, np.uint8)
         memory[:_MAGIC] = 0
-        return cls(source, n, memory, transport.irecv(memory, source))
+        return cls(source, n, transport, memory, transport.irecv(memory, source))
 
     @classmethod
     def expect_frame(cls, transport: Transport, source: int, frame: Frame) -> Self:
         """Post a nonblocking receive into ``frame``. A payload of another format counts as corrupt."""
         frame.memory[:_MAGIC] = 0
-        return cls(source, frame.n, frame.memory, transport.irecv(frame.memory, source), frame)
+        return cls(source, frame.n, transport, frame.memory, transport.irecv(frame.memory, source), frame)
 
     def done(self) -> bool:
         """Return whether the message has arrived. Polling also lets MPI make progress."""
@@ -102,8 +113,10 @@ class PendingPayload:
         """Block until the message has arrived, for at most ``timeout`` seconds."""
         self._request.wait(timeout)
 
-    def payload(self) -> Payload | None:
+    def payload(self, device: torch.device = _HOST) -> Payload | None:
         """Wait for the message and return its payload, or None if it is empty.
+
+        A body that is sent from a GPU arrives on ``device``. Call this once, in the order of sending.
 
         Raises:
             WireError: If the message is corrupt or has the wrong size. The error names the sender.
@@ -114,10 +127,16 @@ class PendingPayload:
         if not any(self._memory.data[:_MAGIC]):
             return None
         with sent_by(self.source):
-            payload = Payload.at_head(self._memory.data)
+            data = self._memory.data
+            from_gpu = bytes(data[: len(MARKER)]) == MARKER and takes_device_memory(self._transport)
+            payload = (
+                receive_body(self._transport, self.source, data, device)
+                if from_gpu
+                else Payload.at_head(data)
+            )
             if payload.n != self.n:
                 raise WireError(f"payload of {payload.n} elements, {self.n} expected")
-            if self._frame is not None:
+            if self._frame is not None and not from_gpu:
                 raise WireError(
                     f"payload of codec {payload.codec} with meta {payload.meta[:8]} does not have the "
                     f"expected format of codec {self._frame.codec} with meta {self._frame.meta[:8]}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from torch import Tensor
@@ -12,13 +13,15 @@ from hpc_fl.collectives.collective import Reduced, Reduction, Running
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.compressed_sum import Linear, Summed
 from hpc_fl.collectives.lowrank import LowRankMean
+from hpc_fl.collectives.nodes import Nodes, find_nodes, require_levels
 from hpc_fl.collectives.sharded import Sharded
-from hpc_fl.collectives.sparse import SparseSum
+from hpc_fl.collectives.sparse import AUTO, SCHEMES, SparseSum
+from hpc_fl.collectives.two_levels import TwoLevels
 from hpc_fl.collectives.vote import Vote
 from hpc_fl.comm import runtime
 from hpc_fl.comm.staging import with_staging
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import Codec, Identity
+from hpc_fl.compression import Chunks, Codec, Identity, OneBit, TopK
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError
@@ -39,6 +42,39 @@ REDUCTIONS: Final[dict[str, type[Compressed]]] = {
     "lowrank": LowRankMean,
 }
 """The reduction classes, by the names used in ``Spec.collectives``."""
+_TWO_LEVEL_CODECS: Final = (OneBit, TopK, Chunks)
+
+
+@dataclass(frozen=True)
+class Route:
+    """The arguments ``levels`` and ``scheme`` of :func:`reduction`, as the training interfaces take them.
+
+    Raises:
+        CodecError: If one is invalid.
+    """
+
+    levels: int | None = None
+    scheme: str = AUTO
+
+    def __post_init__(self) -> None:
+        require_levels(self.levels)
+        if self.scheme not in SCHEMES:
+            raise CodecError(f"scheme: got {self.scheme!r}, expected one of {', '.join(SCHEMES)}")
+
+    def arguments(self, codec: Codec | None) -> dict[str, Any]:
+        """Return the keyword arguments of :func:`reduction`, or raise CodecError if they misfit ``codec``."""
+        wants_two_levels(_codec_or_identity(codec), self.levels)
+        return {"levels": self.levels, **self.scheme_for(codec)}
+
+    def scheme_for(self, codec: Codec | None) -> dict[str, Any]:
+        """Return the scheme as keyword arguments, or raise CodecError if it does not apply to ``codec``."""
+        if self.scheme == AUTO:
+            return {}
+        if codec is None or codec.collectives[0] != SparseSum.name:
+            raise CodecError(
+                f"scheme: got {self.scheme!r}, but only topk and threshold have one. Leave it out."
+            )
+        return {"scheme": self.scheme}
 
 
 def reduction(
@@ -49,6 +85,7 @@ def reduction(
     mean: bool = True,
     ledger: Ledger | None = None,
     collective: type[Compressed] | None = None,
+    levels: int | None = None,
     **options: Any,
 ) -> Compressed:
     """Create a reusable, optionally compressed allreduce. Every rank must call this.
@@ -63,6 +100,10 @@ def reduction(
         mean: Whether to compute the weighted mean instead of the weighted sum.
         ledger: Counts the bytes sent.
         collective: The reduction class, by default the codec's preferred one.
+        levels: With 2, the ranks of a node first sum their buffers exactly, and only the nodes' sums are
+            compressed. That is the default for 1-bit, top-k and chunks, unless ``collective`` is given. With
+            1, each rank compresses its own buffer. A single node always has one level, and so have nodes
+            with unequal numbers of ranks.
         **options: Further arguments of that class. All classes accept the residual's ``decay``.
 
     Returns:
@@ -79,17 +120,68 @@ def reduction(
         averager.close()
         ```
     """
+    codec = _codec_or_identity(codec)
+    by_default = collective is None and "servers" not in options
+    collective = collective or REDUCTIONS[codec.collectives[0]]
+    if not collective.carries(codec):
+        raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
+    wanted = wants_two_levels(codec, levels if by_default or levels else 1, collective)
+    if wanted and options.get("servers"):
+        raise CodecError("levels: got 2 with servers, which sum each rank's own message. Pass levels=1.")
+    with borrowed_transport(comm) as transport:
+        nodes = find_nodes(transport, {"codec": codec}, wanted=wanted)
+        return open_reduction(
+            transport, nodes, codec, collective, feedback=feedback, mean=mean, ledger=ledger, **options
+        )
+
+
+def _codec_or_identity(codec: Codec | None) -> Codec:
     if isinstance(codec, str | Mapping | type):
         raise CodecError(f"codec: {codec!r} given; pass a codec object such as TopK(ratio=0.01), or None")
-    codec = codec or Identity()
-    reduction_class = collective or REDUCTIONS[codec.collectives[0]]
-    if not reduction_class.carries(codec):
-        raise CodecError(f"collective {reduction_class.name} cannot carry {codec.name}")
-    use_feedback = codec.needs_feedback if feedback is None else feedback
-    with borrowed_transport(comm) as transport:
-        return reduction_class(
-            transport, ledger or Ledger(), codec, feedback=use_feedback, mean=mean, **options
+    return codec or Identity()
+
+
+def wants_two_levels(codec: Codec, levels: int | None, collective: type[Compressed] | None = None) -> bool:
+    """Return whether the argument ``levels`` of :func:`reduction` asks for two, or raise CodecError."""
+    require_levels(levels)
+    collective = collective or REDUCTIONS[codec.collectives[0]]
+    if levels == 2 and issubclass(collective, Vote | LowRankMean):
+        raise CodecError(
+            f"levels: got 2 with {codec.name}, which needs each rank's whole buffer. Leave levels out."
         )
+    return levels == 2 or (levels is None and type(codec) in _TWO_LEVEL_CODECS)
+
+
+def open_reduction(
+    transport: Transport,
+    nodes: Nodes | None,
+    codec: Codec,
+    collective: type[Compressed] | None = None,
+    *,
+    feedback: bool | None = None,
+    mean: bool = True,
+    ledger: Ledger | None = None,
+    shares_nodes: bool = False,
+    **options: Any,
+) -> Compressed:
+    """Create a reduction in two levels over ``nodes``, or in one without them. See :func:`reduction`."""
+    make, ledger = collective or REDUCTIONS[codec.collectives[0]], ledger or Ledger()
+    feedback = codec.needs_feedback if feedback is None else feedback
+    if nodes is None:
+        return make(transport, ledger, codec, feedback=feedback, mean=mean, **options)
+    # The allgather inside the node needs the slice's result at once.
+    between = make(nodes.across, ledger, codec, feedback=feedback, mean=mean, **options | {"deferred": False})
+    return TwoLevels(
+        transport,
+        ledger,
+        codec,
+        feedback=feedback,
+        mean=mean,
+        decay=between.decay,
+        nodes=nodes,
+        between=between,
+        shares_nodes=shares_nodes,
+    )
 
 
 def allreduce(
@@ -100,6 +192,7 @@ def allreduce(
     *,
     mean: bool = True,
     ledger: Ledger | None = None,
+    levels: int | None = None,
 ) -> Reduced:
     """Overwrite ``buffer`` with the weighted mean or sum over all ranks. Every rank must call this.
 
@@ -112,6 +205,7 @@ def allreduce(
         weight: This rank's finite, non-negative weight, such as its number of samples.
         mean: Whether to compute the weighted mean instead of the weighted sum.
         ledger: Counts the bytes sent.
+        levels: As in :func:`reduction`.
 
     Returns:
         The total weight, and the ranks that were excluded because their buffers were not finite.
@@ -128,7 +222,7 @@ def allreduce(
         ```
     """
     transport = transport_of(comm)
-    once = reduction(transport, codec, feedback=False, mean=mean, ledger=ledger)
+    once = reduction(transport, codec, feedback=False, mean=mean, ledger=ledger, levels=levels)
     reduced = once.allreduce(buffer, weight)
     once.close()  # Skipped after an error: closing is collective, and other ranks may not get here.
     if is_communicator(comm):
@@ -223,9 +317,6 @@ class DenseFirst(Reduction):
         """Load the result of :meth:`state`, or the state of the compressed reduction alone."""
         self._dense.restore(*(substate(state, "dense") for state in states))
         self._compressed.restore(*states)
-
-    def agree_on_state(self) -> None:
-        self._compressed.agree_on_state()
 
     def close(self) -> None:
         self._dense.close()

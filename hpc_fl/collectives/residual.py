@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 import numpy as np
 import torch
@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hpc_fl.compression import Codec, Kept, Payload
 from hpc_fl.compression.backends import Array
-from hpc_fl.compression.codec import apply_decay, require_decay
+from hpc_fl.compression.codec import Inputs, apply_decay, inputs_of, require_decay
 from hpc_fl.core.multidevice import DeviceLayout, DeviceSpan, layout_of, place_like
 from hpc_fl.errors import CodecError
 
@@ -36,6 +36,15 @@ class Piece:
         return x[self.start : self.stop]
 
 
+class Encoder(Protocol):
+    """What a :class:`Residual` needs of the codec or coder that has encoded a piece. See :class:`Codec`."""
+
+    @property
+    def keeps(self) -> tuple[str, ...]: ...
+
+    def form_residual(self, kept: Kept) -> None: ...
+
+
 class Residual:
     """Error feedback for a buffer of n elements that is encoded in pieces.
 
@@ -54,9 +63,9 @@ class Residual:
     def __init__(self, decay: float = 1.0, *, in_place: bool = False) -> None:
         require_decay(decay)
         self.decay, self.in_place = decay, in_place
-        self._kept: dict[Piece, tuple[Codec, Kept]] = {}
+        self._kept: dict[Piece, tuple[Encoder, Kept]] = {}
         """For each piece, the codec that encoded it and that codec's state apart from the residual."""
-        self._new: dict[Piece, tuple[Codec, Kept]] = {}
+        self._new: dict[Piece, tuple[Encoder, Kept]] = {}
         self._layout: DeviceLayout | None = None
         self._omitted = Piece(0, 0)
         self._buffers: tuple[Tensor, Tensor] | None = None
@@ -77,12 +86,12 @@ class Residual:
             CodecError: If n differs from that of earlier calls.
         """
         if self._restored is not None:
-            _require_length(x, self._restored.numel())
+            require_length(x, self._restored.numel())
             if not over:
                 x.add_(place_like(self._restored, x))
         if self._layout is None:
             self._layout = layout_of(x)
-        _require_length(x, self._layout.n)
+        require_length(x, self._layout.n)
         if over or self.in_place:
             self._buffers = _zeros(self._layout) if self._buffers is None else self._buffers[0], x
         self._new, self._over, self._committed = {}, over, False
@@ -94,15 +103,23 @@ class Residual:
 
     def encode(self, codec: Codec, x: Tensor, piece: Piece) -> Payload:
         """Return the payload of a piece of ``x`` plus its residual. Every call must use the same pieces."""
+        payload, new = codec.encode_keeping(*self._terms(x, piece))
+        new = apply_decay(new, self.decay)
+        self._new[piece] = codec, {name: tensor for name, tensor in new.items() if name != RESIDUAL}
+        return payload
+
+    def inputs(self, encoder: Encoder, x: Tensor, piece: Piece) -> Inputs:
+        """Return the arrays of a piece, for a caller that runs kernels itself and then calls :meth:`keep`."""
+        return inputs_of(*self._terms(x, piece), encoder.keeps)
+
+    def _terms(self, x: Tensor, piece: Piece) -> tuple[Tensor, Kept | None, Tensor]:
+        """Return a piece of ``x``, its error-feedback state if any, and the memory for its next residual."""
         now, after = self.both()
         stored, part = self._stored(piece), piece.of(x)
         if self._over and self._restored is not None:
             part.add_(place_like(piece.of(self._restored), part))
         before = {RESIDUAL: stored.of(now), **self._kept[piece][1]} if piece in self._kept else None
-        payload, new = codec.encode_keeping(part, before, stored.of(after))
-        new = apply_decay(new, self.decay)
-        self._new[piece] = codec, {name: tensor for name, tensor in new.items() if name != RESIDUAL}
-        return payload
+        return part, before, stored.of(after)
 
     @property
     def is_restored(self) -> bool:
@@ -112,14 +129,14 @@ class Residual:
     def on_host(self, piece: Piece) -> tuple[Array | None, Kept | None, Array]:
         """Return a piece's residual, the codec's other state and the memory for the next residual.
 
-        This is for a caller that runs the codec's kernel on host arrays itself and then calls :meth:`keep`.
+        This is a faster :meth:`inputs` for host memory, which neither validates nor adds a restored residual.
         The first two results are None before the piece's first commit.
         """
         stored, kept = self._stored(piece), self._kept.get(piece)
         now, after = (buffer.numpy()[stored.start : stored.stop] for buffer in self.both())
         return (None, None, after) if kept is None else (now, kept[1], after)
 
-    def keep(self, codec: Codec, piece: Piece, others: Kept) -> None:
+    def keep(self, codec: Encoder, piece: Piece, others: Kept) -> None:
         """Record that the next residual of a piece has been written, with the codec's ``others`` state."""
         if self.decay != 1:
             self._stored(piece).of(self.both()[1]).mul_(self.decay)
@@ -206,7 +223,7 @@ def _zeros(layout: DeviceLayout) -> Tensor:
     return torch.from_numpy(room[first : first + layout.n])
 
 
-def _require_length(x: Tensor, n: int) -> None:
+def require_length(x: Tensor, n: int) -> None:
     if x.numel() != n:
         raise CodecError(
             f"buffer of {x.numel()} elements, but the residual has {n}: "

@@ -11,8 +11,9 @@ Both encodings have error feedback; that of the second one is kept by the owner.
 shards of n/P elements, whatever P is. Where some ranks are ``servers``, these own all shards: any other sends
 its buffer once, encoded, and gets the sums once.
 
-On a GPU the sign codecs process all pieces of a phase together: see :mod:`hpc_fl.collectives.sign_batch`. On
-the CPU the 1-bit codec has fused kernels: see :mod:`hpc_fl.collectives.sign_coder`.
+A few CPU ranks send each piece as a message, while they encode the next. On GPUs and on many ranks, the sign
+codecs and chunks process all shards together, and each phase is one collective: see
+:mod:`hpc_fl.collectives.rows`.
 
 With 1 bit: Tang et al.: 1-bit Adam, ICML 2021; Zheng, Huang, Kwok: Communication-Efficient Distributed
 Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
@@ -20,23 +21,26 @@ Blockwise Momentum SGD with Error-Feedback, NeurIPS 2019.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import CollectiveCall, sum_overflow_error
-from hpc_fl.collectives.messages import PendingPayload, other_ranks, progress, send_payload, sent_by, wait_for
+from hpc_fl.collectives.call import CollectiveCall, Placement, sum_overflow_error
+from hpc_fl.collectives.messages import other_ranks, progress, send_payload, sent_by, wait_for
 from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.piece_coder import Found, PieceCoder
 from hpc_fl.collectives.residual import Piece
+from hpc_fl.collectives.row_coders import ChunkRows, RowCoder, SignRows
+from hpc_fl.collectives.rows import FEW_RANKS, RowLink, Rows, attempt, contributions, not_finite, rows_device
 from hpc_fl.collectives.sharded_state import ShardedState
-from hpc_fl.collectives.sign_batch import SignBatch, can_batch, encode_pieces, join, receive
 from hpc_fl.collectives.sign_coder import SignCoder, SignMessages
+from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.transport import Request
-from hpc_fl.compression import Codec, OneBit, Payload
+from hpc_fl.compression import Chunks, Codec, OneBit, Payload, SignSGD
 from hpc_fl.compression.arrays import all_finite
-from hpc_fl.compression.signs import Signed
+from hpc_fl.compression.backends.signature import MAX_N
 from hpc_fl.core.multidevice import MultiDeviceTensor
 
 
@@ -96,10 +100,12 @@ class Sharded(ShardedState):
 
     name = "sharded"
     defers = True
+    sign_rows = SignRows
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._messages = SignMessages(self.codec) if type(self.codec) is OneBit else None
+        self._row_coder = lru_cache(1)(self._make_row_coder)
 
     @classmethod
     def carries(cls, codec: Codec) -> bool:
@@ -113,65 +119,57 @@ class Sharded(ShardedState):
             # The devices of the own shard hold its sums and their residual instead. Every element then costs
             # two floats on its own device, wherever the shard lies.
             self._residual.omit(self._shards.shard(self._transport.rank))
-        if (split or x.is_cuda) and x.numel() and can_batch(self.codec):
-            left_out, sums = self._scatter_batched(self.codec, x, call)
-            self._spread_batched(self.codec, x, sums)
-            return left_out
+        if self._suits_rows(x.numel(), call):
+            return self._reduce_rows(self._row_coder(x.numel()), x, call)
         return self._reduce_piecewise(x, call)
 
-    def _scatter_batched(
-        self, codec: Signed, x: Tensor, call: CollectiveCall
-    ) -> tuple[tuple[int, ...], Tensor]:
-        """Run phase 1 on all pieces at once. Return the excluded ranks and the sums of the own shard."""
-        transport, rank = self._transport, self._transport.rank
-        own, shard = self._shards.of[rank], self._shards.shard(rank).of(x)
-        arrivals = {
-            source: [self._expect(source, piece) for piece in own] for source in other_ranks(transport)
-        }
-        pieces = [
-            piece for owned in self._shards.of for piece in owned if self.encodes_own or piece not in own
-        ]
-        takes_part = call.shares()[rank] > 0
-        encodes = takes_part and (self.encodes_own or all_finite(shard))
-        encoded = encode_pieces(codec, x, pieces, self._residual) if encodes else None
-        payloads, sends = encoded or {}, []
-        for owner, piece in self._shards.turns(rank + 1):
-            if owner != rank:
-                sends += send_payload(transport, self.ledger, payloads.get(piece), [owner], "allreduce")
-                progress(sends)
-        received = {source: [receive(codec, one) for one in coming] for source, coming in arrivals.items()}
-        received[rank] = [payloads.get(piece) for piece in own]
-        wait_for(sends)
-        left_out = self._not_finite(encoded is not None or not takes_part, commit=takes_part)
-        # The shares are final, so sums that do not become a residual can overwrite the input.
-        sums = shard if self._server is None else self._allocate_sums(x)
-        if own:
-            found = {source: join(messages) for source, messages in received.items()}
-            self._add_up(SignBatch(codec, own), shard, found, call.shares(left_out), sums)
-        return left_out, sums
+    def _suits_rows(self, n: int, call: CollectiveCall) -> bool:
+        """Return whether the call exchanges rows instead of a message per piece, equally on all ranks."""
+        size, kind = self._transport.size, type(self.codec)  # A subclass may encode in another way.
+        if (
+            self.servers
+            or gate_of(self._transport) is not None
+            or not 0 < n <= MAX_N - size * self.codec.grain
+        ):
+            return False
+        if call.placement is Placement.HOST and size <= FEW_RANKS:
+            return False
+        return kind in (OneBit, SignSGD) or (kind is Chunks and call.placement is not Placement.MIXED)
 
-    def _spread_batched(self, codec: Signed, x: Tensor, sums: Tensor) -> None:
-        """Run phase 2 on all pieces at once."""
-        transport, shards, peers = self._transport, self._shards.of, other_ranks(self._transport)
-        arrivals = {piece: self._expect(owner, piece) for owner in peers for piece in shards[owner]}
-        own = {piece: piece.shifted(-self._shards.start(transport.rank)) for piece in shards[transport.rank]}
-        if self._server is not None:
-            self._server.begin(sums, over=True)
-        encoded = encode_pieces(codec, sums, list(own.values()), self._server) or {}
-        payloads, sends = {piece: encoded.get(local) for piece, local in own.items()}, []
-        for payload in payloads.values():
-            sends += send_payload(transport, self.ledger, payload, peers, "allreduce")
-            progress(sends)
-        payloads |= {piece: receive(codec, arrival) for piece, arrival in arrivals.items()}
-        wait_for(sends)
-        result = join([payloads[piece] for owned in shards for piece in owned])
-        if result is None:
-            raise sum_overflow_error()
-        self._write(partial(SignBatch.decode, result, x))
+    def _make_row_coder(self, n: int) -> RowCoder:
+        codec: Any = self.codec
+        return (ChunkRows if type(codec) is Chunks else self.sign_rows)(codec, self._cut(n))
+
+    def _reduce_rows(self, coder: RowCoder, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        """Run each phase as one collective."""
+        link, n, device = RowLink(self._transport, self.ledger, call), x.numel(), rows_device(x)
+        own = Piece(min(link.rank * coder.width, n), min((link.rank + 1) * coder.width, n))
+        runs = [Piece(0, n)] if self.encodes_own else [Piece(0, own.start), Piece(own.stop, n)]
+        takes_part, parts = call.weights[link.rank] > 0, coder.blank(link.size, device)
+        failed = attempt(x, partial(coder.encode, x, runs if takes_part else [], self._residual, parts))
+        if takes_part and not self.encodes_own:
+            failed |= not_finite(own.of(x)).to(device)
+        received = link.exchange("alltoall", Rows(parts, failed))
+        sums = own.of(x) if self.encodes_own else self._allocate_sums(x)
+
+        def spread(shares: list[float]) -> Rows:
+            row, share = coder.blank(1, device), shares[link.rank]
+            if not self.encodes_own and share > 0:
+                torch.mul(own.of(x), share, out=sums)
+            elif not self.encodes_own:
+                sums.zero_()
+            if self._server is not None:
+                self._server.begin(sums, over=True)
+            terms = contributions(received, shares, -1 if self.encodes_own else link.rank)
+            overflowed = attempt(x, partial(coder.encode_sum, sums, *terms, self._server, row))
+            return link.exchange("allgather", Rows(row, overflowed))
+
+        result, left_out = link.conclude(received.failed, spread)
+        if takes_part and link.rank not in left_out and self._residual is not None:
+            self._residual.commit()
         self._commit_sums()
-
-    def _expect(self, source: int, piece: Piece) -> PendingPayload:
-        return PendingPayload.expect(self._transport, source, len(piece), self.codec.nbytes(len(piece)))
+        self._write(partial(coder.decode, result, x))
+        return left_out
 
     def _reduce_piecewise(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         """Run both phases one piece at a time, so that encoding and decoding overlap with sending."""
@@ -181,14 +179,21 @@ class Sharded(ShardedState):
         kept, sends, finite = self._scatter(coder, takes_part=takes_part)
         found, sums = [], []
         for piece, coming in zip(own, arrivals, strict=True):
-            found.append({rank: kept.get(piece), **{arrival.source: arrival.payload() for arrival in coming}})
+            found.append(
+                {rank: kept.get(piece), **{one.source: one.payload(rows_device(x)) for one in coming}}
+            )
             sums.append(coder.encode_sum(piece, found[-1], shares))
             progress(sends)
         wait_for(sends)
         # A finite sum shows that the own term was finite, so that term rarely needs a pass of its own.
         if finite and takes_part and None in sums:
             finite = all_finite(self._shards.shard(rank).of(x))
-        left_out = self._not_finite(finite, commit=takes_part)
+        if call.checks is None:
+            left_out = self._not_finite(finite, commit=takes_part)
+        else:  # The caller compares the ranks' findings once for all its buffers.
+            left_out = () if finite else (rank,)
+            if takes_part and self._residual is not None:
+                self._residual.commit()
         if left_out:
             shares = call.shares(left_out)
             sums = [coder.encode_sum(piece, terms, shares) for piece, terms in zip(own, found, strict=True)]
@@ -254,7 +259,7 @@ class Sharded(ShardedState):
             progress(sends)
         finite = None not in sums
         for arrival, piece in arrivals:
-            payload = arrival.payload()
+            payload = arrival.payload(rows_device(coder.x))
             finite = finite and payload is not None
             if payload is not None:
                 self._write(partial(_decode, coder, arrival.source, payload, piece))

@@ -15,8 +15,8 @@ from hpc_fl.collectives.ownership import ShardOwnership
 from hpc_fl.collectives.residual import RESIDUAL, Residual
 from hpc_fl.core.multidevice import MultiDeviceTensor, layout_of
 
-_SERVER: Final = "server"
-_PLACE: Final = "place"
+SERVER: Final = "server"
+PLACE: Final = "place"
 
 
 @dataclass(eq=False)
@@ -54,10 +54,9 @@ class ShardedState(Compressed):
             self._sums = self._server.both()[1]
 
     def scale_residuals(self, factor: float) -> None:
-        """Multiply this rank's residuals by ``factor``, after a call to which the rank has contributed."""
-        for residual in (self._residual, self._server):
-            if residual is not None:
-                residual.scale(factor)
+        super().scale_residuals(factor)
+        if self._server is not None:
+            self._server.scale(factor)
 
     def savepoint(self) -> Callable[[], None]:
         roll_back_residual, server, sums = super().savepoint(), copy(self._server), self._sums
@@ -79,7 +78,7 @@ class ShardedState(Compressed):
             server = self._hand_over(server, to_servers=False)
         if server is not None:
             start = self._cut(kept[RESIDUAL].numel()).start(self._saved_owner)
-            kept |= {_SERVER: server, _PLACE: torch.tensor([start, self._transport.size])}
+            kept |= {SERVER: server, PLACE: torch.tensor([start, self._transport.size])}
         return kept
 
     @property
@@ -114,27 +113,34 @@ class ShardedState(Compressed):
         if self._residual is None or self._server is None:
             super().restore(*states)
             return
-        owned = [state for state in states if _SERVER in state]
-        home = len(states) == 1 and bool(owned) and self._matches_saved_shard(states[0])
-        server = states[0][_SERVER] if home else None
+        home = len(states) == 1 and self.matches_saved_shard(states[0])
+        server = states[0][SERVER] if home else None
         if self.servers:
             server = self._hand_over(server, to_servers=True)
         self._server.restore([] if server is None else [server])
-        again = [] if home else [self._as_residual(state) for state in owned]
-        self._residual.restore([state[RESIDUAL] for state in states if RESIDUAL in state] + again)
+        saved = [state for state in states if RESIDUAL in state]
+        self._residual.restore(
+            [one[RESIDUAL] if home else whole_residual(one, mean=self.mean) for one in saved]
+        )
 
-    def _matches_saved_shard(self, state: Mapping[str, Tensor]) -> bool:
+    def matches_saved_shard(self, state: Mapping[str, Tensor]) -> bool:
         """Return whether ``state`` belongs to the shard whose residual this rank saves."""
         owner, size = self._saved_owner, self._transport.size
-        if owner >= size:
+        if owner >= size or SERVER not in state:
             return False
         shards = self._cut(state[RESIDUAL].numel())
-        same = state[_PLACE].tolist() == [shards.start(owner), size]
-        return same and len(state[_SERVER]) == shards.length(owner)
+        same = state[PLACE].tolist() == [shards.start(owner), size]
+        return same and len(state[SERVER]) == shards.length(owner)
 
-    def _as_residual(self, state: Mapping[str, Tensor]) -> Tensor:
-        """Convert an owner's residual to a host tensor of the buffer's length, scaled like a rank's input."""
-        start, size = map(int, state[_PLACE].tolist())
-        whole = torch.zeros(state[RESIDUAL].shape, dtype=torch.float32)
-        whole[start : start + len(state[_SERVER])].copy_(state[_SERVER]).mul_(size if self.mean else 1)
-        return whole
+
+def whole_residual(state: Mapping[str, Tensor], *, mean: bool) -> Tensor:
+    """Return all that a rank with this ``state`` has yet to send, in the units of its input, on the host.
+
+    The residual of the shard that the rank sums is in the units of the result, which may be a ``mean``.
+    """
+    whole = torch.empty(state[RESIDUAL].shape, dtype=torch.float32).copy_(state[RESIDUAL])
+    if SERVER in state:
+        start, ranks = map(int, state[PLACE].tolist())
+        shard = whole[start : start + len(state[SERVER])]
+        shard.add_(torch.empty_like(shard).copy_(state[SERVER]), alpha=ranks if mean else 1)
+    return whole

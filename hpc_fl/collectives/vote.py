@@ -10,9 +10,10 @@ from collections.abc import Sequence
 import numpy as np
 from torch import Tensor
 
-from hpc_fl.collectives.compressed import CollectiveCall
+from hpc_fl.collectives.call import CollectiveCall
 from hpc_fl.collectives.messages import sent_by
 from hpc_fl.collectives.piece_coder import Found
+from hpc_fl.collectives.row_coders import VoteRows
 from hpc_fl.collectives.sharded import Sharded
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import HOST, move_like
@@ -30,6 +31,7 @@ class Vote(Sharded):
     name = "vote"
     encodes_own = True
     defers = False
+    sign_rows = VoteRows
 
     def _add_up(self, codec: Codec, own: Tensor, found: Found, shares: Sequence[float], out: Tensor) -> None:
         """Write the majority's signs to ``out``, counting the votes on its first device."""

@@ -49,6 +49,12 @@ def uses_nccl(transport: Transport) -> bool:
     return getattr(transport, "nccl", False)
 
 
+def takes_device_memory(transport: Transport) -> bool:
+    """Return whether the transport sends from a GPU without a host copy, by NCCL or a CUDA-aware MPI."""
+    direct = uses_nccl(transport) or getattr(transport, "direct_device", False)
+    return direct and not hasattr(transport, "gate")  # A site's gate inspects messages on the host.
+
+
 def stages_device_buffers(method: Method) -> Method:
     """Decorate a transport's method to retry with host copies when it raises DeviceBufferError.
 

@@ -107,6 +107,8 @@ class Transport(Protocol):
     """This process's number among the group's ranks on the same machine."""
     local_size: int
     """The number of the group's ranks on this machine."""
+    node: int | None = None
+    """The group's first rank on this machine. With None, ranks are grouped by host name."""
     name: str
     """The display name of the underlying library, such as "Open MPI 5.0.11" or "in-process"."""
     concurrent: bool

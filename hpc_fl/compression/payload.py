@@ -73,7 +73,7 @@ class Payload:
             raise WireError(
                 f"no payload has codec {self.codec}, n {self.n}, {len(parts)} parts, {len(self.meta)} meta"
             )
-        table = _pack_meta(self.meta) + b"".join(_PART.pack(_code_of(part), part.size) for part in parts)
+        table = _pack_meta(self.meta) + b"".join(_PART.pack(code_of(part), part.size) for part in parts)
         table += bytes(_padding(_HEADER.size + len(table)))
         bodies = [part.view(np.uint8).data for part in parts]
         size = sum(body.nbytes for body in bodies)
@@ -184,11 +184,19 @@ def _padding(size: int) -> int:
     return -size % 8
 
 
-def _code_of(part: NDArray[Any]) -> int:
+def code_of(part: NDArray[Any]) -> int:
+    """Return the number of a part's dtype in the wire format, or raise :class:`WireError`."""
     try:
         return _CODES[part.dtype.str]
     except KeyError:
         raise WireError(f"a payload cannot hold {part.dtype}; allowed: {', '.join(_CODES)}") from None
+
+
+def dtype_of(code: int) -> np.dtype[Any]:
+    """Return the dtype that has a number in the wire format, or raise :class:`WireError`."""
+    if code not in _DTYPES:
+        raise WireError(f"no part of a payload has the dtype code {code}")
+    return _DTYPES[code]
 
 
 def _parts(view: memoryview, table: int, count: int, offset: int) -> tuple[NDArray[Any], ...]:

@@ -61,11 +61,7 @@ class Signed(Codec):
         return Payload(self.id, g.size, (scales, bits), layout), {"scales": as_tensor(scales)}
 
     def form_residual(self, kept: Kept) -> None:
-        if "scales" not in kept:
-            return  # The residual is already materialised.
-        c, scales = as_array(kept["residual"]), as_array(kept["scales"])
-        backend_of(c).sign_residual(c, move_like(self.bounds(c.size), c), move_like(scales, c), c)
-        kept["scales"].zero_()
+        form_sign_residual(kept, self.bounds(kept["residual"].numel()))
 
     @staticmethod
     def read(payload: Payload, like: Array) -> Reading:
@@ -79,6 +75,15 @@ class Signed(Codec):
         )
         require_scales(scales, payload)
         return sign_reading(bounds_of(layout, n), scales, bits, like)
+
+
+def form_sign_residual(kept: Kept, bounds: Array) -> None:
+    """Materialise the lazy residual of :class:`Signed` in place, given the ``bounds`` of its segments."""
+    if "scales" not in kept:
+        return  # The residual is already materialised.
+    c, scales = as_array(kept["residual"]), as_array(kept["scales"])
+    backend_of(c).sign_residual(c, move_like(bounds, c), move_like(scales, c), c)
+    kept["scales"].zero_()
 
 
 def sign_reading(host_bounds: Array, scales: Array, bits: Array, like: Array) -> Reading:

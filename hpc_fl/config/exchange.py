@@ -58,12 +58,13 @@ class SparseSection(Section):
     """The sparse allreduce.
 
     Attributes:
-        scheme: The algorithm. ``auto`` takes the cheapest exact one.
+        scheme: The algorithm. ``auto`` takes the cheapest exact one, but with two levels ``bounded`` once
+            that is much cheaper. ``exact`` never does.
         global_k: Keep only as many elements of the sum as one rank selects.
         refresh: The number of rounds for which ``regions`` reuses its boundaries.
     """
 
-    scheme: Literal["auto", "gather", "doubling", "split", "regions"] = "auto"
+    scheme: Literal["auto", "exact", "gather", "doubling", "split", "regions", "bounded"] = "auto"
     global_k: bool = False
     refresh: Count = 32
 
@@ -172,6 +173,8 @@ class ExchangeSection(Section):
     Attributes:
         collective: ``auto`` takes the collective that reduces the codec's payloads. It takes allgather if
             there is none, or if momentum or the aggregator needs each party's own update.
+        levels: With 2, the ranks of a node first sum their updates exactly, and only the nodes' sums are
+            compressed. The result then depends on where the ranks run.
         warmup: The number of initial rounds that are sent as float32.
         overlap: Exchange a round while the next one trains.
         topology: The gossip graph. None means that there is one global model.
@@ -189,6 +192,7 @@ class ExchangeSection(Section):
     ] = "auto"
     dense: Dense = Dense()
     sparse: SparseSection = SparseSection()
+    levels: Annotated[int, Field(ge=1, le=2)] = 1
     warmup: Annotated[int, Field(ge=0)] = 0
     overlap: bool = False
     topology: Topology | None = None

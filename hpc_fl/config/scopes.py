@@ -48,7 +48,7 @@ _SHARED: Final = (
     )
     | keys("strategy", "combine steps temperature weight_decay staleness buffer compensate beta1 beta2 tau")
     | keys("strategy", "overlap decay pull")
-    | keys("exchange", "collective warmup overlap dense.algorithm secure.bits")
+    | keys("exchange", "collective levels warmup overlap dense.algorithm secure.bits")
     | keys("exchange.aggregator", "name args bucket trim attackers norm radius steps")
     | keys("exchange.codec", f"{_SPARSIFIER} {_QUANTISER} args unbiased rank size keep bits")
     | keys("exchange.codec.sparsifier", _SPARSIFIER)

@@ -13,13 +13,15 @@ from torch import Tensor
 
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.collectives.sharded_state import PLACE, SERVER, whole_residual
+from hpc_fl.collectives.two_levels import SLICE
 from hpc_fl.comm.transport import Transport
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.errors import CheckpointError, TransportTimeout, few
 from hpc_fl.optimizers.bucket import Bucket
 
 _FORMAT: Final = 1
-_PER_RANK: Final = (RESIDUAL, "server", "place")
+_PER_RANK: Final = (RESIDUAL, SERVER, PLACE, SLICE)
 """The entries of a reduction's state that differ between ranks."""
 _GATHER: Final = (
     "Call state.state_dict(gather=True) on every rank and save rank 0's result, or save one file per rank."
@@ -81,7 +83,7 @@ class Checkpoint:
         state = reduction.state() | flatten_state({"carry": bucket.state()})
         own = self.ranks.setdefault(rank, {})
         for name, tensor in state.items():
-            target = own if name in _PER_RANK else self.shared
+            target = own if name.partition(".")[0] in _PER_RANK else self.shared
             target[f"{bucket.number}.{name}"] = tensor.to("cpu", copy=True)
 
     def part_for(self, rank: int, job: "Checkpoint", *, feedback: bool) -> Self:
@@ -119,17 +121,10 @@ class Checkpoint:
         if (world_size, codec) == (self.world_size, self.codec):
             reduction.restore(shared | (own[0] if own else {}))
             return
-        residuals = [{RESIDUAL: self._as_residual(one, world_size)} for one in own if RESIDUAL in one]
+        factor = world_size / self.world_size  # It keeps the mean over the ranks.
+        residuals = [{RESIDUAL: whole_residual(one, mean=True) * factor} for one in own if RESIDUAL in one]
         # Given several states, a reduction resets what depends on the job. Every rank must get that result.
         reduction.restore(shared if codec == self.codec else {}, {}, *residuals)
-
-    def _as_residual(self, own: Mapping[str, Tensor], world_size: int) -> Tensor:
-        """Return a residual that adds to the mean over ``world_size`` ranks what a saved rank owed."""
-        residual = own[RESIDUAL] * (world_size / self.world_size)
-        if "server" in own:  # The residual of the shard that the rank summed is in units of the mean.
-            start = int(own["place"][0])
-            residual[start : start + len(own["server"])].add_(own["server"], alpha=world_size)
-        return residual
 
     def gathered(self, transport: Transport, timeout: float) -> Self:
         """Return the checkpoint with all ranks' residuals on rank 0, and unchanged elsewhere (collective)."""

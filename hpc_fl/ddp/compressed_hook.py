@@ -7,10 +7,11 @@ buffer holds the new residual until all buckets are known to be finite, so a rol
 """
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from operator import is_
-from typing import Final
+from typing import Final, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,7 @@ from torch.optim import Optimizer
 
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.collective import CollectiveQueue
+from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.ddp.checkpoint import Checkpoint, warn_of_lone_save
@@ -26,18 +28,22 @@ from hpc_fl.ddp.codecs import for_bucket
 from hpc_fl.ddp.discards import DiscardDetector
 from hpc_fl.ddp.hook import DDPBucket, Hook
 from hpc_fl.ddp.replica import Layout, Replica
-from hpc_fl.errors import NotFiniteError
+from hpc_fl.ddp.side_streams import SideStreams
 from hpc_fl.optimizers.bucket import NONE, Bucket, views_of
 from hpc_fl.optimizers.bucket_reductions import BucketReductions
 from hpc_fl.optimizers.buckets import BucketQueue, BucketWait, agree_on_order
 from hpc_fl.optimizers.delay_compensation import DelayCompensation, Method
 
+A = TypeVar("A")
+T = TypeVar("T")
+
 _SAVED: Final = "s"
-"""Follows the kinds in the first bucket's note if this rank has saved its state since the last step."""
+"""Ends a step's note of all buckets' kinds if this rank has saved its state since the last step."""
+_SEPARATOR: Final = ","
 
 
 class CompressedHook(Hook):
-    """Reduces full buckets in a background thread, and waits for all of them in a step's last call.
+    """Reduces full buckets in a background thread and stream, and waits for all in a step's last call.
 
     Args:
         replica: The DDP module.
@@ -45,6 +51,7 @@ class CompressedHook(Hook):
         codec: The codec, which is adapted to each bucket.
         scale: Returns the loss scale of the current backward pass.
         method: The method that has chosen the codec, if any.
+        route: The levels, and the scheme of a sparse sum.
     """
 
     def __init__(
@@ -54,13 +61,20 @@ class CompressedHook(Hook):
         codec: Codec,
         scale: Callable[[], float],
         method: Method | None,
+        route: Route,
     ) -> None:
         super().__init__(replica, transport)
         self._codec, self._read_scale = codec, scale
         self._reductions = BucketReductions(
-            transport, partial(for_bucket, codec), ledger=self.ledger, method=method, deferred=True
+            transport,
+            partial(for_bucket, codec),
+            ledger=self.ledger,
+            method=method,
+            route=route,
+            deferred=True,
         )
         self._queue, self._thread = BucketQueue(self._send), CollectiveQueue("hpc_fl ddp")
+        self._streams = SideStreams()
         self._pending: Checkpoint | None = None
         """A loaded checkpoint whose buckets do not exist yet."""
         self._failure: Exception | None = None
@@ -161,32 +175,44 @@ class CompressedHook(Hook):
             bucket.work_in(bucket.flat.new_empty(bucket.n))
 
     def _send(self, bucket: Bucket) -> BucketWait:
-        note = bucket.kinds + (_SAVED if self._saved and bucket.number == 0 else "")
-        return self._thread.submit(partial(self._reduce, bucket, note)).wait
+        on_side_stream = self._streams.after_current(bucket.flat.device)
+        running = self._thread.submit(partial(self._guarded, on_side_stream, self._reduce, bucket))
+        return lambda: running.wait() or ()
 
-    def _reduce(self, bucket: Bucket, note: str) -> list[str]:
-        """Reduce a bucket in the background thread, and return all ranks' notes."""
+    def _reduce(self, bucket: Bucket) -> None:
+        if bucket.number == 0:
+            self._reductions.begin(self._weight, self.steps)
+        self._roll_backs.append(self._reductions.of(bucket).savepoint())
+        self._reductions.reduce(bucket)
+
+    def _guarded(self, context: AbstractContextManager[object], work: Callable[[A], T], argument: A) -> T:
+        """Run a part of the exchange. If it fails, end the exchanges of all ranks."""
         if self._failure is not None:
             raise self._failure
-        self._roll_backs.append(self._reductions.of(bucket).savepoint())
         try:
-            reduced = self._reductions.reduce(bucket, self._weight, self.steps, note.encode())
-        except NotFiniteError:  # The sum overflowed, on every rank.
-            self._reductions.overflowed = True
-            return []
+            with context:
+                return work(argument)
         except Exception as error:
             error.add_note("ddp.compress: the gradient exchange failed. Another rank may show the cause.")
             self._failure = error
             self.transport.revoke()  # The other ranks may be waiting for this one.
             raise
-        return [theirs.decode() for theirs in reduced.notes]
+
+    def _conclude(self) -> list[tuple[str, ...]]:
+        """Wait for all buckets, and return all ranks' kinds of gradients for each of them."""
+        buckets = [bucket for bucket, _ in self._queue.arrivals()]
+        self._streams.join()
+        note = _SEPARATOR.join(bucket.kinds for bucket in buckets) + _SAVED * self._saved
+        notes = set(self._guarded(nullcontext(), self._reductions.conclude, note.encode()))
+        if self._saved and not all(theirs.decode().endswith(_SAVED) for theirs in notes):
+            warn_of_lone_save(self.transport.rank)
+        kinds = (theirs.decode().removesuffix(_SAVED).split(_SEPARATOR) for theirs in notes)
+        return list(zip(*kinds, strict=True))
 
     @torch.no_grad()
     def _finish(self, *, is_first: bool) -> None:
         """Wait for all buckets, and either write the means to DDP's buffers or undo an overflowed step."""
-        arrivals = [(bucket, list(notes)) for bucket, notes in self._queue.arrivals()]
-        if self._saved and not all(note.endswith(_SAVED) for note in arrivals[0][1]):
-            warn_of_lone_save(self.transport.rank)
+        kinds = self._conclude()
         self._discards.check()
         if self._reductions.overflowed:
             for roll_back in self._roll_backs:
@@ -194,8 +220,9 @@ class CompressedHook(Hook):
             for received, _ in self._received:  # Every optimiser of the model must skip this step.
                 received.buffer.fill_(torch.nan)
         else:
-            for bucket, notes in arrivals:
-                self._deliver(bucket, (note.removesuffix(_SAVED) for note in notes))
+            self._reductions.deliver(self._queue.laid_out)
+            for bucket, everyone in zip(self._queue.laid_out, kinds, strict=True):
+                self._deliver(bucket, everyone)
                 if is_first and bucket not in self._borrowing:
                     bucket.release()  # DDP is about to rebuild its buckets, which this one may then borrow.
             self.steps += 1
@@ -213,7 +240,6 @@ class CompressedHook(Hook):
 
     def _deliver(self, bucket: Bucket, kinds: Iterable[str]) -> None:
         """Write a bucket's scaled mean to DDP's buffers."""
-        self._reductions.deliver(bucket)
         for parameter, mean, kind in bucket.results(kinds):
             target = self._ddp_views[parameter]
             if kind == NONE:
@@ -226,6 +252,9 @@ class CompressedHook(Hook):
             # DDP does not update the existing gradient of a parameter that no rank has used.
             if parameter not in self._used and parameter.grad is not None and not self._joined:
                 parameter.grad.copy_(target)
+
+    def describe(self) -> str:
+        return self._reductions.describe()
 
     def save(self, empty: Checkpoint, *, local: bool) -> Checkpoint:
         if self._pending is not None:

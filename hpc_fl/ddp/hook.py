@@ -70,6 +70,10 @@ class Hook(ABC):
     def _average(self, bucket: DDPBucket, *, last: bool) -> Future[Tensor]:
         """Return a future of the bucket's mean. DDP reads the futures after the ``last`` call of a step."""
 
+    def describe(self) -> str:
+        """Return the algorithms of the last exchange."""
+        return "dense"
+
     def save(self, empty: Checkpoint, *, local: bool) -> Checkpoint:
         """Return this rank's state, given a checkpoint of this job and step without any tensors.
 

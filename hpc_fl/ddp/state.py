@@ -7,7 +7,7 @@ from typing import Any
 from torch import nn
 
 from hpc_fl.collectives.agreement import handshake
-from hpc_fl.collectives.reduction import transport_of
+from hpc_fl.collectives.reduction import Route, transport_of
 from hpc_fl.compression import Codec
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.ddp.checkpoint import Checkpoint
@@ -34,7 +34,10 @@ class CompressionState:
 
     @property
     def ledger(self) -> Ledger:
-        """The bytes that this rank has sent for gradients since :func:`compress`, by kind of traffic."""
+        """The bytes that this rank has sent for gradients since :func:`compress`, by kind of traffic.
+
+        With two levels, these are the bytes that have left its node.
+        """
         return self._hook.ledger
 
     @property
@@ -46,6 +49,11 @@ class CompressionState:
     def dense_bytes(self) -> int:
         """The bytes that DDP's own allreduce would have sent from this rank in the same steps."""
         return self._hook.dense_bytes
+
+    @property
+    def algorithm(self) -> str:
+        """The last exchange's algorithm, such as "two levels of 16 nodes with 8 ranks, sparse by bounded"."""
+        return self._hook.describe()
 
     def state_dict(self, *, gather: bool = False, timeout: float = 60.0) -> dict[str, Any]:
         """Return a copy of the state on the host, which ``torch.load`` can read with ``weights_only=True``.
@@ -109,6 +117,8 @@ def compress(
     optimizer: OptimizerLike = None,
     ratio: float | None = None,
     loss_scale: Callable[[], float] | None = None,
+    levels: int | None = None,
+    scheme: str = "auto",
 ) -> CompressionState:
     """Make a DistributedDataParallel module compress its gradients. Every rank must call this.
 
@@ -130,6 +140,10 @@ def compress(
         ratio: With ``optimizer``, the largest share of the uncompressed float32 bytes to send, from 0.01 to
             1. The default is 1/20.
         loss_scale: Returns the current loss scale, if the script scales its loss without a ``GradScaler``.
+        levels: With 2, only each node's sum is compressed. That is the default with ``optimizer``, 1-bit and
+            top-k. With 1, each rank compresses its own gradients.
+        scheme: How top-k selections are summed: ``"exact"``, ``"bounded"``, or another scheme of
+            :class:`hpc_fl.collectives.SparseSum`. The default is exact while that is cheap.
 
     Returns:
         The state, for checkpoints and byte counts. Compression continues if it is discarded.
@@ -137,7 +151,7 @@ def compress(
     Raises:
         ModelError: If the model is no DDP module, already has a communication hook, has sparse or complex
             gradients, or uses a DDP option that bypasses hooks, or if the optimiser is not supported.
-        CodecError: If ``codec`` or ``ratio`` is invalid, or both ``codec`` and ``optimizer`` are given.
+        CodecError: If an argument is invalid, or both ``codec`` and ``optimizer`` are given.
         TransportError: On every rank, if the ranks pass different codecs or models. ``backward()`` raises it
             if an exchange fails.
 
@@ -157,16 +171,23 @@ def compress(
     chosen = method.codec if method else resolve_codec(codec, sum(one.numel() for one in replica.names))
     if chosen is not None and (names := [name for p, name in replica.names.items() if p.is_complex()]):
         raise ModelError(f"ddp.compress: codecs need real gradients, but {few(names)} is complex. Pass None.")
+    route = Route(levels, scheme)
+    route.arguments(chosen)
+    if chosen is None and levels == 2:
+        raise CodecError(
+            "ddp.compress: levels=2 needs a codec or optimizer=. Leave it out for DDP's own sum."
+        )
     transport = transport_of(replica.group)
     parameters = blake2b(repr(replica.shapes()).encode(), digest_size=4).hexdigest()
-    handshake(transport, {"ddp.compress codec": method or chosen, "digest of the parameters": parameters})
+    facts = {"ddp.compress codec": method or chosen, "digest of the parameters": parameters}
+    handshake(transport, facts | vars(route))
     hook: Hook
     if chosen is None:
         hook = DenseHook(replica, transport)
     else:
         if loss_scale is None:
             watch_scalers()
-        hook = CompressedHook(replica, transport, chosen, loss_scale or current_scale, method)
+        hook = CompressedHook(replica, transport, chosen, loss_scale or current_scale, method, route)
         if method and transport.size > 1:  # A single rank's gradients are exact.
             for one in optimizers:
                 hook.compensate(one, method.lookahead)

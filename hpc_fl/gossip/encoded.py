@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
 from hpc_fl.collectives.messages import PendingPayload, progress, send_gossip, sent_by
+from hpc_fl.collectives.rows import rows_device
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array, module_of
@@ -168,7 +169,7 @@ class IncomingPayloads:
         while self._posted:
             source, arrival = self._posted[0]
             wait_all(arrival)
-            payload = arrival.payload()
+            payload = arrival.payload(rows_device(self._rows))
             self._posted.popleft()
             self._post_receive()
             if payload is None:

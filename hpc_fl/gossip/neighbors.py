@@ -22,7 +22,8 @@ from hpc_fl.comm.buffers import unusable_buffer_error
 from hpc_fl.comm.staging import uses_nccl
 from hpc_fl.comm.transport import Request, Transport, exchange
 from hpc_fl.compression import Codec
-from hpc_fl.compression.arrays import all_finite
+from hpc_fl.compression.arrays import all_finite, as_array
+from hpc_fl.compression.backends import on_device
 from hpc_fl.compression.payload import ENVELOPE
 from hpc_fl.core.multidevice import MultiDeviceTensor
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -136,16 +137,16 @@ class NeighborAllreduce:
         if self._codec is None and uses_nccl(self._transport):
             self._run_on_device(torch.as_tensor(buffer).detach().view(1, -1), routes, scales)
             return
+        if self._codec is not None:
+            self._run_encoded(self._codec, buffer, routes, scales)
+            return
         host = buffer.detach().cpu().numpy() if isinstance(buffer, Tensor) else buffer
         row: Floats = host.reshape(-1)
         self._compare_lengths(routes, row.size, row.itemsize)
         finite = all_finite(row)
         copies = [(row if s == 1 else row * row.dtype.type(s)) if finite else None for s in scales]
-        if self._codec is None:
-            self._columns.mix(routes, row[None], copies, [finite])
-            self._ledger.add("gossip", row.nbytes * routes.leaving * finite)
-        else:
-            self._run_encoded(self._codec, row, copies, routes)
+        self._columns.mix(routes, row[None], copies, [finite])
+        self._ledger.add("gossip", row.nbytes * routes.leaving * finite)
         if isinstance(buffer, Tensor) and (not buffer.is_cpu or isinstance(buffer, MultiDeviceTensor)):
             buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
 
@@ -160,25 +161,33 @@ class NeighborAllreduce:
         DeviceMixer(self._transport, 1).mix(routes, row, [finite], scales)
         self._ledger.add("gossip", row.numel() * row.element_size() * routes.leaving * finite)
 
-    def _run_encoded(self, codec: Codec, row: Floats, copies: list[Floats | None], routes: Routes) -> None:
+    def _run_encoded(self, codec: Codec, buffer: Any, routes: Routes, scales: tuple[float, ...]) -> None:
+        """Encode and decode on the buffer's device, or on the host if the buffer is split across devices."""
+        whole = torch.as_tensor(buffer).detach()
+        row = (whole.cpu() if isinstance(whole, MultiDeviceTensor) else whole).view(-1)
+        self._compare_lengths(routes, row.numel(), row.element_size())
         number, rank, finite = next(self._calls), self._transport.rank, all_finite(row)
         sends: list[Request] = []
-        with keep_alive_on_error(sends):
-            arrivals = IncomingPayloads(self._transport, codec, routes, torch.from_numpy(row)[None])
+        with on_device(as_array(row)), keep_alive_on_error(sends):
+            arrivals = IncomingPayloads(self._transport, codec, routes, row[None])
             with keep_alive_on_error(arrivals):
                 for sent in routes.sent:
-                    copy = copies[sent.row]
-                    payload = None if copy is None else codec.at(number, rank).encode(copy)
+                    scale = scales[sent.row]
+                    payload = (
+                        codec.at(number, rank).encode(row if scale == 1 else row * scale) if finite else None
+                    )
                     sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
-                before, own = row.copy(), float(routes.weights[0, 0])
-                row *= row.dtype.type(own) if finite else 1
+                before = row.clone()
+                row *= float(routes.weights[0, 0]) if finite else 1
                 for receivers, reading in arrivals.readings():
                     for _, weight in receivers if finite else ():
                         if reading is None:
-                            row += row.dtype.type(weight) * before
+                            row += weight * before
                         else:
-                            reading.add(weight, row)
+                            reading.add(weight, as_array(row))
             wait_all(*sends)
+        if isinstance(whole, MultiDeviceTensor):
+            whole.copy_(row.view(whole.shape))
 
     def _check(self, buffer: Any, routes: Routes) -> None:
         """Raise :class:`TransportError` on all ranks if their calls do not match (collective)."""

@@ -1,7 +1,7 @@
 """Gradient compression for the Horovod API: none, fp16, or one of this project's codecs."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import prod
 from typing import Any, Final, TypeAlias
 
@@ -9,6 +9,7 @@ from torch import Tensor
 
 from hpc_fl.collectives.cost import Candidate, choose_codec
 from hpc_fl.collectives.probe import measure_world
+from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import QSGD, Codec, LowRank, OneBit, TopK
 from hpc_fl.compression.specs import LowRankSpec
@@ -51,6 +52,8 @@ class Encoding:
     """
 
     codec: Codec | LowRankSpec | None
+    route: Route = field(default=Route(), kw_only=True, repr=False)
+    """It is no part of the ``repr`` that saved states record, because those load into any route."""
 
     def choose(self, transport: Transport, shapes: Shapes) -> Codec:
         """Return the codec for a bucket of tensors with these shapes. Every rank must call this."""
@@ -81,31 +84,32 @@ class Compression:
     """The values for the ``compression`` argument. All except ``none`` are lossy.
 
     ``none`` and ``fp16`` work with every reduction. The methods return codecs for
-    :func:`DistributedOptimizer` only.
+    :func:`DistributedOptimizer` only. On several nodes, ``compensated``, ``topk`` and ``onebit`` compress
+    only each node's sum, unless ``levels`` is 1. See :func:`hpc_fl.ddp.compress` for that and ``scheme``.
     """
 
     none: Final = Compressor
     fp16: Final = HalfCompressor
 
     @staticmethod
-    def compensated(ratio: float = DEFAULT_RATIO) -> Encoding:
+    def compensated(ratio: float = DEFAULT_RATIO, *, levels: int | None = None) -> Encoding:
         """Return the compression that keeps the loss of SGD, Adam and AdamW, as ``ddp.compress`` chooses it.
 
         It sends at most the share ``ratio`` of the float32 bytes, from 0.01 to 1, and compensates the delay
         of error feedback after each step.
         """
         method = Method.within(ratio)
-        return Compensated(method.codec, method)
+        return Compensated(method.codec, method, route=Route(levels))
 
     @staticmethod
-    def topk(ratio: float = 0.01) -> Encoding:
+    def topk(ratio: float = 0.01, *, levels: int | None = None, scheme: str = "auto") -> Encoding:
         """Return top-k sparsification, which sends the fraction ``ratio`` of each bucket, by magnitude."""
-        return Encoding(TopK(ratio=ratio))
+        return Encoding(TopK(ratio=ratio), route=Route(levels, scheme))
 
     @staticmethod
-    def onebit(block: int = 256) -> Encoding:
+    def onebit(block: int = 256, *, levels: int | None = None) -> Encoding:
         """Return 1-bit quantisation, which sends signs and one mean magnitude per ``block`` elements."""
-        return Encoding(OneBit(block=block))
+        return Encoding(OneBit(block=block), route=Route(levels))
 
     @staticmethod
     def lowrank(rank: int = 4) -> Encoding:
@@ -118,6 +122,6 @@ class Compression:
         return Encoding(QSGD(width))
 
     @staticmethod
-    def auto() -> Encoding:
+    def auto(*, levels: int | None = None) -> Encoding:
         """Return the compression that a short measurement at the start predicts to be fastest, if any."""
-        return Encoding(None)
+        return Encoding(None, route=Route(levels))

@@ -11,11 +11,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpc_fl.collectives.reduction import Route
 from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
-from hpc_fl.errors import NotFiniteError
 from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.compressors import Shapes
 from hpc_fl.optimizers.bucket import Bucket, views_of
@@ -42,13 +43,20 @@ class RevocableReductions:
         codec: Returns the codec for a bucket, given the shapes of its tensors.
         mean: Whether to compute the weighted mean instead of the weighted sum.
         method: The method that has chosen the codec, if any.
+        route: The levels, and the scheme of a sparse sum.
     """
 
     def __init__(
-        self, transport: Transport, codec: Callable[[Shapes], Codec], *, mean: bool, method: Method | None
+        self,
+        transport: Transport,
+        codec: Callable[[Shapes], Codec],
+        *,
+        mean: bool,
+        method: Method | None,
+        route: Route,
     ) -> None:
         self._transport, self._mean = transport, mean
-        self._reductions = BucketReductions(transport, codec, mean=mean, method=method)
+        self._reductions = BucketReductions(transport, codec, mean=mean, method=method, route=route)
         self.outcome = Outcome.APPLIED
         self._buckets: Sequence[Bucket] = ()
         self._round = self._first_round = 0
@@ -83,8 +91,8 @@ class RevocableReductions:
             self._carries = {bucket: dict(bucket.carry) for bucket in self._buckets}
         return previous
 
-    def conclude(self, previous: Outcome) -> None:
-        """Keep or undo the previous exchange, before the first bucket of the next one (collective)."""
+    def conclude(self, previous: Outcome, weight: float) -> None:
+        """Keep or undo the previous exchange, and agree on the weights of the next one (collective)."""
         agreed = np.array([previous], np.int64)
         self._transport.allreduce(agreed, "max")
         if agreed[0] == Outcome.DISCARDED:
@@ -94,6 +102,7 @@ class RevocableReductions:
         elif not self._before_step:
             self._before_step = {bucket: self._state_before_exchange(bucket) for bucket in self._roll_backs}
         self._roll_backs, self._reductions.overflowed = {}, False
+        self._reductions.begin(weight, self._round)
         self._round += 1
 
     def _undo_step(self) -> None:
@@ -112,14 +121,10 @@ class RevocableReductions:
         reduction.restore(after)
         return before
 
-    def reduce(self, bucket: Bucket, weight: float) -> None:
+    def reduce(self, bucket: Bucket) -> None:
         """Reduce ``bucket.flat`` in place (collective). It becomes NaN on all ranks if it overflows."""
         self._roll_backs[bucket] = self._reductions.of(bucket).savepoint()
-        try:
-            self._reductions.reduce(bucket, weight, self._round - 1)
-        except NotFiniteError:  # The sum overflowed, on every rank.
-            bucket.flat.fill_(torch.nan)
-            self._reductions.overflowed = True
+        self._reductions.reduce(bucket)
 
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Switch to these buckets, and hand them the residuals of their parameters (collective)."""
@@ -180,12 +185,7 @@ class RevocableReductions:
         state = self._reductions.of(bucket).state()
         if RESIDUAL not in state:
             return bucket.carry
-        residual = state[RESIDUAL].to(bucket.flat, copy=True)
-        if "server" in state:  # The residual of the shard that this rank sums is in units of the result.
-            start, server = int(state["place"][0]), state["server"].to(residual)
-            residual[start : start + len(server)].add_(
-                server, alpha=self._transport.size if self._mean else 1
-            )
+        residual = whole_residual(state, mean=self._mean).to(bucket.flat)
         views = views_of(residual, bucket.parameters)
         for parameter, carry in bucket.carry.items():
             views[parameter].add_(carry)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hpc_fl.collectives.intranode import SharedBuffers, make_shared_buffers
+from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import FP16, Codec
 from hpc_fl.horovod.checkpoint import SavedResiduals
 from hpc_fl.horovod.combine import SMALL, Average, Max, Min, ReduceOptions, Sum, allreduce_into
@@ -134,8 +135,9 @@ class GradientReducer:
         """Reset the layout and codec state, and register with ``engine`` under a new optimiser id."""
         self._engine, self._number, self._layouts = engine, next(engine.optimizers), 0
         self._common: dict[int, SharedBuffers] = {}
+        route = self._compression.route if isinstance(self._compression, Encoding) else Route()
         self._reductions = RevocableReductions(
-            engine.transport, self._codec, mean=self._options.op is Average, method=self._method
+            engine.transport, self._codec, mean=self._options.op is Average, method=self._method, route=route
         )
         engine.held.callback(self._reductions.close)
         self._select([one for one in self.buckets.watched if one.requires_grad])
@@ -426,8 +428,8 @@ class GradientReducer:
         """Overwrite the bucket's result with the ranks' weighted sum or mean of ``flat`` (collective)."""
         if self._encoded:
             if bucket.number == 0:
-                self._reductions.conclude(previous)
-            self._reductions.reduce(bucket, 1.0 if weight is None else weight)
+                self._reductions.conclude(previous, 1.0 if weight is None else weight)
+            self._reductions.reduce(bucket)
             return
         flat = bucket.flat
         if weight is not None:

@@ -1,19 +1,21 @@
 """The compressed allreduces of a model's gradient buckets, with their error-feedback residuals."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from hpc_fl.collectives import reduction
-from hpc_fl.collectives.collective import Reduced
+from hpc_fl.collectives.agreement import Agreement, CallSignature, handshake
+from hpc_fl.collectives.allgather import allgather_bytes_sent
+from hpc_fl.collectives.call import Checks, CollectiveCall, Placement
 from hpc_fl.collectives.compressed import Compressed
-from hpc_fl.collectives.sharded import Sharded
+from hpc_fl.collectives.nodes import Nodes, find_nodes
+from hpc_fl.collectives.reduction import REDUCTIONS, Route, open_reduction, wants_two_levels
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import BF16, Codec
 from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.errors import CodecError, NotFiniteError
 from hpc_fl.optimizers.bucket import Bucket
 from hpc_fl.optimizers.delay_compensation import Method, residual_damping
 
@@ -22,12 +24,13 @@ class _Undelivered(NamedTuple):
     """What :meth:`BucketReductions.deliver` needs of a bucket's exchange."""
 
     own_norm: Tensor | None
-    total_weight: float
     small_result: Tensor | None
 
 
 class BucketReductions:
     """One compressed allreduce for each float32 bucket of a layout. Every rank must make the same calls.
+
+    A step is :meth:`begin`, at which the ranks agree on the call, and then :meth:`reduce` of each bucket.
 
     Args:
         transport: The ranks.
@@ -36,7 +39,9 @@ class BucketReductions:
         ledger: Counts the bytes sent.
         method: The method that has chosen the codec, if any. Its residuals decay and are damped, and its
             smallest tensors are sent as bf16.
-        deferred: Whether the caller calls :meth:`deliver` after :meth:`reduce`, which saves memory.
+        route: The levels, and the scheme of a sparse sum.
+        deferred: Whether a step ends with :meth:`conclude` and :meth:`deliver`. That saves memory, and
+            :meth:`reduce` need not wait for a GPU.
     """
 
     overflowed = False
@@ -50,10 +55,13 @@ class BucketReductions:
         mean: bool = True,
         ledger: Ledger | None = None,
         method: Method | None = None,
+        route: Route = Route(),  # noqa: B008 - it is immutable
         deferred: bool = False,
     ) -> None:
-        self._transport, self._codec, self._mean, self._ledger = transport, codec, mean, ledger
-        self._method, self._deferred = method, deferred
+        self._transport, self._codec, self._mean, self._ledger = transport, codec, mean, ledger or Ledger()
+        self._method, self._route, self._deferred = method, route, deferred
+        self._nodes: Nodes | None = None
+        self._buckets: Sequence[Bucket] = ()
         self._reductions: dict[int, Compressed] = {}
         self._small: dict[int, Tensor] = {}
         """The positions of the smallest tensors' elements, in each bucket that has some."""
@@ -63,6 +71,10 @@ class BucketReductions:
     def lay_out(self, buckets: Sequence[Bucket]) -> None:
         """Free the reductions of the previous layout, and switch to these buckets (collective)."""
         self.close()
+        self._buckets = buckets
+        facts = {"bucket sizes": [bucket.n for bucket in buckets], "mean": self._mean, "route": self._route}
+        self._facts = CallSignature(facts)
+        self._nodes = find_nodes(self._transport, facts, wanted=self._route.levels != 1)
         parameters = [one for bucket in buckets for one in bucket.parameters]
         smallest = self._method.smallest(parameters) if self._method else set()
         for bucket in buckets:
@@ -77,53 +89,92 @@ class BucketReductions:
     def of(self, bucket: Bucket) -> Compressed:
         """Return the bucket's reduction. The first call for a bucket creates it, and is collective."""
         if bucket.number not in self._reductions:
-            decay = self._method.decay if self._method else 1.0
-            self._reductions[bucket.number] = self._open(
-                self._codec(bucket.shapes), decay=decay, deferred=self._deferred
-            )
+            codec, decay = self._codec(bucket.shapes), self._method.decay if self._method else 1.0
+            collective = REDUCTIONS[codec.collectives[0]]
+            if not collective.carries(codec):
+                raise CodecError(f"collective {collective.name} cannot carry {codec.name}")
+            handshake(self._transport, {"bucket": bucket.number, "codec": codec, "elements": bucket.n})
+            nodes = self._nodes if wants_two_levels(codec, self._route.levels, collective) else None
+            options = self._route.scheme_for(codec) | {"decay": decay, "deferred": self._deferred}
+            self._reductions[bucket.number] = self._open(nodes, codec, **options)
             if bucket.number in self._small and self._small_reduction is None:
-                self._small_reduction = self._open(BF16(), feedback=False)
+                self._small_reduction = self._open(nodes, BF16(), feedback=False)
         return self._reductions[bucket.number]
 
-    def _open(self, codec: Codec, **options: Any) -> Compressed:
-        return reduction(self._transport, codec, mean=self._mean, ledger=self._ledger, **options)
+    def _open(self, nodes: Nodes | None, codec: Codec, **options: Any) -> Compressed:
+        options |= {"mean": self._mean, "ledger": self._ledger, "shares_nodes": True}
+        return open_reduction(self._transport, nodes, codec, **options)
 
-    def reduce(self, bucket: Bucket, weight: float, round_: int | None = None, note: bytes = b"") -> Reduced:
-        """Reduce ``bucket.flat`` in place, with the arguments of :meth:`Reduction.allreduce`.
+    def describe(self) -> str:
+        """Return the algorithms of the buckets' last exchanges."""
+        return "; ".join(dict.fromkeys(one.describe() for one in self._reductions.values()))
 
-        If the bucket is not finite on some rank, it is filled with NaN on all, so that every rank's
-        GradScaler skips the step.
+    def begin(self, weight: float, round_: int) -> None:
+        """Agree on a step's number and weights, for all its buckets (collective)."""
+        placement = Placement.of_all(Placement.of(bucket.flat) for bucket in self._buckets)
+        agreement, checks = (
+            self._handshake(weight, b"", round_, placement),
+            Checks() if self._deferred else None,
+        )
+        self._call = CollectiveCall.agreed(agreement, round_, mean=self._mean, checks=checks)
+
+    def _handshake(self, number: float, note: bytes, round_: int, mark: int = 0) -> Agreement:
+        if self._nodes is not None:
+            return self._nodes.handshake(self._ledger, self._facts, number, note, round_, mark)
+        agreement = handshake(self._transport, self._facts, number, note, round_, mark=mark)
+        self._ledger.add("headers", allgather_bytes_sent(agreement.nbytes, self._transport.size))
+        return agreement
+
+    def reduce(self, bucket: Bucket) -> None:
+        """Reduce ``bucket.flat`` in place (collective).
+
+        Unless deferred, a bucket that is not finite on some rank is filled with NaN on all, so that every
+        rank's GradScaler skips the step.
         """
-        own = torch.linalg.vector_norm(bucket.flat) if self._method and weight > 0 else None
+        call, reduction = self._call, self.of(bucket)
+        damps = self._method is not None and call.weights[self._transport.rank] > 0
+        own = torch.linalg.vector_norm(bucket.flat) if damps else None
         bucket.damping, small = 1.0, None
         if (positions := self._small.get(bucket.number)) is not None:
             small = bucket.flat.index_select(0, positions)
             bucket.flat.index_fill_(0, positions, 0.0)
-        reduced = self.of(bucket).allreduce(bucket.flat, weight, round_, note)
-        left_out = reduced.left_out
-        if small is not None and not left_out:
-            assert self._small_reduction is not None
-            left_out = self._small_reduction.allreduce(small, weight).left_out
-        if left_out:
-            bucket.flat.fill_(torch.nan)
-            self.overflowed = True
-            return replace(reduced, left_out=left_out)
-        self._undelivered[bucket.number] = _Undelivered(own, 1.0 if self._mean else reduced.weight, small)
-        if not self._deferred:
-            self.deliver(bucket)
-        return reduced
-
-    def deliver(self, bucket: Bucket) -> None:
-        """Write the result of a finite bucket's exchange. If deferred, this ends the chance to roll back."""
-        own, total_weight, small = self._undelivered.pop(bucket.number)
-        self.of(bucket).deliver(bucket.flat)
+        failed = _fails(reduction, bucket.flat, call)
         if small is not None:
-            bucket.flat.index_copy_(0, self._small[bucket.number], small)
-        if own is not None:
-            mean = float(torch.linalg.vector_norm(bucket.flat)) / total_weight
-            bucket.damping = residual_damping(float(own), mean)
+            assert self._small_reduction is not None
+            failed |= _fails(self._small_reduction, small, call)
+        self._undelivered[bucket.number] = _Undelivered(own, small)
+        self.overflowed |= failed
+        if failed and not self._deferred:
+            bucket.flat.fill_(torch.nan)
+        elif not self._deferred:
+            self.deliver([bucket])
+
+    def conclude(self, note: bytes) -> tuple[bytes, ...]:
+        """End a deferred step's exchange: set :attr:`overflowed` on all ranks alike, and gather the notes."""
+        assert self._call.checks is not None
+        failed = self._call.checks.failed() or self.overflowed
+        agreement = self._handshake(failed, note, self._call.number)
+        self.overflowed = any(agreement.numbers)
+        return agreement.notes
+
+    def deliver(self, buckets: Sequence[Bucket]) -> None:
+        """Write the results of finite buckets. If deferred, this ends the chance to roll back."""
+        norms: dict[Bucket, Tensor] = {}
+        for bucket in buckets:
+            own, small = self._undelivered.pop(bucket.number)
+            self.of(bucket).deliver(bucket.flat)
+            if small is not None:
+                bucket.flat.index_copy_(0, self._small[bucket.number], small)
+            if own is not None:
+                norms[bucket] = torch.stack([own, torch.linalg.vector_norm(bucket.flat)])
+        if not norms:
+            return
+        device, total_weight = buckets[0].flat.device, 1.0 if self._mean else sum(self._call.weights)
+        pairs = torch.stack([pair.to(device) for pair in norms.values()]).tolist()  # one wait for a GPU
+        for bucket, (own_norm, norm) in zip(norms, pairs, strict=True):
+            bucket.damping = residual_damping(own_norm, norm / total_weight)
             if bucket.damping < 1:
-                cast("Sharded", self.of(bucket)).scale_residuals(bucket.damping)
+                self.of(bucket).scale_residuals(bucket.damping)
 
     def close(self) -> None:
         """Free the reductions."""
@@ -131,4 +182,14 @@ class BucketReductions:
             self._reductions.popitem()[1].close()
         if self._small_reduction is not None:
             self._small_reduction.close()
-        self._small, self._small_reduction, self._undelivered = {}, None, {}
+        if self._nodes is not None:
+            self._nodes.close()
+        self._small, self._small_reduction, self._undelivered, self._nodes = {}, None, {}, None
+
+
+def _fails(reduction: Compressed, x: Tensor, call: CollectiveCall) -> bool:
+    """Reduce ``x``, and return whether the host has seen a buffer or a sum that is not finite."""
+    try:
+        return bool(reduction.run(x, call))
+    except NotFiniteError:
+        return True

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from hpc_fl.collectives.reduction import Ranks, transport_of
+from hpc_fl.collectives.reduction import Ranks, Route, transport_of
 from hpc_fl.comm import runtime
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
@@ -70,6 +70,9 @@ class DiLoCo:
         codec: The compression of each shard's updates, with error feedback if needed. None sends float32.
         local: Whether the elements that a sparsifying codec does not send stay in the island's own model. Use
             it with ``lr=1, momentum=0``.
+        levels: Whether only the sum of each node's islands is compressed, as in
+            :func:`hpc_fl.collectives.reduction`. With ``local`` there is one level.
+        scheme: How top-k selections are summed, as in :class:`hpc_fl.collectives.SparseSum`.
         fragments: The number of model parts, of whole parameters each, that are synchronised in turn.
         delay: The number of inner steps between sending a fragment and applying the result.
         blend: The weight of an island's own values when it applies the result.
@@ -110,6 +113,8 @@ class DiLoCo:
     nesterov: bool = True
     codec: Codec | None = None
     local: bool = False
+    levels: int | None = None
+    scheme: str = "auto"
     fragments: int = 1
     delay: int = 0
     blend: float = 0.0
@@ -203,6 +208,12 @@ class DiLoCo:
             raise ConfigError(
                 "DiLoCo: local: got True without a codec that chooses elements, such as Chunks()"
             )
+        self._route = Route(self.levels, self.scheme)
+        if self.local and self._route not in (Route(), Route(1)):
+            raise ConfigError(
+                "DiLoCo: local: got True with levels=2 or a scheme, but each island needs every other "
+                "island's own message. Leave those out."
+            )
         options = {name: getattr(self, name) for name in ("lr", "momentum", "nesterov", "delay", "blend")}
         self._strategy = OuterStep(**options)
 
@@ -210,7 +221,9 @@ class DiLoCo:
         codec = self.codec
         if self._shard.parameters != self._initial and isinstance(codec, Spec):
             codec = fit_codec(codec, [tuple(self._shard.shape(name)) for name in names] or [(0,)])
-        return open_exchange(self._transport, self.ledger, codec, n, self._shard.device, local=self.local)
+        return open_exchange(
+            self._transport, self.ledger, codec, n, self._shard.device, self._route, local=self.local
+        )
 
     @torch.no_grad()
     def step(self) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from hpc_fl.collectives import Allgather, reduction
+from hpc_fl.collectives.reduction import Route
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Codec
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -18,7 +19,14 @@ from hpc_fl.exchange.sparse_mean import SparseMeanExchange
 
 
 def open_exchange(
-    transport: Transport, ledger: Ledger, codec: Codec | None, n: int, device: torch.device, *, local: bool
+    transport: Transport,
+    ledger: Ledger,
+    codec: Codec | None,
+    n: int,
+    device: torch.device,
+    route: Route,
+    *,
+    local: bool,
 ) -> Exchange:
     """Return the exchange of updates (n,), which with ``local`` is sparse. Every rank must call this."""
     lengths = {"update": n}
@@ -26,7 +34,7 @@ def open_exchange(
         assert codec is not None
         encoders, gather = {"update": Plain(codec)}, Allgather(transport, ledger)
         return SparseMeanExchange(transport, encoders, gather, lengths=lengths, device=device)
-    reductions = {"update": reduction(transport, codec, mean=False, ledger=ledger)}
+    reductions = {"update": reduction(transport, codec, mean=False, ledger=ledger, **route.arguments(codec))}
     hosted = [transport.rank]
     return ReducedExchange(transport, reductions, ledger, lengths=lengths, device=device, hosted=hosted)
 

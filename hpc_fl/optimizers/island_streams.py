@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from hpc_fl.collectives.residual import RESIDUAL
+from hpc_fl.collectives.sharded_state import whole_residual
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.core.state import substate
 from hpc_fl.exchange import Updates
@@ -96,12 +97,7 @@ class IslandStreams(Streams):
     def _whole_residual(self, fragment: Fragment) -> Tensor | None:
         """Return all that error feedback has yet to send of a fragment from this rank, on the host."""
         state = substate(fragment.exchange.state().get(self.across.transport.rank, {}), "update")
-        if RESIDUAL not in state:
-            return None
-        residual = state[RESIDUAL].to("cpu", copy=True)
-        if "server" in state:  # A sharded reduction also has a residual of the sums that this rank encodes.
-            residual[int(state["place"][0]) :][: len(state["server"])] += state["server"].cpu()
-        return residual
+        return whole_residual(state, mean=False) if RESIDUAL in state else None
 
     def take_over(self, states: Mapping[str, OuterState]) -> None:
         """Continue from the :meth:`outer_states` of streams over other parameters (collective)."""

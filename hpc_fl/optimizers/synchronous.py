@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.collective import Reduced
+from hpc_fl.collectives.reduction import Route
 from hpc_fl.compression import Codec
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.optimizers.bucket import Bucket
@@ -27,6 +28,8 @@ class SynchronousOptimizer(LocalOptimizer):
 
     Attributes:
         codec: The compression of the gradients, with error feedback if needed. None sends float32.
+        levels: Whether only each node's sum is compressed, as in :func:`hpc_fl.collectives.reduction`.
+        scheme: How top-k selections are summed, as in :class:`hpc_fl.collectives.SparseSum`.
 
     Example:
         ```python
@@ -36,10 +39,13 @@ class SynchronousOptimizer(LocalOptimizer):
     """
 
     codec: Codec | None = field(default=None, kw_only=True)
+    levels: int | None = field(default=None, kw_only=True)
+    scheme: str = field(default="auto", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._reduction = reduction(self._transport, self.codec, ledger=self.ledger)
+        route = Route(self.levels, self.scheme).arguments(self.codec)
+        self._reduction = reduction(self._transport, self.codec, ledger=self.ledger, **route)
         self._bucket = Bucket(0, self.model.parameters, torch.float32, 1.0)
         self._bucket.share = float(self._reduction.feedback)
 

@@ -91,6 +91,7 @@ PATHS: Final[dict[str, str]] = {
     },
     "batch": "cluster.slurm",
     "batch.slurm": "cluster.slurm.commands",
+    "collectives.sign_batch": "collectives.row_coders",
     "comm.membership.protocol": "comm.membership_protocol",
     "data.files": "tables.datasets",
     "data.preprocessing": "tables.preprocessing.preprocessor",

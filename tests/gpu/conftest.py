@@ -7,6 +7,7 @@ file here therefore becomes one test that runs pytest in a child process.
 import os
 import subprocess
 import sys
+import threading
 from functools import cache
 
 import pytest
@@ -94,3 +95,22 @@ def _devices(request, need):
     if marker := request.node.get_closest_marker("gpus"):
         need(torch.cuda.device_count() >= marker.args[0], f"{marker.args[0]} GPUs")
     torch.cuda.set_device(0)
+
+
+@pytest.fixture
+def gpus_of_their_own(monkeypatch):
+    """Let each rank's thread count as a host with its own GPUs, so that any number of ranks can use NCCL."""
+    from standin import nccl
+
+    from hpc_fl.comm.torch import nccl as our_nccl
+
+    rank_of = threading.local()
+    launcher = our_nccl.Nccl.launcher
+
+    def with_rank(self, *arguments):
+        launch = launcher(self, *arguments)
+        return lambda: (setattr(rank_of, "rank", self._mesh.rank), launch())[1]
+
+    monkeypatch.setattr(our_nccl.Nccl, "launcher", with_rank)
+    monkeypatch.setattr(our_nccl.Nccl, "gpu_id", lambda self, gpu: 1 + gpu.index + 8 * self._mesh.rank)
+    monkeypatch.setattr(nccl, "physical_gpu", lambda gpu: f"{rank_of.rank} {gpu}")

@@ -1,15 +1,14 @@
 """Sharded, vote and sparse reductions of buffers on one or several GPUs, compared with the CPU."""
 
 import gc
-from dataclasses import replace
 
-import numpy as np
 import pytest
 import standin
 import torch
 
-from hpc_fl.collectives import ownership, reduction, sharded
+from hpc_fl.collectives import ownership, reduction
 from hpc_fl.collectives.ownership import ShardOwnership
+from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sparse import scheme
 from hpc_fl.collectives.sparse.scheme import pieces_for
 from hpc_fl.collectives.sparse.vector import sparse_size
@@ -94,7 +93,11 @@ def assert_matches_cpu(options, places, n=N):
     for (*tensors, nbytes), (*cpu_tensors, cpu_nbytes) in zip(found, expected, strict=True):
         torch.testing.assert_close(tensors, cpu_tensors, rtol=0, atol=atol)
         assert torch.equal(tensors[0].view(torch.int32), found[0][0].view(torch.int32))
-        assert nbytes == cpu_nbytes
+        if isinstance(options["codec"], OneBit | SignSGD) and "servers" not in options:
+            # Rows are padded, but have far shorter headers than the messages of a few CPU ranks.
+            assert all(sum(a.values()) <= sum(b.values()) for a, b in zip(nbytes, cpu_nbytes, strict=True))
+        else:
+            assert nbytes == cpu_nbytes
 
 
 @pytest.mark.sampled
@@ -159,31 +162,24 @@ def test_negative_zeros_of_a_dense_sum_keep_their_sign_as_on_the_cpu():
     run_ranks(2, work)
 
 
-DAMAGE = {
-    "a scale is negative": lambda payload: replace(payload, parts=(np.float32([-1]), payload.parts[1])),
-    "has parts": lambda payload: replace(payload, parts=(payload.parts[0], payload.parts[1][1:])),
-    "onebit is": lambda payload: replace(payload, codec=SignSGD.id),
-}
+@pytest.mark.parametrize("phase", ["alltoall", "allgather"])
+def test_a_row_that_is_damaged_on_its_way_through_the_host_names_its_sender(phase, monkeypatch):
+    move = RowLink.move
 
+    def damaging(link, kind, rows):
+        if link.rank == 1 and kind == phase:
+            rows[0, 9] ^= 1
+        return move(link, kind, rows)
 
-@pytest.mark.parametrize("phase", [1, 2])
-@pytest.mark.parametrize("message", DAMAGE)
-def test_invalid_sign_payload_names_its_sender(message, phase, monkeypatch):
-    send, phases = sharded.send_payload, iter([1, 2])
-
-    def damaging(transport, ledger, payload, *rest):
-        damaged = transport.rank == 1 and next(phases) == phase
-        return send(transport, ledger, DAMAGE[message](payload) if damaged else payload, *rest)
-
-    monkeypatch.setattr(sharded, "send_payload", damaging)
-    with pytest.raises(WireError, match=f"message of rank 1: .*{message}"):
+    monkeypatch.setattr(RowLink, "move", damaging)
+    with pytest.raises(WireError, match=r"message of rank 1: .*checksum"):
         run_ranks(2, lambda transport: reduction(transport, OneBit()).allreduce(update(0).cuda()))
 
 
 FULL_SIZE, SCALE, RANKS = 25_000_000, 2000, 4
 
 
-def assert_few_waits_and_launches(make):
+def assert_few_waits_and_launches(make, launches=24):
     n = FULL_SIZE // SCALE
 
     def work(transport):
@@ -196,18 +192,18 @@ def assert_few_waits_and_launches(make):
     for activity in run_ranks(RANKS, work):
         assert 0 < len(activity.syncs) <= 8, activity.syncs
         assert activity.launches
-        assert len(activity.launches) + len(activity.operations) <= 24, activity
+        assert len(activity.launches) + len(activity.operations) <= launches, activity
         assert not activity.h2d.where(pinned=False)
         assert activity.h2d.nbytes + activity.d2h.nbytes < 0.15 * 4 * n, "only payloads may be transferred"
 
 
 @pytest.mark.standin
 @pytest.mark.parametrize("codec", [OneBit(), OneBit(block=512), SignSGD()], ids=["onebit", "blocks", "vote"])
-def test_sign_exchange_takes_at_most_8_synchronisations_and_24_launches(codec, monkeypatch):
+def test_sign_exchange_takes_at_most_8_synchronisations_and_32_launches(codec, monkeypatch):
     pieces = len(ShardOwnership.cut(FULL_SIZE, RANKS).turns(0))
     monkeypatch.setattr(ownership, "_PIECE", ownership._PIECE // SCALE)
     assert len(ShardOwnership.cut(FULL_SIZE // SCALE, RANKS).turns(0)) == pieces
-    assert_few_waits_and_launches(lambda transport: reduction(transport, codec))
+    assert_few_waits_and_launches(lambda transport: reduction(transport, codec), 32)
 
 
 @pytest.mark.sampled

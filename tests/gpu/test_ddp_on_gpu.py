@@ -10,8 +10,14 @@ import torch.distributed as dist
 from gloo_ranks import in_threads
 from laws.ddp_ranks import MAIN, Net, Rank, assert_conserved, with_optimizer
 from standin.nccl import UserProcessGroup
+from torch import nn
 from torch.amp import GradScaler
 from torch.nn.parallel import DistributedDataParallel
+
+from hpc_fl.collectives.rows import RowLink
+from hpc_fl.comm.torch.process_groups import over_process_group
+from hpc_fl.compression import BF16, OneBit, TopK
+from hpc_fl.ddp import compress
 
 pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 
@@ -92,17 +98,57 @@ def test_compensated_adamw_skips_an_overflow_and_resumes_exactly(ratio, options)
     assert torch.equal(*on_gpus(work))
 
 
-def test_only_payloads_reach_the_host():
-    def work(group, module):
-        rank = Rank(group, module, "topk", find_unused_parameters=True, bucket_cap_mb=None)
-        for step in range(2):
-            rank.ddp(step, rank.rank).backward()
-        rank.state.close()
-        return rank.state.dense_bytes
+TWELVE_BUCKETS = {
+    "onebit": {"codec": OneBit()},
+    "topk": {"codec": TopK(ratio=0.01)},
+    "bounded": {"codec": TopK(ratio=0.01), "scheme": "bounded"},
+    "bf16": {"codec": BF16()},
+    "adamw": {},
+    "adamw at 1/50": {"ratio": 0.02},
+}
 
+
+@pytest.mark.sampled
+@pytest.mark.usefixtures("gpus_of_their_own")
+@pytest.mark.parametrize("hosts", ["aa", "aabb"])
+@pytest.mark.parametrize("case", TWELVE_BUCKETS)
+def test_a_step_of_12_buckets_waits_twice_and_exchanges_on_a_side_stream(case, hosts, monkeypatch):
+    store, options, streams, move = dist.HashStore(), TWELVE_BUCKETS[case], set(), RowLink.move
+    monkeypatch.setattr(
+        RowLink, "move", lambda *all_: (streams.add(torch.cuda.current_stream()), move(*all_))[1]
+    )
+    model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(12)))
+
+    def prepare(rank):
+        torch.cuda.set_device(rank % 2)
+        group, module = UserProcessGroup(store, rank, len(hosts)), deepcopy(model).cuda()
+        over_process_group(group, hosts[rank]).close()
+        ddp = DistributedDataParallel(module, process_group=group, bucket_cap_mb=0.01)
+        optimizer = torch.optim.AdamW(module.parameters())
+        state = compress(ddp, **options, optimizer=None if "codec" in options else optimizer)
+        return ddp, optimizer, state, torch.full((2, 64), rank + 1.0, device="cuda")
+
+    def step(rank):
+        ddp, optimizer, _, x = ranks[rank]
+        torch.cuda.set_device(rank % 2)
+        with torch.autograd.set_multithreading_enabled(False):  # Two ranks would share a GPU's thread.
+            ddp(x).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    ranks = in_threads(len(hosts), prepare)
+    in_threads(len(hosts), lambda rank: (step(rank), step(rank)))
     with standin.record() as activity:
-        dense = sum(on_gpus(work))
-    assert 0 < activity.d2h.nbytes < dense / 5
+        in_threads(len(hosts), step)
+    assert len(ranks[0][2].state_dict()["buckets"]) == 12
+    assert ("two levels" in ranks[0][2].algorithm) == (hosts == "aabb" and case != "bf16")
+    in_threads(len(hosts), lambda rank: ranks[rank][2].close())
+    assert 0 < len(activity.syncs) <= 2 * len(hosts), activity.syncs
+    assert activity.d2h.nbytes <= (1 + 8 * 12) * len(hosts), "only a flag and two norms a bucket are read"
+    assert streams.isdisjoint(map(torch.cuda.default_stream, range(2)))
+    assert len(activity.nccl) >= 12 * len(hosts)
+    weights = [torch.cat([one.detach().cpu().flatten() for one in ddp.parameters()]) for ddp, *_ in ranks]
+    assert all(torch.equal(one, weights[0]) for one in weights)
 
 
 @pytest.mark.parametrize("ratio", [None, 0.02])

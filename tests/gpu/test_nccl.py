@@ -4,7 +4,6 @@ import ast
 import inspect
 import logging
 import re
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,7 +22,6 @@ from standin import nccl
 
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes
-from hpc_fl.comm.torch import nccl as our_nccl
 from hpc_fl.comm.torch import sums, transport
 from hpc_fl.comm.torch.mesh import sever
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -37,21 +35,6 @@ pytestmark = [pytest.mark.standin, pytest.mark.gpus(2)]
 N = 50_001
 SCALARS = 256
 """The most bytes that may cross to the host for flags and losses."""
-
-
-@pytest.fixture
-def gpus_of_their_own(monkeypatch):
-    """Let each rank's thread count as a host with its own GPUs, so that any number of ranks can use NCCL."""
-    rank_of = threading.local()
-    launcher = our_nccl.Nccl.launcher
-
-    def with_rank(self, *arguments):
-        launch = launcher(self, *arguments)
-        return lambda: (setattr(rank_of, "rank", self._mesh.rank), launch())[1]
-
-    monkeypatch.setattr(our_nccl.Nccl, "launcher", with_rank)
-    monkeypatch.setattr(our_nccl.Nccl, "gpu_id", lambda self, gpu: 1 + gpu.index + 8 * self._mesh.rank)
-    monkeypatch.setattr(nccl, "physical_gpu", lambda gpu: f"{rank_of.rank} {gpu}")
 
 
 def on_gpus(size, fn, **options):

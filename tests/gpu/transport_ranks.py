@@ -12,7 +12,7 @@ from mpi4py import MPI
 
 from hpc_fl.collectives import reduction
 from hpc_fl.comm import runtime
-from hpc_fl.compression import FP16, Identity, LowRank, RandomK
+from hpc_fl.compression import FP16, Identity, LowRank, OneBit, RandomK, TopK
 
 
 def check_laws_with_one_rank_on_the_cpu(transport):
@@ -63,6 +63,11 @@ def check_only_supported_calls_reach_a_cuda_aware_mpi():
         assert staged_bytes(lambda x: direct.iallreduce(x).wait(), x) == 16
         assert staged_bytes(direct.allreduce, split_in_two(x, "cuda:0", "cuda:1")) == 16
         assert staged_bytes(limited.allreduce, x) == 16
+        for codec in (OneBit(), TopK(ratio=0.5)):
+            with closing(reduction(direct, codec)) as reducer, standin.record() as activity:
+                reducer.allreduce(ones := torch.ones(4096, device="cuda"))
+            assert activity.d2h.nbytes <= 4, "only the ranks' flags are read"
+            assert ones[:2048].tolist() == [1] * 2048
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from gloo_ranks import gloo_group, in_threads
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from hpc_fl.comm.torch.process_groups import over_process_group
 from hpc_fl.compression import QSGD, Chain, Chunks, OneBit, RandomK, Ternary, Threshold, TopK, WarmUp
 from hpc_fl.compression.specs import LowRankSpec
 from hpc_fl.ddp import compress
@@ -32,7 +33,7 @@ WITH_FEEDBACK = {
 MAIN = {name: WITH_FEEDBACK[name] for name in ("topk", "onebit", "lowrank")}
 """One codec for each kind of reduction state."""
 _GROUPS = {}
-"""Process groups by size. They are reused, because connecting takes longer than most tests."""
+"""Process groups by size and hosts. They are reused, because connecting takes longer than most tests."""
 
 
 class Net(nn.Module):
@@ -65,14 +66,14 @@ class Net(nn.Module):
 class Rank:
     """One rank's copy of a module in DDP, with the true and the applied gradients of all its steps."""
 
-    def __init__(self, group, module, codec="plain DDP", **options):
+    def __init__(self, group, module, codec="plain DDP", route=None, **options):
         self.rank, self.module, self.twin = group.rank(), copy.deepcopy(module), copy.deepcopy(module)
         options = {"bucket_cap_mb": SMALL_BUCKETS} | options
         self.ddp = DistributedDataParallel(self.module, process_group=group, **options)
         if self.ddp.find_unused_parameters:
             # torch leaves these counts uninitialised. The baseline gets zeros, and compress the worst value.
             self.ddp.reducer._get_local_used_map().fill_(0 if codec == "plain DDP" else -1)
-        self.state = None if codec == "plain DDP" else compress(self.ddp, codec)
+        self.state = None if codec == "plain DDP" else compress(self.ddp, codec, **route or {})
         self.optimizer = torch.optim.SGD(self.module.parameters(), lr=0.05)
         self.true, self.applied = defaultdict(float), defaultdict(float)
 
@@ -117,7 +118,7 @@ def _in_memory_order(tensor):
     return (tensor.permute(0, 2, 3, 1) if tensor.dim() == 4 else tensor).flatten().double().cpu()
 
 
-def on_ranks(size, work):
+def on_ranks(size, work, hosts=None):
     """Return ``work(group)`` of every rank, and close the compression of all ranks afterwards."""
     states, original = defaultdict(list), compress
 
@@ -136,9 +137,12 @@ def on_ranks(size, work):
         patch.setitem(globals(), "compress", tracked)
         patch.setattr(dist, "get_rank", lambda group: group.rank())  # The groups are not registered.
         patch.setattr(DistributedDataParallel, "_active_ddp_module", None)  # Threads leave it set.
-        groups = _GROUPS.pop(size, None) or in_threads(size, partial(gloo_group, dist.HashStore(), size=size))
+        if (groups := _GROUPS.pop((size, hosts), None)) is None:
+            groups = in_threads(size, partial(gloo_group, dist.HashStore(), size=size))
+            if hosts:
+                in_threads(size, lambda rank: over_process_group(groups[rank], hosts[rank]).close())
         results = in_threads(size, lambda rank: run(groups[rank]))
-    _GROUPS[size] = groups
+    _GROUPS[size, hosts] = groups
     return results
 
 

@@ -17,7 +17,7 @@ class _PerThread(threading.local):
     world: there.HorovodWorld | None = None
 
 
-def on_ranks(size: int, work: Callable[[], T]) -> list[T]:
+def on_ranks(size: int, work: Callable[[], T], hosts: str | None = None) -> list[T]:
     """Call ``work`` on each rank between init and shutdown, and return the results in rank order."""
 
     def rank(transport: InProcessTransport) -> T:
@@ -29,4 +29,4 @@ def on_ranks(size: int, work: Callable[[], T]) -> list[T]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(there, "_Current", _PerThread())
         patch.setattr(runtime, "set_threads", lambda *_: None)
-        return run_ranks(size, rank)
+        return run_ranks(size, rank, hosts=hosts)

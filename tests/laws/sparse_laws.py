@@ -13,7 +13,7 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from hpc_fl.collectives.sparse import SCHEMES, SparseSum
+from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.comm.control import allgather_bytes
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression import Threshold, TopK, WarmUp
@@ -28,6 +28,8 @@ class Make(Protocol):
     def __call__(self, transport: Transport, ledger: Ledger, codec: Sparse, **options: Any) -> SparseSum: ...
 
 
+SCHEMES: Final = ("auto", "gather", "doubling", "split", "regions")
+"""The schemes of variable messages. tests/laws/two_level_laws.py covers those of a fixed size."""
 EXACT: Final[dict[str, Make]] = {
     name: partial(SparseSum, scheme=name, feedback=False) for name in SCHEMES if name != "regions"
 }

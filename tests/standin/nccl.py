@@ -68,6 +68,14 @@ class Work:
         return True
 
 
+class StreamWork(Work):
+    """Work whose `wait` orders the current stream after it. Kernels run at once here, so it blocks."""
+
+    def wait(self):
+        self._future.result()
+        return True
+
+
 class ProcessGroupNCCL:
     """The part of the backend's interface that hpc_fl uses. Its operations are recorded with kind "nccl"."""
 
@@ -87,12 +95,37 @@ class ProcessGroupNCCL:
         options.reduceOp = opts.reduceOp
 
         def run(wire, mine, host):
-            everyone = [torch.empty_like(mine) for _ in range(self._size)]
-            wire.allgather([everyone], [mine]).wait()
-            self._compare(everyone, [f"allreduce {names[0]}"] * self._size)
+            self._compare_with_all(wire, mine, f"allreduce {names[0]}")
             wire.allreduce([host], options).wait()
 
         return self._enqueue(f"allreduce {names[0]}", tensors, run)
+
+    def alltoall_base(self, output_tensor, input_tensor, output_split_sizes, input_split_sizes):
+        _require(not (output_split_sizes or input_split_sizes), "only equal splits are implemented")
+        equal = output_tensor.shape == input_tensor.shape and len(input_tensor) % self._size == 0
+        _require(equal, "the splits are not equal")
+        return self._into(
+            output_tensor, "alltoall", input_tensor, lambda wire, *both: wire.alltoall_base(*both, [], [])
+        )
+
+    def _allgather_base(self, output, input):
+        _require(output.numel() == self._size * input.numel(), "the output must hold one input of each rank")
+        return self._into(output, "allgather", input, lambda wire, *both: wire._allgather_base(*both))
+
+    def _into(self, output, name, tensor, call):
+        _require((output.device, output.dtype) == (tensor.device, tensor.dtype), "the output differs in kind")
+        _require(output.is_contiguous(), "tensors must be contiguous")
+
+        def run(wire, mine, host):
+            self._compare_with_all(wire, mine, name)
+            call(wire, _on_host(output), host).wait()
+
+        return self._enqueue(name, [tensor], run, StreamWork)
+
+    def _compare_with_all(self, wire, mine, name):
+        everyone = [torch.empty_like(mine) for _ in range(self._size)]
+        wire.allgather([everyone], [mine]).wait()
+        self._compare(everyone, [name] * self._size)
 
     def send(self, tensors, dstRank, tag):  # noqa: N803 - torch's name
         return self._point_to_point("send", "recv", tensors, dstRank, tag)
@@ -123,7 +156,7 @@ class ProcessGroupNCCL:
 
         return self._enqueue(name, tensors, run)
 
-    def _enqueue(self, name, tensors, run):
+    def _enqueue(self, name, tensors, run, work=Work):
         (tensor,) = tensors
         _require(self._open, "the communicator was shut down")
         _require(type(tensor) is torch.Tensor and tensor.is_cuda, "tensors must be on a GPU")
@@ -150,7 +183,7 @@ class ProcessGroupNCCL:
                 _require("Timed out" not in str(error), f"deadlock in {name}")
                 raise
 
-        return Work(_engine(gpu).submit(execute))
+        return work(_engine(gpu).submit(execute))
 
     @staticmethod
     def _compare(descriptions, expected):

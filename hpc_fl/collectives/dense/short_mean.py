@@ -18,8 +18,8 @@ import numpy as np
 from torch import Tensor
 
 from hpc_fl.collectives.agreement import CallSignature, name_absent_ranks
+from hpc_fl.collectives.call import shares_of
 from hpc_fl.collectives.collective import Reduced
-from hpc_fl.collectives.compressed import shares_of
 from hpc_fl.collectives.dense.algorithm import Floats
 from hpc_fl.comm.staging import on_host
 from hpc_fl.comm.transport import Transport

@@ -1,45 +1,60 @@
 """Sparse allreduce of the elements that each rank selects, by the cheapest of several schemes.
 
-===========  =======================================================  =====================
-``gather``   every rank sends to all                                  8k (P-1) bytes a rank
-``doubling`` pairs exchange their sums, log2(P) times                 8 (k + 2k + 4k ...), at most 8K log2(P)
-``split``    each rank adds up one part and sends the sum to all      (P-1)/P (8k + 8K)
-``regions``  as split; of the sum, about the k largest                24k (P-1)/P
-===========  =======================================================  =====================
+============  =======================================================  =====================
+``gather``    every rank sends to all                                  8k (P-1) bytes a rank
+``doubling``  pairs exchange their sums, log2(P) times                 8 (k + 2k + 4k ...), at most 8K log2(P)
+``split``     each rank adds up one part and sends the sum to all      (P-1)/P (8k + 8K)
+``regions``   as split; of the sum, about the k largest                24k (P-1)/P
+``bounded``   as split, in rows; of the sum, about the 6k largest      about 60k
+============  =======================================================  =====================
 
-K is the size of the union. The first three are exact and give the same sum, up to the order of adding:
-``auto`` takes the one of least cost. Indices are compressed, so fewer bytes are sent than the formulas say.
+K is the size of the union. The first three are exact and give the same sum, up to the order of adding. They
+compress their indices, so they send fewer bytes than the formulas say. :mod:`.fixed` has ``bounded``, and the
+form of ``gather`` that stays on a GPU.
 """
 
+import logging
+import struct
 from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from typing import Final
+from zlib import crc32
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hpc_fl.collectives.agreement import handshake
-from hpc_fl.collectives.compressed import CollectiveCall, Compressed, sum_overflow_error
+from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.messages import Link
+from hpc_fl.collectives.ownership import codec_for, kernel_sized
 from hpc_fl.collectives.residual import Piece
+from hpc_fl.collectives.rows import FEW_RANKS, RowLink, add_entries, attempt, rows_device
+from hpc_fl.collectives.sparse.fixed import Bounded, Selection, gather_is_cheap, padded_gather
 from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
 from hpc_fl.collectives.sparse.vector import SparseVector, growth_exponent
 from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
-from hpc_fl.comm.control import allgather_json
-from hpc_fl.compression.arrays import HOST, as_array
+from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Inputs
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError
 
+logger = logging.getLogger("hpc_fl")
+
 AUTO: Final = "auto"
+ANY_EXACT: Final = "exact"
+BOUNDED: Final = "bounded"
 EXACT: Final[dict[str, type[SparseScheme]]] = {one.name: one for one in (Gather, SparseDoubling, SplitScheme)}
-"""The schemes that compute the exact sum, among which ``auto`` chooses."""
-SCHEMES: Final = (AUTO, *EXACT, Regions.name)
+"""The schemes that compute the exact sum, among which ``exact`` chooses."""
+SCHEMES: Final = (AUTO, ANY_EXACT, *EXACT, Regions.name, BOUNDED)
+_PADDED: Final = "padded gather"
+_FULLEST_NODE: Final = 32
+"""The ranks of a single node have no link to save. More ranks than these simulate a node each."""
 _LARGEST: Final = float(np.finfo(np.float32).max)
 _NOT_FINITE: Final = -1
 _TOO_LARGE: Final = -2
@@ -50,16 +65,17 @@ _AGREED: Final = "agreed"
 class SparseSum(Compressed):
     """A sparse allreduce of the elements that a top-k or threshold codec selects on each rank.
 
-    With error feedback, elements that ``global_k`` or ``regions`` drop from the sum return to the residuals
-    of the ranks that sent them. See :class:`Compressed` for the other arguments and errors.
+    With error feedback, elements that ``global_k``, ``regions`` or ``bounded`` drop from the sum return to
+    the residuals of the ranks that sent them. See :class:`Compressed` for the other arguments and errors.
 
     Attributes:
-        scheme: ``gather``, ``doubling``, ``split``, ``regions``, or ``auto`` for the cheapest of the first
-            three.
+        scheme: ``gather``, ``doubling``, ``split``, ``regions``, ``bounded``, or ``exact`` for the cheapest
+            of the first three. ``auto`` is ``exact`` while that is cheap on a node's link, and then
+            ``bounded`` for top-k with error feedback. :meth:`describe` returns the choice.
         global_k: Whether to keep only the k largest elements of the sum, where k is the largest number that
             any rank selected. Ties go to the lower index.
         refresh: The number of calls between updates of the shard bounds and of the ``regions`` threshold.
-        link: The network that ``auto`` assumes.
+        link: The network that the choice among the exact schemes assumes.
 
     Raises:
         CodecError: If the codec is not top-k or threshold, or an option is out of range.
@@ -83,50 +99,126 @@ class SparseSum(Compressed):
             raise CodecError(f"sparse: scheme {self.scheme!r} given; one of {', '.join(SCHEMES)} expected")
         if self.refresh < 1:
             raise CodecError(f"sparse: refresh = {self.refresh} given; 1 or more expected")
+        if self.scheme == BOUNDED and (type(self.codec) is not TopK or self.global_k):
+            raise CodecError(
+                "sparse: scheme bounded needs the codec topk without global_k; use regions instead"
+            )
         super().__post_init__()
         options = ("scheme", "global_k", "refresh", "link")
-        handshake(self._transport, {option: getattr(self, option) for option in options})
-        self._growth = 1.0
+        facts = {option: getattr(self, option) for option in options}
+        self._per_node = int(max(handshake(self._transport, facts, self._transport.local_size).numbers))
+        self._growth, self._chosen = 1.0, self.scheme
         self._peers = Peers(self._transport, self.ledger)
         split = {one.name: partial(one, refresh=self.refresh) for one in (SplitScheme, Regions)}
         makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
-        names = list(EXACT) if self.scheme == AUTO else [self.scheme]
+        names = [self.scheme] if self.scheme in makers else list(EXACT)
         self._schemes = {name: makers[name](self._peers) for name in names}
 
+    def describe(self) -> str:
+        return f"{self.name} by {self._chosen}"
+
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        rank, output = self._transport.rank, output_for(x)
-        selected, code = self._selected(x, call)
-        counts = self._peers.allgather(code)[:, 0].tolist()
+        rank, parts = self._transport.rank, kernel_sized(x.numel())
+        if len(parts) == 1:
+            left_out = self._reduce_part(x, parts[0], call)
+        else:  # All parts must exclude the same ranks.
+            left_out = self._not_finite(call.weights[rank] == 0 or all_finite(x), commit=False)
+            finite = replace(call, weights=tuple(call.weights_without(left_out)))
+            for part in parts:
+                if self._reduce_part(x, part, finite):
+                    raise sum_overflow_error()
+        if self._residual is not None and call.weights[rank] > 0 and rank not in left_out:
+            self._residual.commit()
+        return left_out
+
+    def _reduce_part(self, x: Tensor, part: Piece, call: CollectiveCall) -> tuple[int, ...]:
+        """Reduce a part of the buffer, and write its next residual without committing that."""
+        codec = codec_for(self.codec.at(call.number, self._transport.rank), part, x.numel())
+        name = self._fixed_scheme(codec, len(part), call)
+        if name is None:
+            return self._reduce_on_host(codec, x, part, call)
+        self._announce(name)
+        link, mine = RowLink(self._transport, self.ledger, call), self._selection(codec, x, part, call)
+        if name == BOUNDED:
+            write, left_out, dropped = Bounded(len(part), len(mine.values), link.size).reduce(link, mine)
+        else:
+            write, left_out, dropped = padded_gather(link, mine)
+        if self._residual is not None and dropped is not None:
+            add_entries(part.of(self._residual.both()[1]), mine.indices, mine.values * dropped * self.decay)
+        self._write(partial(write, part.of(x)))
+        return left_out
+
+    def _fixed_scheme(self, codec: Sparse, n: int, call: CollectiveCall) -> str | None:
+        """Return the scheme of :mod:`.fixed` for this call, or None for variable messages on the host."""
+        if type(codec) is not TopK or self.global_k or self.scheme not in (AUTO, ANY_EXACT, BOUNDED):
+            return None
+        size, k = self._transport.size, codec.most(n)
+        if not k or self.scheme == BOUNDED:
+            return BOUNDED if k else None
+        per_node = 1 if self._per_node == size > _FULLEST_NODE else self._per_node
+        if size > FEW_RANKS and not gather_is_cheap(n, k, size, per_node):
+            return BOUNDED if self.scheme == AUTO and self.feedback else None
+        many_peers = self.scheme == AUTO and size > max(FEW_RANKS, per_node)
+        return _PADDED if many_peers or call.stays_on_gpus(self._transport) else None
+
+    def _announce(self, name: str) -> None:
+        if name != self._chosen and self._transport.rank == 0:
+            logger.info("Top-k sums over %d ranks use the scheme %s.", self._transport.size, name)
+        self._chosen = name
+
+    def _selection(self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall) -> Selection:
+        """Select on the devices of ``x`` without waiting for them. A rank without a selection sends zeros."""
+        found: list[Array] = []
+        takes_part = call.weights[self._transport.rank] > 0
+        failed = attempt(x, lambda: found.extend(self._select(codec, x, part) if takes_part else ()))
+        if found:
+            return Selection(as_tensor(found[0]), as_tensor(found[1]), failed)
+        indices = torch.arange(codec.most(len(part)), dtype=torch.int32, device=rows_device(x))
+        return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)
+
+    def _reduce_on_host(self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall) -> tuple[int, ...]:
+        rank, output = self._transport.rank, output_for(part.of(x))
+        selected, code = self._selected(codec, x, part, call)
+        counts = self._gather_counts(code)
         if _TOO_LARGE in counts:
             raise sum_overflow_error()
         left_out = tuple(one for one, count in enumerate(counts) if count == _NOT_FINITE)
         sizes = tuple(max(0, count) for count in counts)
-        load = SparseCall(x.numel(), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
-        if any(load.counts):
-            scaled = selected.scaled(call.shares(left_out)[rank])
-            union = self.choose(load).reduce(
-                scaled, load, lambda *part: self._write(partial(output.put, *part))
-            )
-            self._write(output.flush)
-            if union is not None:
-                self._growth = growth_exponent(union, load.most, load.ranks)
-        else:
-            self._write(x.zero_)
-        if (residual := self._residual) is not None and call.weights[rank] > 0 and rank not in left_out:
-            residual.commit()
-            if self.global_k or Regions.name in self._schemes:
-                self._write(lambda: output.return_dropped(selected, residual.both()[0], self.decay))
+        load = SparseCall(len(part), sizes, call.number, self._growth, max(sizes) if self.global_k else None)
+        if not any(load.counts):
+            self._write(part.of(x).zero_)
+            return left_out
+        scheme, scaled = self.choose(load), selected.scaled(call.shares(left_out)[rank])
+        self._announce(scheme.name)
+        union = scheme.reduce(scaled, load, lambda *terms: self._write(partial(output.put, *terms)))
+        self._write(output.flush)
+        if union is not None:
+            self._growth = growth_exponent(union, load.most, load.ranks)
+        if self._residual is not None and len(selected) and (self.global_k or type(scheme) is Regions):
+            # A deferred write runs after the next residual has been stored as the current one.
+            kept = part.of(self._residual.both()[0 if self._in_place else 1])
+            self._write(partial(output.return_dropped, selected, kept, self.decay))
         return left_out
 
-    def _selected(self, x: Tensor, call: CollectiveCall) -> tuple[SparseVector, int]:
+    def _gather_counts(self, code: int) -> list[int]:
+        """Gather the ranks' counts. Unless all have restored the same choices, reset these on all."""
+        agreed = self._agreed()
+        digest = crc32(struct.pack(f"{len(agreed)}d", *agreed)) >> 1
+        digests, counts = np.divmod(self._peers.allgather((digest << 32) + code - _TOO_LARGE)[:, 0], 1 << 32)
+        if (digests != digest).any():
+            self._set_agreed([1.0])
+        codes: list[int] = (counts + _TOO_LARGE).tolist()
+        return codes
+
+    def _selected(
+        self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
+    ) -> tuple[SparseVector, int]:
         """Select on the devices of ``x``. Return the selection on the host, and its size or an error code."""
-        weight = call.weights[self._transport.rank]
-        none = SparseVector.none(x.numel(), HOST)
+        weight, none = call.weights[self._transport.rank], SparseVector.none(len(part), HOST)
         if weight == 0:
             return none, 0
-        codec = self.codec.at(call.number, self._transport.rank)
         try:
-            mine = SparseVector(x.numel(), *self._select(codec, x))
+            mine = SparseVector(len(part), *move_all_like(self._select(codec, x, part), HOST))
         except NotFiniteError:
             return none, _NOT_FINITE
         # The shares of a mean are 1 at most.
@@ -134,21 +226,18 @@ class SparseSum(Compressed):
             return none, _TOO_LARGE
         return mine, len(mine)
 
-    def _select(self, codec: Sparse, x: Tensor) -> tuple[Array, Array]:
-        """Return the selected indices and values. On the host, a built-in codec skips coding the indices."""
-        array, whole = as_array(x), Piece(0, x.numel())
-        if type(codec) not in (TopK, Threshold) or not isinstance(array, np.ndarray):
-            return sparse_parts(self._encode(codec, x), HOST)
+    def _select(self, codec: Sparse, x: Tensor, part: Piece) -> tuple[Array, Array]:
+        """Return the selected indices and values. A built-in codec skips coding the indices."""
+        if type(codec) not in (TopK, Threshold):
+            return sparse_parts(self._encode(codec, x, part), HOST)
         if self._residual is None:
-            return codec.select(Inputs(array))[:2]
-        e, kept, c = self._residual.on_host(whole)
-        hints = {name: tensor.numpy() for name, tensor in (kept or {}).items()}
-        indices, values, others = codec.select(Inputs(array, e, c, hints))
-        self._residual.keep(codec, whole, others)
+            return codec.select(Inputs(as_array(part.of(x))))[:2]
+        indices, values, others = codec.select(self._residual.inputs(codec, x, part))
+        self._residual.keep(codec, part, others)
         return indices, values
 
     def choose(self, load: SparseCall) -> SparseScheme:
-        """Return the cheapest scheme for ``load``. Every rank makes the same choice."""
+        """Return the cheapest scheme on the host for ``load``. Every rank makes the same choice."""
         return min(self._schemes.values(), key=lambda scheme: scheme.seconds(load, self.link))
 
     def state(self) -> dict[str, Tensor]:
@@ -162,11 +251,6 @@ class SparseSum(Compressed):
         """Load one or several ranks' :meth:`state`. Another job size resets bounds and threshold."""
         super().restore(*states)
         self._set_agreed(states[0][_AGREED].tolist() if len(states) == 1 and _AGREED in states[0] else [1.0])
-
-    def agree_on_state(self) -> None:
-        """Reset the choices unless all ranks have restored the same ones, as their schemes must match."""
-        if any(theirs != self._agreed() for theirs in allgather_json(self._transport, self._agreed())):
-            self._set_agreed([1.0])
 
     def savepoint(self) -> Callable[[], None]:
         roll_back_residual, agreed = super().savepoint(), self._agreed()

@@ -5,7 +5,7 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.collectives.compressed import sum_overflow_error
+from hpc_fl.collectives.call import sum_overflow_error
 from hpc_fl.collectives.messages import wait_for
 from hpc_fl.collectives.sparse.scheme import Peers, require_finite_parts
 from hpc_fl.collectives.sparse.vector import SparseVector, concat_vectors

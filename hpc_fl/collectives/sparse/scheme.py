@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.collectives.allgather import allgather_bytes_sent
-from hpc_fl.collectives.compressed import sum_overflow_error
+from hpc_fl.collectives.call import sum_overflow_error
 from hpc_fl.collectives.dense.algorithm import cut, dense_bytes
 from hpc_fl.collectives.messages import Link, PendingPayload, other_ranks, send_payload, sent_by
 from hpc_fl.collectives.residual import Piece

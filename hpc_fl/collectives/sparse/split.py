@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 
-from hpc_fl.collectives.compressed import sum_overflow_error
+from hpc_fl.collectives.call import sum_overflow_error
 from hpc_fl.collectives.messages import Link, progress, wait_for
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.global_topk import ROUNDS, GlobalTopK, allgather_selected

@@ -15,7 +15,7 @@ for Machine Learning, SC 2019 (SSAR_Recursive_double).
 
 from typing import Final
 
-from hpc_fl.collectives.compressed import sum_overflow_error
+from hpc_fl.collectives.call import sum_overflow_error
 from hpc_fl.collectives.messages import Link, progress, wait_for
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse.scheme import (

@@ -81,6 +81,7 @@ class HorovodTransport:
         """Bind this transport to `members`, ascending Horovod ranks. `sets` maps members to process sets."""
         self.rank, self.size = mpi.rank, mpi.size
         self.local_rank, self.local_size = mpi.local_rank, mpi.local_size
+        self.node = mpi.node
         self.concurrent = mpi.concurrent
         self.name = f"Horovod {sys.modules['horovod'].__version__} over {mpi.name}"
         self._hvd, self._mpi, self._members, self._sets, self._prefix = hvd, mpi, members, sets, prefix

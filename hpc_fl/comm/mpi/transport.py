@@ -67,6 +67,10 @@ class MpiTransport(Transport):
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         machine = comm.Split_type(MPI.COMM_TYPE_SHARED)
         self.local_rank, self.local_size = machine.Get_rank(), machine.Get_size()
+        local, everyone = machine.Get_group(), comm.Get_group()
+        (self.node,) = local.Translate_ranks([0], everyone)
+        local.Free()
+        everyone.Free()
         machine.Free()
         vendor, version = MPI.get_vendor()
         self.name = f"{vendor} {'.'.join(map(str, version))}"

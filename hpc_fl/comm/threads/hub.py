@@ -27,6 +27,8 @@ class Hub:
         self.failure: str | None = None
         self.members: dict[Hashable, Sequence[int]] = {}
         """The world ranks of each group's members."""
+        self.hosts: Sequence[Hashable] | None = None
+        """The host that each world rank plays, or None if all are on one."""
         self.dead: set[int] = set()
         self.revoked: set[Hashable] = set()
 

@@ -47,8 +47,9 @@ class InProcessTransport(Transport):
         """Create rank `rank` of the group whose world ranks are `members`."""
         self._hub, self._group = hub, group
         hub.members[group] = members
-        self.rank = self.local_rank = rank
-        self.size = self.local_size = len(members)
+        self.rank, self.size, hosts = rank, len(members), hub.hosts
+        local = [at for at, one in enumerate(members) if not hosts or hosts[one] == hosts[members[rank]]]
+        self.node, self.local_rank, self.local_size = local[0], local.index(rank), len(local)
         self._collectives = itertools.count()
         self._memberships = itertools.count()
         self._subgroups: WeakSet[InProcessTransport] = WeakSet()
@@ -238,7 +239,13 @@ def solo() -> InProcessTransport:
     return InProcessTransport(Hub(None), "world", [0], 0)
 
 
-def run_ranks(size: int, fn: Callable[[InProcessTransport], T], timeout: float = 60.0) -> list[T]:
+def run_ranks(
+    size: int,
+    fn: Callable[[InProcessTransport], T],
+    timeout: float = 60.0,
+    *,
+    hosts: Sequence[Hashable] | None = None,
+) -> list[T]:
     """Run a function on several ranks, each a thread of this process.
 
     If a rank raises, the waits of the other ranks raise TransportError and the first exception is re-raised.
@@ -247,6 +254,7 @@ def run_ranks(size: int, fn: Callable[[InProcessTransport], T], timeout: float =
         size: The number of ranks.
         fn: Called on each rank with that rank's transport.
         timeout: The limit in seconds of the whole run.
+        hosts: The name of the host that each rank plays. By default all are on one.
 
     Returns:
         The results of `fn` in rank order.
@@ -259,6 +267,7 @@ def run_ranks(size: int, fn: Callable[[InProcessTransport], T], timeout: float =
         [0, 1, 2]
     """
     hub = Hub(timeout)
+    hub.hosts = hosts
     results: dict[int, T] = {}
     failures: list[BaseException] = []
 

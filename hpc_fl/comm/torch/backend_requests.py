@@ -43,6 +43,11 @@ class BackendRequest(Pending):
         self._group, self._peers, self._on_gpu, self._on_error = group, peers, on_gpu, on_error
         self._give_up = inf
 
+    def order_stream_after(self, work: Any) -> None:
+        """Take on NCCL's `work`, and make the current stream wait for it, but not the host."""
+        self._finish(work)
+        self.future.set_result([work])
+
     def done(self) -> bool:
         if not super().done():
             return False

@@ -14,9 +14,10 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hpc_fl.comm.buffers import is_device_buffer
 from hpc_fl.comm.mirror import device_tensor, gpus_of
+from hpc_fl.comm.torch.group import Group
 from hpc_fl.comm.torch.launch_order import LaunchOrder
 from hpc_fl.comm.torch.link import FOREVER
-from hpc_fl.comm.torch.mailbox import Scope
+from hpc_fl.comm.torch.mailbox import Channel, Scope
 from hpc_fl.comm.torch.mesh import Mesh, first_line
 from hpc_fl.errors import DeadRanksError, TransportError
 
@@ -110,6 +111,27 @@ class Nccl:
                 raise TransportError(f"NCCL failed on {part.device}: {first_line(error)}") from error
 
         return launch
+
+    def launch_on_all(
+        self,
+        what: str,
+        group: Group,
+        channel: Channel,
+        posted: PostedTensor,
+        part: Tensor,
+        call: Callable[[Any], Any],
+    ) -> Any:
+        """Launch a collective of ``group`` in the common order. Return its work, or None for shared GPUs."""
+        ticket = self.order.propose()
+        try:
+            table = group.allgather(what, self.gpu_id(part.device), ticket.time, channel=channel)
+            gpus, times = zip(*table, strict=True)
+            if len(set(gpus)) < group.size:
+                return None
+            launch = self.launcher(list(zip(group.scope.members, gpus, strict=True)), posted, part, call)
+            return self.order.decide(ticket, max(times), launch).result()
+        finally:
+            self.order.withdraw(ticket)
 
     def notice_staging(self, reason: str) -> None:
         """Log, once for each reason, that a GPU tensor does not go through NCCL."""

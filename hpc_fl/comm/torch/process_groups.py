@@ -10,14 +10,15 @@ from hpc_fl.comm.torch.transport import TorchTransport, connect
 _CONNECTED: Final = weakref.WeakKeyDictionary[dist.ProcessGroup, TorchTransport]()
 
 
-def over_process_group(group: dist.ProcessGroup) -> TorchTransport:
+def over_process_group(group: dist.ProcessGroup, host: str | None = None) -> TorchTransport:
     """Return a new transport over the members of `group`. Every member, and no other rank, must call it.
 
     Only the group's store is used, so the transport's traffic never mixes with calls on the group. The ranks
     connect once, and stay connected while the group exists. GPU tensors use NCCL if the group does.
+    In the first call, `host` replaces the host name, so that the ranks of one machine can play several nodes.
     """
     if group not in _CONNECTED:
-        root = connect(group.get_group_store(), group.rank(), group.size(), nccl=uses_nccl(group))
+        root = connect(group.get_group_store(), group.rank(), group.size(), nccl=uses_nccl(group), host=host)
         _CONNECTED[group] = root
         weakref.finalize(group, root.close_from_finalizer).atexit = False
     return _CONNECTED[group].dup()

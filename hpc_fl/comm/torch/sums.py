@@ -142,19 +142,10 @@ class Sums:
         return [work for part in parts if part.numel() for work in self._sum_on_gpus(buf, part, op)]
 
     def _sum_on_gpus(self, posted: PostedTensor, part: Tensor, op: ReduceOp) -> list[Any]:
-        group, nccl = self._group, self._nccl
-        assert nccl is not None
-        ticket = nccl.order.propose()
-        try:
-            table = group.allgather(_WHAT, nccl.gpu_id(part.device), ticket.time, channel=Channel.SUM)
-            gpus, times = zip(*table, strict=True)
-            if len(set(gpus)) == group.size:
-                members = list(zip(group.scope.members, gpus, strict=True))
-                launch = nccl.launcher(members, posted, part, partial(_allreduce, part.view(-1), op))
-                return [nccl.order.decide(ticket, max(times), launch).result()]
-        finally:
-            nccl.order.withdraw(ticket)
-        return self._stage(posted, part, op, SHARED_GPU)
+        assert self._nccl is not None
+        call = partial(_allreduce, part.view(-1), op)
+        work = self._nccl.launch_on_all(_WHAT, self._group, Channel.SUM, posted, part, call)
+        return self._stage(posted, part, op, SHARED_GPU) if work is None else [work]
 
     def _stage(self, posted: PostedTensor, tensor: Tensor, op: ReduceOp, reason: str) -> list[Any]:
         assert self._nccl is not None

@@ -9,22 +9,24 @@ from contextlib import suppress
 from functools import reduce
 from itertools import accumulate
 from operator import and_
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
+from torch import Tensor
 from torch._C._distributed_c10d import Store
 
 from hpc_fl.comm import buffers
 from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.staging import Staged, StagedRequest, stages_device_buffers
-from hpc_fl.comm.torch.device_messages import DeviceMessage
+from hpc_fl.comm.torch.backend_requests import BackendRequest
+from hpc_fl.comm.torch.device_messages import SHARED_GPU, DeviceMessage
 from hpc_fl.comm.torch.group import Group, as_bytes
 from hpc_fl.comm.torch.mailbox import Channel, Scope
 from hpc_fl.comm.torch.membership import gather_living
 from hpc_fl.comm.torch.mesh import Mesh
-from hpc_fl.comm.torch.nccl import CONTROL_BYTES, Nccl, nccl_is_usable
+from hpc_fl.comm.torch.nccl import CONTROL_BYTES, Nccl, PostedTensor, nccl_is_usable
 from hpc_fl.comm.torch.sums import Sums
 from hpc_fl.comm.transport import Buffer, Counts, ReduceOp, Request, RequestGroup, Shorter, Transport
 from hpc_fl.comm.window import Window, no_windows_error
@@ -94,7 +96,8 @@ class TorchTransport(Transport):
 
     Its backend groups are its own, so its traffic never mixes with that of a user's process group. Duplicates
     and subgroups share its connections, which are freed when the last of them is closed. Allreduces, messages
-    and broadcasts of GPU tensors go through NCCL, and the other collectives stage them. It has no windows.
+    and broadcasts of GPU tensors go through NCCL, as does :meth:`enqueue`. The other collectives stage them.
+    It has no windows.
     """
 
     concurrent = True
@@ -110,6 +113,7 @@ class TorchTransport(Transport):
         self.rank, self.size, self.calls, self.timeout = group.rank, group.size, group.calls, mesh.timeout
         local = [peer for peer in scope.members if mesh.hosts[peer] == mesh.hosts[mesh.rank]]
         self.local_rank, self.local_size = local.index(mesh.rank), len(local)
+        self.node = scope.members.index(local[0])
         self.name = f"torch.distributed ({'gloo and NCCL' if mesh.nccl else 'gloo'})"
         self.nccl = mesh.nccl
 
@@ -180,6 +184,29 @@ class TorchTransport(Transport):
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
         sends, receives = _cut(send, send_counts, written=False), _cut(recv, recv_counts, written=True)
         self._group.exchange("alltoall", sends, receives).wait()
+
+    def enqueue(self, kind: Literal["alltoall", "allgather"], send: Tensor, recv: Tensor) -> Request:
+        """Run NCCL's own collective on tensors of one GPU, with equal sizes on all ranks (collective).
+
+        The current stream waits for the result, and the host does not. Wait for the request before trusting
+        anything that was computed from ``recv``, because an aborted collective also releases the stream.
+        """
+        nccl, group, flat = self._nccl, self._group, (recv.view(-1), send.view(-1))
+        assert nccl is not None
+
+        def call(backend: Any) -> Any:
+            return (
+                backend.alltoall_base(*flat, [], []) if kind == "alltoall" else backend._allgather_base(*flat)
+            )
+
+        work = nccl.launch_on_all(kind, group, Channel.COLLECTIVE, PostedTensor(send, nccl), send, call)
+        if work is None:
+            nccl.notice_staging(SHARED_GPU)
+            getattr(self, kind)(send, recv)
+            return RequestGroup([])
+        request = BackendRequest(kind, group, group.others, on_gpu=True)
+        request.order_stream_after(work)
+        return request
 
     def broadcast(self, buf: Buffer, root: int = 0) -> None:
         """Copy `buf` of `root` to all others along a binomial tree (collective)."""

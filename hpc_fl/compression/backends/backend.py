@@ -1,5 +1,6 @@
 """The interface that every backend of the compression kernels implements."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ from hpc_fl.compression.backends.dense import DenseKernels
 from hpc_fl.compression.backends.fixed_point import FixedPointKernels
 from hpc_fl.compression.backends.signature import Array, AsBackendArray, Signature
 from hpc_fl.compression.backends.sparse import SparseKernels
+from hpc_fl.errors import NotFiniteError
 
 
 class Backend(SparseKernels, BitKernels, ChunkKernels, DenseKernels, FixedPointKernels):
@@ -44,6 +46,20 @@ class Backend(SparseKernels, BitKernels, ChunkKernels, DenseKernels, FixedPointK
         their :class:`NotFiniteError` and :class:`WireError` are raised here, or by a kernel that returns an
         int.
         """
+
+    def attempt(self, kernels: Callable[[], object]) -> Array:
+        """Run ``kernels``, and return whether one of them met a NaN or an infinity, as a bool array (1,).
+
+        On a GPU the array stays on the device, and nothing waits for it, not even a :meth:`check` inside.
+        """
+        try:
+            try:
+                kernels()
+            finally:  # No error that another device has recorded may be left for the next call.
+                self.check()
+        except NotFiniteError:
+            return np.ones(1, bool)
+        return np.zeros(1, bool)
 
 
 SIGNATURES: Final = {

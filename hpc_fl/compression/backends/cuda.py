@@ -55,6 +55,13 @@ class Cuda:
     def check(self) -> None:
         self._read()
 
+    def take_error(self) -> Array:
+        """Clear the stream's recorded error, and return whether there was one as a device array (1,)."""
+        status = self._status()
+        failed = status[:1] != 0
+        self._launcher.zero(status)
+        return failed
+
     def add_topk(self, g: Array, e: Array, c: Array, indices: Array, values: Array, hint: Array) -> Array:
         n, k = np.int64(g.size), np.uint32(indices.size)
         # Capacity for 1.5 k candidates, plus those that a hint lowered by 6% admits when k is small.

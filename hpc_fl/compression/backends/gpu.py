@@ -1,6 +1,7 @@
 """Dispatch of each CUDA kernel to the GPU that holds its arguments."""
 
 import threading
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -19,9 +20,26 @@ class _Unchecked(threading.local):
 
     def __init__(self) -> None:
         self.streams: dict[tuple[Cuda, torch.device, int], torch.cuda.Stream] = {}
+        self.attempting = False
 
 
 _unchecked = _Unchecked()
+
+
+def check_streams() -> None:
+    """Wait for every stream that this thread has used, clear their errors, and raise the first one."""
+    if _unchecked.attempting:
+        return
+    streams, _unchecked.streams = _unchecked.streams, {}
+    first: HpcFlError | None = None
+    for (kernels, device, _), stream in streams.items():
+        with torch.cuda.device(device), torch.cuda.stream(stream), on_device(device):
+            try:
+                kernels.check()
+            except HpcFlError as error:
+                first = first or error
+    if first is not None:
+        raise first
 
 
 class GpuBackend(Backend):
@@ -48,17 +66,16 @@ class GpuBackend(Backend):
             return self._kernels.empty(size, dtype)
 
     def check(self) -> None:
-        """Wait for every stream that this thread has used, clear their errors, and raise the first one."""
-        streams, _unchecked.streams = _unchecked.streams, {}
-        first: HpcFlError | None = None
-        for (kernels, device, _), stream in streams.items():
-            with torch.cuda.device(device), torch.cuda.stream(stream), on_device(device):
-                try:
-                    kernels.check()
-                except HpcFlError as error:
-                    first = first or error
-        if first is not None:
-            raise first
+        check_streams()
+
+    def attempt(self, kernels: Callable[[], object]) -> Array:
+        _unchecked.attempting = True
+        try:
+            kernels()
+        finally:
+            _unchecked.attempting = False
+        with on_device(self._device):
+            return self._kernels.take_error()
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
         indices = sorted({index for index in map(gpu_index, (*given, *named.values())) if index is not None})

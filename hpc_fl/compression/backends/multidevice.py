@@ -17,6 +17,7 @@ from hpc_fl.compression.backends.backend import SIGNATURES, Backend, host_array
 from hpc_fl.compression.backends.chunks import code_bytes, selected_count
 from hpc_fl.compression.backends.device import download, upload
 from hpc_fl.compression.backends.fixed_point import BLOCK, blocks_of
+from hpc_fl.compression.backends.gpu import check_streams
 from hpc_fl.compression.backends.multidevice_blocks import Run, runs_of
 from hpc_fl.compression.backends.refusal import Refusal
 from hpc_fl.compression.backends.signature import Array
@@ -48,6 +49,9 @@ class MultiDeviceBackend(Backend):
         self._backend_on, self._by_span = backend_on, _SpanKernels(backend_on)
         for name in SIGNATURES:
             setattr(self, name, partial(self._call, name))
+
+    def check(self) -> None:
+        check_streams()  # A part of a split buffer may have gone to its GPU's own backend.
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
         arguments = list(SIGNATURES[name].check(_take, given, named))

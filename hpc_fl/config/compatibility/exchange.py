@@ -43,12 +43,36 @@ def check_collective(config: RunSchema) -> Iterator[str]:
             f"exchange.warmup: got {exchange.warmup} with exchange.collective: {collective}, which has no "
             "uncompressed warm-up. Remove exchange.warmup."
         )
+    yield from _check_levels(config)
+    if exchange.sparse.scheme == "bounded" and (codec.name != "topk" or exchange.sparse.global_k):
+        yield (
+            "exchange.sparse.scheme: got 'bounded', which needs exchange.codec: topk without global_k. Use "
+            "regions instead."
+        )
     if ignores_global_k(config):
         instead = "comm.servers" if config.comm.servers else f"exchange.collective: {collective}"
         yield (
             f"exchange.sparse.global_k: got true with {instead}, but only the sparse collective selects "
             "elements of the sum. Remove exchange.sparse.global_k."
         )
+
+
+def _check_levels(config: RunSchema) -> Iterator[str]:
+    """Yield an error if two levels are set where a node's sum cannot stand for its ranks' messages."""
+    exchange, comm = config.exchange, config.comm
+    obstacles = {
+        f"exchange.collective: {exchange.carrier}, but only sharded and sparse compress a node's sum": (
+            exchange.carrier not in ("sharded", "sparse")
+        ),
+        "data.local, whose sites must not see each other's uncompressed updates": config.data.local,
+        "central or distributed noise, which has its own sum of integers": (
+            exchange.noise is not None and exchange.noise.where != "local"
+        ),
+        "comm.servers, which sum each rank's own message": comm.servers,
+        "comm.balance, which can leave a rank without a party to save its residual with": comm.balance,
+    }
+    for obstacle in (obstacle for obstacle, given in obstacles.items() if given and exchange.levels == 2):
+        yield f"exchange.levels: got 2 with {obstacle}. Remove exchange.levels."
 
 
 def ignores_global_k(config: RunSchema) -> bool:

@@ -79,6 +79,7 @@ SECURE_AGGREGATION: Final = Protection(
         **dict.fromkeys(o.OWN_ELEMENTS, "every rank learns which party sent which elements"),
         "cohort=power_of_choice": "the cohort is chosen from each party's loss",
         "exchange.dense.algorithm": "masked sums use their own collective",
+        "exchange.levels": "the ranks of a node would see each other's updates",
     },
 )
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from hpc_fl.collectives.messages import Link
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.sparse import EXACT as EXACT_SCHEMES
-from hpc_fl.collectives.sparse import SCHEMES, SparseSum
+from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.collectives.sparse import scheme as sparse_scheme
 from hpc_fl.collectives.sparse.scheme import SparseCall
 from hpc_fl.collectives.sparse.vector import (
@@ -203,7 +203,7 @@ def test_auto_learns_how_much_the_ranks_overlap() -> None:
         assert second <= 0.75 * first
 
 
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", sparse_laws.SCHEMES)
 def test_a_message_that_cannot_be_read_names_its_sender(scheme: str) -> None:
     class Altering:
         """Rank 1's messages have one bit changed."""

@@ -72,10 +72,10 @@ def test_ranks_with_different_codecs_all_get_an_error(other):
 def test_a_failure_on_one_rank_is_raised_by_backward_on_all(monkeypatch):
     module, reduce = Net(), BucketReductions.reduce
 
-    def failing(self, bucket, weight, step, note):
-        if (self._transport.rank, bucket.number, step) == (1, 1, 2):
+    def failing(self, bucket):
+        if (self._transport.rank, bucket.number, self._call.number) == (1, 1, 2):
             raise WireError("a corrupt message")
-        return reduce(self, bucket, weight, step, note)
+        return reduce(self, bucket)
 
     def work(group):
         rank = Rank(group, module, MAIN["onebit"]).train(range(2))

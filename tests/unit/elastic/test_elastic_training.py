@@ -16,13 +16,9 @@ from torch import nn
 import hpc_fl
 from hpc_fl.checkpoint import CheckpointStore, layout
 from hpc_fl.checkpoint import store as checkpoint
-from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.compression import TopK
 from hpc_fl.core.telemetry import jsonl, read_jsonl
-from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import ConfigError
-from hpc_fl.exchange import ReducedExchange
 
 X = np.random.default_rng(0).normal(size=(140, 9)).astype(np.float32)
 Y = (X[:, 0] + X[:, 1] * X[:, 2] > 0).astype(np.int64)
@@ -293,23 +289,3 @@ def test_a_run_that_could_not_recover_is_rejected_at_the_start(tmp_path, setting
 def test_elastic_settings_without_elastic_are_an_error(tmp_path):
     with pytest.raises(ConfigError, match=r"elastic.silence: got 2.0, but the run is not elastic"):
         hpc_fl.train(config(elastic={"silence": 2}), run_dir=tmp_path, **OBJECTS)
-
-
-def test_ranks_that_restore_different_choices_of_a_sparse_sum_reset_them_together():
-    def program(transport):
-        exchange = ReducedExchange(
-            transport,
-            {"update": reduction(transport, TopK(ratio=0.1), mean=False)},
-            Ledger(),
-            lengths={"update": 50},
-            device=torch.device("cpu"),
-            hosted=[transport.rank],
-        )
-        found = []
-        for holders in ([0, 1], [0]):
-            state = {"update.agreed": torch.tensor([0.5], dtype=torch.float64)}
-            exchange.restore({transport.rank: state} if transport.rank in holders else {})
-            found.append(float(exchange.state()[transport.rank]["update.agreed"][0]))
-        return found
-
-    assert run_ranks(2, program) == [[0.5, 1.0]] * 2

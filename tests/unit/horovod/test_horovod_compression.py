@@ -245,3 +245,26 @@ def test_adasum_sends_its_updates_through_the_compressor():
     halves, exact = results[0]
     assert all(torch.equal(halves, theirs) for theirs, _ in results)
     assert 0 < (halves - exact).abs().max() < 1e-3
+
+
+def test_two_levels_are_the_default_and_survive_discarded_steps_and_another_route():
+    def work():
+        sparse, nothing_dropped = hvd.Compression.topk(0.2), hvd.Compression.topk(1.0)
+        two = usual(sparse)
+        assert torch.equal(two, usual(sparse, skip_several_passes))
+        assert torch.equal(two, usual(sparse, overflow))
+        assert not torch.equal(two, usual(hvd.Compression.topk(0.2, levels=1)))
+        torch.testing.assert_close(usual(nothing_dropped), usual(hvd.Compression.none))
+        states = []
+        for levels in (2, 1):
+            model, optimizer = distributed(hvd.Compression.onebit(8, levels=levels))
+            if states:
+                optimizer.load_compression_state(states[-1])
+            loss(model, 0).backward()
+            optimizer.step()
+            states.append(optimizer.compression_state())
+        assert states[1]["exchanges"] == 2
+        return two
+
+    first, *others = on_ranks(4, work, "abab")
+    assert all(torch.equal(first, other) for other in others)

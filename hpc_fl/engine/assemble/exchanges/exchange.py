@@ -13,6 +13,7 @@ from hpc_fl import collectives, compression, exchange
 from hpc_fl.collectives.compressed_sum import MakeCollective
 from hpc_fl.collectives.dense.auto import ALGORITHMS
 from hpc_fl.collectives.reduction import REDUCTIONS
+from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.updates import UPDATES
 from hpc_fl.compression import Codec
@@ -148,6 +149,7 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
     context, codec = request.context, request.codec()
     if isinstance(context.config.exchange.codec, CustomCodec):
         _require_collective(context.config.exchange, codec)
+    _require_levels(context, request.strategy)
     # A single rank encodes nothing.
     paired = paired_buffers(context.config, request.strategy) if context.transport.size > 1 else ()
     retained = retained_residual(context, request.segments) if paired else 1.0
@@ -164,6 +166,23 @@ def _reduced(request: _Request, options: dict[str, Any]) -> Exchange:
         retained=dict.fromkeys(paired if retained < 1 else (), retained),
         **options,
     )
+
+
+def _require_levels(context: ExchangeContext, strategy: Strategy) -> None:
+    """Raise :class:`ConfigError` if two levels are set, but a node's residual would be misplaced or lost."""
+    config, got = context.config, "exchange.levels: got 2"
+    if config.exchange.levels == 1:
+        return
+    if paired_buffers(config, strategy):
+        raise ConfigError(
+            f"{got}, but with this strategy and cohort, parties must account for the compression error of "
+            "their own rank's message. Remove exchange.levels."
+        )
+    if not all(allgather_integers(context.transport, len(context.hosted))[:, 0]):
+        raise ConfigError(
+            f"{got}, but some ranks host no party with which their part of the residual could be saved. "
+            "Start fewer ranks, or remove exchange.levels."
+        )
 
 
 def _require_collective(section: ExchangeSection, codec: Codec) -> None:
@@ -183,11 +202,14 @@ def _reduction(codec: Codec, context: ExchangeContext, *, paired: bool) -> colle
     """Build the configured reduction, with its float32 warm-up. A ``paired`` one records its whole error."""
     section, servers = context.config.exchange, context.config.comm.servers
     options = section.sparse.model_dump() if section.carrier == "sparse" else {}
+    if options.get("scheme") == "auto" and section.levels == 1:
+        options["scheme"] = "exact"  # The choice of bounded would depend on where the ranks run.
     if servers:
         options = {"collective": collectives.Sharded, "servers": servers}
     elif section.carrier == "sharded" or (paired and section.carrier == "halves"):
         # For 16-bit codecs this sends as many bytes as the ring, and has a residual.
         options = {"collective": collectives.Sharded}
+    options["levels"] = section.levels
     options["decay"] = 1.0 if paired else section.error_feedback.decay
     feedback = _uses_feedback(section, codec) or (paired and section.codec.name != "identity")
     compressed = collectives.reduction(

@@ -23,6 +23,7 @@ from mode_probe import (
     one_hot,
 )
 
+from hpc_fl.collectives import TwoLevels
 from hpc_fl.collectives.dense.ring import Ring
 from hpc_fl.collectives.sparse import SparseSum
 from hpc_fl.comm.threads.transport import InProcessTransport
@@ -124,6 +125,15 @@ def ring_warm_up_is_followed_by_the_global_top_k(probe):
     assert {call[0].scheme for call in sums} == {"gather"}
     assert_close(run.moves[0], run.mean_update(0))
     assert run.moves[1:].count_nonzero(1).tolist() == [2, 2]
+
+
+@checks("exchange.levels")
+def only_the_sums_of_nodes_are_compressed(probe):
+    settings = {"exchange.codec": {"name": "topk", "ratio": 1.0}, "exchange.levels": 2}
+    with calls_of(TwoLevels, "_reduce") as exchanges:
+        run = probe.run(settings, ranks=4, hosts="aabb")
+    assert exchanges
+    assert_close(run.moves[0], run.mean_update(0))
 
 
 @checks("comm.servers")

@@ -245,7 +245,8 @@ class Probe:
         """Train and return the :class:`Run`. ``resume`` is the folder of a run to continue.
 
         ``task`` may hold ``targets``, ``features``, ``outputs`` and ``spy`` for the usual data and model, or
-        ``data`` and ``model`` to replace them. ``on_start`` is called with each rank's session.
+        ``data`` and ``model`` to replace them. ``on_start`` is called with each rank's session, and
+        ``hosts`` names the ranks' nodes.
         """
         config, run = self.config(settings, passes=passes, arrivals=arrivals), Run(self.mode)
         features = task.get("features", FEATURES)
@@ -270,7 +271,8 @@ class Probe:
             return run_sessions(make)
 
         ranks = ranks or self.ranks
-        run.result = on_rank(solo()) if ranks == 1 else run_ranks(ranks, on_rank, timeout=120)[0]
+        hosts = task.get("hosts")
+        run.result = on_rank(solo()) if ranks == 1 else run_ranks(ranks, on_rank, 120, hosts=hosts)[0]
         run.models.append(run.session.federation.params.clone())
         run.records = read_jsonl(folder / "metrics.jsonl")
         return run

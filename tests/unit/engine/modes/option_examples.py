@@ -24,6 +24,7 @@ _VALUES = {
     "exchange.gossip.radius": 1.0,
     "exchange.gossip.step": "codec",
     "exchange.gossip.weights": "metropolis",
+    "exchange.levels": 2,
     "exchange.overlap": True,
     "exchange.secure": {},
     "exchange.sparse": {"scheme": "gather"},

@@ -1,0 +1,222 @@
+"""The encoding, summing and decoding of all shards of a sharded reduction, with a few kernel calls each.
+
+Shard r of ``width`` elements becomes row r of each part. Shards start at multiples of 8 elements, so
+consecutive rows are also the encoding of one longer buffer, which a kernel writes or reads at once. The
+rows of short and empty shards are padded.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpc_fl.collectives.ownership import ShardOwnership
+from hpc_fl.collectives.residual import Piece, Residual
+from hpc_fl.collectives.rows import add_entries, for_kernel, rows_device, sum_sparse_rows
+from hpc_fl.compression import Chunks, Kept
+from hpc_fl.compression.arrays import as_array, move_like
+from hpc_fl.compression.backends import Array, backend_of
+from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
+from hpc_fl.compression.backends.device import gpu_index
+from hpc_fl.compression.codec import Inputs
+from hpc_fl.compression.signs import Signed, SignSGD, form_sign_residual
+from hpc_fl.compression.specs import GRAIN
+from hpc_fl.errors import NotFiniteError
+
+_SCALES: Final = "scales"
+
+
+class RowCoder(ABC):
+    """The base class of the coders for one division of a buffer into ``shards``. No method waits for a GPU.
+
+    Call the methods that encode or sum inside :func:`hpc_fl.collectives.rows.attempt`.
+    """
+
+    keeps: tuple[str, ...] = ("residual",)
+
+    def __init__(self, shards: ShardOwnership) -> None:
+        self.width = -(-shards.length(0) // GRAIN) * GRAIN
+
+    @abstractmethod
+    def blank(self, rows: int, device: torch.device) -> list[Tensor]:
+        """Return the parts of rows that decode to zeros."""
+
+    @abstractmethod
+    def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
+        """Encode consecutive shards into their blank rows. Return the state other than the residual."""
+
+    @abstractmethod
+    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
+        """Add the rows of one shard, times their ``shares`` (m, 1), to ``out``."""
+
+    @abstractmethod
+    def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
+        """Overwrite the whole buffer ``out``, given the row of each shard."""
+
+    def form_residual(self, kept: Kept) -> None:  # noqa: B027 - most residuals are never lazy
+        """See :meth:`Codec.form_residual`."""
+
+    def encode(
+        self, x: Tensor, runs: Sequence[Piece], residual: Residual | None, parts: Sequence[Tensor]
+    ) -> None:
+        """Encode ``runs`` of consecutive shards of ``x``, plus their residual, into their blank rows."""
+        for run in filter(len, runs):
+            rows = [part[run.start // self.width : -(-run.stop // self.width)] for part in parts]
+            # The rows of a split buffer are on the host, but a run of it may lie on one GPU.
+            beside = [one.to(rows_device(run.of(x))) for one in rows]
+            if residual is None:
+                self._encode(Inputs(as_array(run.of(x))), beside)
+            else:
+                residual.keep(self, run, self._encode(residual.inputs(self, x, run), beside))
+            for target, written in zip(rows, beside, strict=True):
+                if written is not target:
+                    target.copy_(written)
+
+    def encode_sum(
+        self,
+        sums: Tensor,
+        terms: Sequence[Tensor],
+        shares: Tensor,
+        residual: Residual | None,
+        row: list[Tensor],
+    ) -> None:
+        """Add the rows ``terms``, times their ``shares`` (m, 1), to the shard ``sums``, and encode it."""
+        if len(shares) and len(sums):
+            device = rows_device(sums)
+            self._add([one.to(device) for one in terms], shares.to(device), sums)
+        self.encode(sums, [Piece(0, len(sums))], residual, row)
+
+
+class SignRows(RowCoder):
+    """The scales and sign bits of the 1-bit and signSGD codecs. Each piece has the segments of its codec."""
+
+    keeps = ("residual", _SCALES)
+
+    def __init__(self, codec: Signed, shards: ShardOwnership) -> None:
+        super().__init__(shards)
+        self._scale = codec.scale if isinstance(codec, SignSGD) else None
+        self._starts = np.concatenate([piece.start + codec.bounds(len(piece))[:-1] for piece in shards.of[0]])
+        self._placed: dict[tuple[int, object], Array] = {}
+
+    def _bounds(self, x: Array) -> Array:
+        """Return the segment bounds of the consecutive shards ``x``, where its kernels need them."""
+        key = x.size, gpu_index(x)
+        if key not in self._placed:
+            starts = np.arange(0, x.size, self.width)[:, None] + self._starts
+            self._placed[key] = move_like(np.minimum(np.append(starts, x.size), x.size), x)
+        return self._placed[key]
+
+    def blank(self, rows: int, device: torch.device) -> list[Tensor]:
+        scales = torch.zeros(rows, len(self._starts), dtype=torch.float32, device=device)
+        return [scales, torch.zeros(rows, self.width // 8, dtype=torch.uint8, device=device)]
+
+    def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
+        g, scales, before = inputs.g, parts[0].view(-1), inputs.kept.get(_SCALES)
+        bits = parts[1].view(-1)[: -(-g.size // 8)]
+        backend_of(g).add_sign(
+            g, inputs.e, before, inputs.c, self._bounds(g), for_kernel(bits), for_kernel(scales)
+        )
+        return {_SCALES: scales if self._scale is None else scales.fill_(self._scale)}
+
+    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
+        total, bits = as_array(out), parts[1][:, : -(-len(out) // 8)].contiguous()
+        terms = for_kernel(bits), for_kernel(parts[0] * shares)
+        # The kernel also encodes the sum, but without the residual, which a resumed run adds differently.
+        unused = for_kernel(torch.empty_like(bits[0])), for_kernel(torch.empty_like(parts[0][0]))
+        backend_of(total).add_sign_sum(total, 1.0, *terms, None, None, total, self._bounds(total), *unused)
+
+    def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
+        x, scales = as_array(out), parts[0][: -(-len(out) // self.width)].view(-1)
+        bits = parts[1].view(-1)[: -(-len(out) // 8)]
+        backend_of(x).write_signs(for_kernel(bits), self._bounds(x), for_kernel(scales), x)
+
+    def form_residual(self, kept: Kept) -> None:
+        form_sign_residual(kept, self._bounds(as_array(kept["residual"])))
+
+
+class VoteRows(SignRows):
+    """The rows of signSGD, of which the owner takes the majority, with its own row among them."""
+
+    def encode_sum(
+        self,
+        sums: Tensor,
+        terms: Sequence[Tensor],
+        shares: Tensor,
+        residual: Residual | None,
+        row: list[Tensor],
+    ) -> None:
+        assert self._scale is not None
+        row[0].fill_(self._scale)
+        if len(shares):
+            backend_of(terms[1]).majority(for_kernel(terms[1]), for_kernel(row[1][0]))
+
+
+class ChunkRows(RowCoder):
+    """The scales, codes and unary gaps of :class:`Chunks`. A row has room for the longest unary code."""
+
+    def __init__(self, codec: Chunks, shards: ShardOwnership) -> None:
+        super().__init__(shards)
+        size = min(codec.size, self.width)
+        keep = min(codec.keep, size)
+        self._form, self._chunks = (size, keep, codec.bits), self.width // size
+        self._selected = self._chunks * keep
+        self._unary_bytes = -(-self._chunks * (keep + (size >> low_bits(size, keep))) // 8)
+
+    def blank(self, rows: int, device: torch.device) -> list[Tensor]:
+        unary = torch.zeros(rows, self._unary_bytes, dtype=torch.uint8, device=device)
+        unary[:, : self._selected // 8] = 0xFF
+        scales = torch.zeros(rows, self._chunks, dtype=torch.float32, device=device)
+        return [scales, unary.new_zeros(rows, code_bytes(self.width, *self._form)), unary]
+
+    def _first_bits(self, unary: Tensor) -> Tensor:
+        """Return the position of each row's first bit in the joined unary codes, as (rows, 1)."""
+        step = 8 * self._unary_bytes
+        return torch.arange(0, len(unary) * step, step, dtype=torch.int32, device=unary.device)[:, None]
+
+    def _encode(self, inputs: Inputs, parts: Sequence[Tensor]) -> Kept:
+        (scales, codes, unary), n, backend = parts, inputs.g.size, backend_of(inputs.g)
+        steps = unary.new_ones(len(unary), self._selected, dtype=torch.int32)
+        lengths = code_bytes(n, *self._form), -(-n // self._form[0]), selected_count(n, *self._form[:2])
+        written = zip((codes, scales, steps), lengths, strict=True)
+        outputs = [for_kernel(part.view(-1)[:length]) for part, length in written]
+        try:
+            backend.add_chunks(inputs.g, inputs.e, inputs.c, *self._form, *outputs)
+        except NotFiniteError:
+            codes.zero_()  # A CPU stops midway, and the row must still decode.
+            raise
+        ones = steps.cumsum(1, dtype=torch.int32).add_(self._first_bits(unary) - 1)
+        backend.encode_mask(for_kernel(ones.view(-1)), for_kernel(unary.view(-1)))
+        return {}
+
+    def _entries(self, parts: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the positions in the joined shards and the values, both (rows, selected).
+
+        The padding of a chunk has the value 0, and positions of less than ``keep`` past the chunk's end.
+        """
+        (scales, codes, unary), backend = parts, backend_of(parts[0])
+        ones = unary.new_empty(len(unary), self._selected, dtype=torch.int32)
+        backend.decode_mask(for_kernel(unary.view(-1)), 8 * unary.numel(), for_kernel(ones.view(-1)))
+        ones -= self._first_bits(unary)
+        used = ones[:, -1:] + 1
+        ones += used.cumsum(0, dtype=torch.int32) - used  # as if no row were padded
+        indices, values = torch.empty_like(ones), scales.new_empty(ones.shape)
+        inputs = for_kernel(codes.view(-1)), for_kernel(scales.view(-1)), for_kernel(ones.view(-1))
+        outputs = for_kernel(indices.view(-1)), for_kernel(values.view(-1))
+        backend.decode_chunks(*inputs, len(unary) * self.width, *self._form, *outputs)
+        return indices, values
+
+    def _add(self, parts: Sequence[Tensor], shares: Tensor, out: Tensor) -> None:
+        (indices, values), (size, keep, _) = self._entries(parts), self._form
+        # Each chunk gets room for its padding, so that a row's positions ascend, as the kernel requires.
+        rows, slots = (torch.arange(one, dtype=torch.int32, device=out.device) for one in indices.shape)
+        indices += slots // keep * keep - rows[:, None] * self.width
+        padded = values.new_empty(self._chunks, size + keep)
+        sum_sparse_rows(indices, values * shares, padded.view(-1))
+        out += padded[:, :size].reshape(-1)[: len(out)]
+
+    def decode(self, parts: Sequence[Tensor], out: Tensor) -> None:
+        indices, values = self._entries(parts)
+        add_entries(out.zero_(), indices.view(-1), values.view(-1))

@@ -1,0 +1,221 @@
+"""Messages of one fixed size, which the backend's own all-to-all and allgather move in a single call.
+
+A rank's messages are the rows of one matrix, so an exchange costs the same few Python calls for any number
+of ranks. Under NCCL and a CUDA-aware MPI, the rows never leave the GPU::
+
+    row   | part 0 | part 1 | ... | not finite | CRC-32 |      the checksum only if the row passes the host
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+from zlib_ng.zlib_ng import crc32
+
+from hpc_fl.collectives.call import Checks, CollectiveCall, sum_overflow_error
+from hpc_fl.comm.staging import Staged, uses_nccl
+from hpc_fl.comm.transport import Transport
+from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
+from hpc_fl.compression.backends import backend_of, upload
+from hpc_fl.compression.backends.tensor_array import spans_of
+from hpc_fl.core.multidevice import MultiDeviceTensor
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.errors import WireError
+
+T = TypeVar("T")
+Kind = Literal["alltoall", "allgather"]
+
+FEW_RANKS: Final = 8
+"""Up to so many CPU ranks exchange a message per peer, which overlaps with encoding. More exchange rows."""
+_CHECKSUM_BYTES: Final = 4
+_AT_ONCE: Final = 1 << 24
+"""The most elements of an uncompressed exchange in flight, which bounds its temporary memory."""
+
+
+class Rows(NamedTuple):
+    """Messages: ``parts`` (rows, elements) of any dtypes, and whether each sender ``failed`` (rows,)."""
+
+    parts: Sequence[Tensor]
+    failed: Tensor
+
+
+class RowLink:
+    """Moves the rows of one call between the ranks. Every rank must make the same calls.
+
+    Args:
+        transport: The ranks.
+        ledger: Counts the bytes sent.
+        call: The call. If it is optimistic, its checks get the work that is still in flight.
+    """
+
+    def __init__(self, transport: Transport, ledger: Ledger, call: CollectiveCall) -> None:
+        self.rank, self.size = transport.rank, transport.size
+        self._transport, self._ledger, self._call = transport, ledger, call
+        self._direct = call.stays_on_gpus(transport)
+        self.checks = call.checks or Checks()
+
+    def exchange(self, kind: Kind, rows: Rows) -> Rows:
+        """Send row r to rank r, or with "allgather" the only row to all. Return one row from each rank.
+
+        ``rows.failed`` is one flag for all rows.
+
+        Raises:
+            WireError: If a row that came through host memory is corrupt. The error names the sender.
+        """
+        columns = [part.view(torch.uint8) for part in rows.parts]
+        flags = rows.failed.view(torch.uint8).expand(len(columns[0]), 1)
+        packed = torch.cat([*columns, flags], 1)
+        self._ledger.add("allreduce", (self.size - 1) * (packed.shape[1] - 1))
+        self._ledger.add("headers", (self.size - 1) * (1 if self._direct else 1 + _CHECKSUM_BYTES))
+        if self._direct:
+            received = self.move(kind, packed)
+            failed = received[:, -1] != 0
+        else:
+            host = self._through_host(kind, np.asarray(Staged(packed).read()))
+            received, failed = as_tensor(upload([host], packed)[0]), torch.from_numpy(host[:, -1] != 0)
+        parts, start = [part.new_empty(self.size, part.shape[1]) for part in rows.parts], 0
+        for part, column in zip(parts, columns, strict=True):
+            part.view(torch.uint8).copy_(received[:, start : start + column.shape[1]])
+            start += column.shape[1]
+        return Rows(parts, failed)
+
+    def move(self, kind: Kind, rows: Tensor) -> Tensor:
+        """Exchange the contiguous ``rows`` as they are. Under NCCL only the current stream waits for them."""
+        transport: Any = self._transport
+        received = rows.new_empty(self.size, rows.shape[1])
+        if self._direct and uses_nccl(transport):
+            self.checks.requests.append(transport.enqueue(kind, rows, received))
+        else:
+            getattr(transport, kind)(rows, received)
+        return received
+
+    def _through_host(self, kind: Kind, rows: Any) -> Any:
+        signed = np.concatenate([rows, _checksums(rows)], 1)
+        received = self.move(kind, torch.from_numpy(signed)).numpy()
+        rows, checksums = received[:, :-_CHECKSUM_BYTES], received[:, -_CHECKSUM_BYTES:]
+        for source in np.flatnonzero((_checksums(rows) != checksums).any(1)):
+            raise WireError(f"message of rank {source}: payload checksum does not match: the data is corrupt")
+        return rows
+
+    def conclude(
+        self, failed: Tensor, add_up: Callable[[list[float]], tuple[T, Tensor]]
+    ) -> tuple[T, tuple[int, ...]]:
+        """Sum the received rows, and return the result and the excluded ranks.
+
+        The first attempt assumes that all ranks are finite, so that the host need not wait for their flags.
+
+        Args:
+            failed: Whether each rank's buffer was not finite, equal on all ranks.
+            add_up: Returns the sum for the ranks' shares, and flags for an overflow that are equal on all.
+
+        Raises:
+            NotFiniteError: On all ranks, if the sum overflows and the call is not optimistic.
+        """
+        result, overflowed = add_up(self._call.shares())
+        if self._call.checks is not None:
+            self.checks.flags += [failed, overflowed]
+            return result, ()
+        self.checks.wait()
+        flags = np.array(torch.cat([failed, overflowed.to(failed.device)]).tolist())
+        left_out, is_too_large = (
+            tuple(np.flatnonzero(flags[: self.size]).tolist()),
+            bool(flags[self.size :].any()),
+        )
+        if left_out:
+            result, overflowed = add_up(self._call.shares(left_out))
+            self.checks.wait()
+            is_too_large = bool(overflowed.any())
+        if is_too_large:
+            raise sum_overflow_error()
+        return result, left_out
+
+    def reduce_scatter(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> None:
+        """Sum slice r of ``x``, of ``width`` elements, on rank r in place. Terms are sent as ``dtype``."""
+        for whole, rest, mine in self._columns(x, width):
+            rows = x.new_zeros(self.size, whole.shape[1], dtype=dtype)
+            rows[: len(whole)] = _saturated(whole, dtype)
+            rows[len(whole) : len(whole) + 1, : len(rest)] = _saturated(rest, dtype)
+            mine.copy_(self._move_floats("alltoall", rows).sum(0, dtype=torch.float32)[: len(mine)])
+
+    def allgather(self, x: Tensor, width: int, dtype: torch.dtype = torch.float32) -> None:
+        """Copy slice r of ``x`` from rank r to all ranks in place, rounded to ``dtype`` on all of them."""
+        for whole, rest, mine in self._columns(x, width):
+            row = x.new_zeros(1, whole.shape[1], dtype=dtype)
+            row[0, : len(mine)] = _saturated(mine, dtype)
+            rows = self._move_floats("allgather", row)
+            whole.copy_(rows[: len(whole)])
+            if len(rest):
+                rest.copy_(rows[len(whole), : len(rest)])
+
+    def _move_floats(self, kind: Kind, rows: Tensor) -> Tensor:
+        self._ledger.add("allreduce", (self.size - 1) * rows[0].nbytes)
+        return self.move(kind, rows.view(torch.uint8)).view(rows.dtype)
+
+    def _columns(self, x: Tensor, width: int) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """Yield views of the next elements of all whole slices, of the last short one, and of the own one."""
+        count, step = len(x) // width, max(1, _AT_ONCE // self.size)
+        whole, rest = x[: count * width].view(count, width), x[count * width :]
+        mine = x[self.rank * width : (self.rank + 1) * width]
+        for start in range(0, width, step):
+            yield whole[:, start : start + step], rest[start : start + step], mine[start : start + step]
+
+
+def _checksums(rows: Any) -> Any:
+    return np.fromiter(map(crc32, rows), np.uint32, len(rows)).view(np.uint8).reshape(len(rows), -1)
+
+
+def _saturated(x: Tensor, dtype: torch.dtype) -> Tensor:
+    return x if dtype is torch.float32 else x.clamp(torch.finfo(dtype).min, torch.finfo(dtype).max)
+
+
+def rows_device(x: Tensor) -> torch.device:
+    """Return the device that holds the rows of a buffer: its own, or the host for a split buffer."""
+    return torch.device("cpu") if isinstance(x, MultiDeviceTensor) else x.device
+
+
+def for_kernel(tensor: Tensor) -> Any:
+    """Return a contiguous tensor of any dtype in the form that every backend's kernels accept."""
+    return tensor.numpy() if tensor.is_cpu else tensor
+
+
+def attempt(x: Tensor, kernels: Callable[[], object]) -> Tensor:
+    """Run ``kernels`` on the devices of ``x``. Return a flag (1,) beside its rows that is set for a NaN."""
+    return as_tensor(backend_of(as_array(x)).attempt(kernels))
+
+
+def not_finite(x: Tensor) -> Tensor:
+    """Return a flag (1,) beside the rows of ``x`` that is set for a NaN or an infinity."""
+    if rows_device(x).type == "cpu" or not len(x):
+        return torch.full((1,), not all_finite(x), device=rows_device(x))
+    # The largest magnitude is NaN if any element is, and takes no temporary of the buffer's size.
+    return ~(torch.linalg.vector_norm(x, torch.inf, keepdim=True) < torch.inf)  # type: ignore[no-any-return]
+
+
+def contributions(rows: Rows, shares: Sequence[float], skipped: int = -1) -> tuple[list[Tensor], Tensor]:
+    """Return the parts of the ranks with a positive share other than ``skipped``, and their shares (m, 1)."""
+    factors = np.array(shares)
+    senders = np.flatnonzero((factors > 0) & (np.arange(len(factors)) != skipped))
+    chosen, weights = map(as_tensor, upload([senders, factors[senders].astype(np.float32)], rows.parts[0]))
+    return [part.index_select(0, chosen) for part in rows.parts], weights[:, None]
+
+
+def add_entries(x: Tensor, indices: Tensor, values: Tensor) -> None:
+    """Add ``values`` to ``x`` at ``indices``, ignoring those past its end.
+
+    An index may repeat only with the value 0, so that the result does not depend on the order of additions.
+    """
+    for span, part in spans_of(x):
+        if len(part):
+            local = indices - span.start
+            inside = local.clamp(0, len(part) - 1)
+            part.index_add_(0, inside.to(part.device), values.where(local == inside, 0.0).to(part.device))
+
+
+def sum_sparse_rows(indices: Tensor, values: Tensor, out: Tensor) -> None:
+    """Overwrite ``out`` with the sum of sparse rows, added in order. Each row's int32 ``indices`` ascend."""
+    array, (rows, entries) = as_array(out), indices.shape
+    starts = torch.arange(rows + 1, device=indices.device) * entries
+    joined = for_kernel(indices.view(-1)), for_kernel(values.view(-1))
+    backend_of(array).write_sparse(*joined, for_kernel(starts), array)

@@ -1,0 +1,216 @@
+"""Compression between the nodes only: each local rank compresses one slice of its node's exact sum.
+
+::
+
+    inside a node    reduce-scatter in float32, by NCCL, a CUDA-aware MPI or shared memory
+    across nodes     any compressed reduction of slice r, among the r-th ranks of all nodes
+    inside a node    allgather in float32
+
+A node's link then carries the bytes of one rank, and a rank encodes and keeps the residual of 1/R of the
+buffer, for R ranks per node.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass, replace
+from typing import Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from hpc_fl.collectives.agreement import Agreement, CallSignature
+from hpc_fl.collectives.call import Checks, CollectiveCall, Placement, sum_overflow_error
+from hpc_fl.collectives.compressed import Compressed
+from hpc_fl.collectives.compressed_sum import scale_by_share
+from hpc_fl.collectives.dense.algorithm import floats
+from hpc_fl.collectives.nodes import Nodes
+from hpc_fl.collectives.ownership import codec_for
+from hpc_fl.collectives.residual import RESIDUAL, Piece, require_length
+from hpc_fl.collectives.rows import RowLink
+from hpc_fl.collectives.sharded_state import PLACE, SERVER, ShardedState, whole_residual
+from hpc_fl.comm.control import allgather_integers
+from hpc_fl.comm.staging import on_host
+from hpc_fl.compression.arrays import all_finite
+from hpc_fl.core.multidevice import place_like
+from hpc_fl.core.state import flatten_state, substate
+from hpc_fl.core.telemetry.ledger import Ledger
+from hpc_fl.errors import NotFiniteError
+
+SLICE: Final = "slice"
+"""The prefix of the state that is equal only among the ranks of one slice."""
+_ALIGNMENT: Final = 16
+"""Slices start at multiples of a cache line's elements."""
+
+
+@dataclass(eq=False)
+class TwoLevels(Compressed):
+    """An exact sum inside each node, and a compressed reduction between the nodes.
+
+    :func:`reduction` creates it. The ledger counts only the bytes that leave the node. The residual belongs
+    to the node, and enters the result with the largest weight among the node's ranks. See :class:`Compressed`
+    for the other arguments.
+
+    Attributes:
+        nodes: The groups of ranks.
+        between: The reduction of this rank's slice, over ``nodes.across``. It is closed with this object.
+        shares_nodes: Whether the caller closes ``nodes``.
+    """
+
+    name = "two levels"
+
+    _: KW_ONLY
+    nodes: Nodes
+    between: Compressed
+    shares_nodes: bool = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._residual = None
+        self._n: int | None = None
+        self._elsewhere: Tensor | None = None
+        """What a restored residual holds outside this rank's slice, until it has joined the node's sum."""
+
+    def describe(self) -> str:
+        nodes, places = self.nodes.ranks.shape
+        return f"two levels of {nodes} nodes with {places} ranks, {self.between.describe()}"
+
+    def _handshake(
+        self, facts: CallSignature, weight: float, note: bytes, number: int, placement: Placement
+    ) -> Agreement:
+        return self.nodes.handshake(self.ledger, facts, weight, note, number, placement)
+
+    def _gather_flags(self, flag: NDArray[np.uint8], flags: NDArray[np.uint8]) -> None:
+        self.nodes.allgather(flag, flags)
+        self.ledger.add("headers", self.nodes.across.size - 1)
+
+    def _width(self, n: int) -> int:
+        """Return the length of a slice. The last slices are shorter or empty."""
+        places, grain = self.nodes.inside.size, self.codec.grain
+        grain = int(np.lcm(grain, _ALIGNMENT)) if n >= grain * places else _ALIGNMENT
+        return max(1, -(-n // (grain * places))) * grain
+
+    def _slice(self, n: int, place: int) -> Piece:
+        width = self._width(n)
+        return Piece(min(place * width, n), min((place + 1) * width, n))
+
+    def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
+        rank, n = self._transport.rank, x.numel()
+        if self.feedback and self._n is not None:
+            require_length(x, self._n)
+        self.between.codec = codec_for(self.codec, self._slice(n, self.nodes.inside.rank), n)
+        self._n = n
+        if self._elsewhere is not None:
+            x.add_(place_like(self._elsewhere, x))
+        # A NaN that enters the node's sum spoils it, which only an optimistic caller can afford.
+        left_out = () if call.checks else self._not_finite(call.weights[rank] == 0 or all_finite(x))
+        factor, across = self._weighted(call, left_out)
+        checks, roll_back = call.checks or Checks(), self.savepoint()
+        self._exchange(scale_by_share(x, factor), replace(across, checks=checks))
+        if factor > 0:
+            self._elsewhere = None
+        # Each slice reaches all nodes, so the ranks of one node together know every overflow.
+        if call.checks is None and allgather_integers(self.nodes.inside, checks.failed()).any():
+            roll_back()
+            raise sum_overflow_error()
+        return left_out
+
+    def _weighted(self, call: CollectiveCall, left_out: tuple[int, ...]) -> tuple[float, CollectiveCall]:
+        """Return this rank's factor in its node's sum, and the call between the nodes.
+
+        A node's sum is in the units of its heaviest rank's buffer, whether or not that rank is excluded.
+        """
+        ranks, weights = self.nodes.ranks, np.array(call.weights_without(left_out))
+        units, own = np.array(call.weights)[ranks].max(1), float(weights[self._transport.rank])
+        shares = np.where(weights[ranks].any(1), units, 0.0) / ((weights.sum() or 1.0) if call.mean else 1.0)
+        factor = own / float(units[self.nodes.across.rank]) if own else 0.0
+        return factor, replace(call, weights=tuple(shares.tolist()), mean=False)
+
+    def _exchange(self, x: Tensor, call: CollectiveCall) -> None:
+        inside, n = self.nodes.inside, x.numel()
+        if call.stays_on_gpus(self._transport):
+            link = RowLink(inside, Ledger(), call)
+            link.reduce_scatter(x, self._width(n))
+            self._reduce_slice(x, call)
+            link.allgather(x, self._width(n))
+            return
+        slices = [
+            slice(one.start, one.stop) for one in (self._slice(n, place) for place in range(inside.size))
+        ]
+        with on_host(x) as host:
+            self.nodes.memory.gather(floats(host), slices)
+            self._reduce_slice(host, replace(call, placement=Placement.HOST))
+            self.nodes.memory.spread(floats(host), slices)
+
+    def _reduce_slice(self, x: Tensor, call: CollectiveCall) -> None:
+        """Reduce this rank's slice between the nodes. An overflow must not keep it from the allgather."""
+        assert call.checks is not None
+        mine = self._slice(x.numel(), self.nodes.inside.rank)
+        try:
+            if len(mine) and self.between.run(mine.of(x), call):
+                call.checks.fail()
+        except NotFiniteError:
+            call.checks.fail()
+
+    def scale_residuals(self, factor: float) -> None:
+        self.between.scale_residuals(factor)
+
+    def savepoint(self) -> Callable[[], None]:
+        roll_back_slice, elsewhere = self.between.savepoint(), self._elsewhere
+
+        def roll_back() -> None:
+            roll_back_slice()
+            self._elsewhere = elsewhere
+
+        return roll_back
+
+    def state(self) -> dict[str, Tensor]:
+        """Return the state in the form of one level, on the host. ``residual`` is 0 outside the slice."""
+        inner = self.between.state()
+        state = flatten_state({SLICE: {k: v for k, v in inner.items() if k not in (RESIDUAL, SERVER, PLACE)}})
+        if not self.feedback or self._n is None:
+            return state
+        mine = self._slice(self._n, self.nodes.inside.rank)
+        elsewhere = self._elsewhere
+        state[RESIDUAL] = (
+            torch.zeros(self._n, dtype=torch.float32) if elsewhere is None else elsewhere.clone()
+        )
+        if RESIDUAL in inner:
+            mine.of(state[RESIDUAL]).copy_(inner[RESIDUAL])
+        if SERVER in inner:
+            place = torch.tensor([mine.start + int(inner[PLACE][0]), self._transport.size])
+            state |= {SERVER: inner[SERVER], PLACE: place}
+        return state
+
+    def restore(self, *states: Mapping[str, Tensor]) -> None:
+        """Load the :meth:`state` of one or several ranks, of one level or two."""
+        saved = [state for state in states if RESIDUAL in state] if self.feedback else []
+        inner = substate(states[0], SLICE) if len(states) == 1 else {}
+        self._n = self._elsewhere = None
+        if saved:
+            self._n = n = saved[0][RESIDUAL].numel()
+            mine = self._slice(n, self.nodes.inside.rank)
+            server = self._own_server(saved[0], mine) if len(states) == 1 else {}
+            whole = torch.zeros(n, dtype=torch.float32)
+            for state in [{RESIDUAL: saved[0][RESIDUAL]}] if server else saved:
+                whole += whole_residual(state, mean=self.mean)
+            inner = {**inner, **server, RESIDUAL: mine.of(whole).clone()}
+            mine.of(whole).zero_()
+            self._elsewhere = whole if whole.any() else None
+        self.between.restore(inner)
+
+    def _own_server(self, state: Mapping[str, Tensor], mine: Piece) -> dict[str, Tensor]:
+        """Return the saved residual of a shard's sums for ``between``, if this rank owns that shard."""
+        if SERVER not in state or not isinstance(self.between, ShardedState):
+            return {}
+        start, ranks = map(int, state[PLACE].tolist())
+        server = {SERVER: state[SERVER], PLACE: torch.tensor([start - mine.start, self.nodes.across.size])}
+        fits = self.between.matches_saved_shard({**server, RESIDUAL: torch.empty(len(mine), device="meta")})
+        return server if fits and ranks == self._transport.size else {}
+
+    def close(self) -> None:
+        self._lane.close()
+        self.between.close()
+        if not self.shares_nodes:
+            self.nodes.close()
+        super().close()

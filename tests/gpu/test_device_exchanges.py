@@ -1,0 +1,181 @@
+"""Compressed payloads stay on the GPUs under NCCL and a CUDA-aware MPI, on one node and on several."""
+
+from contextlib import closing
+
+import pytest
+import standin
+import torch
+from gloo_ranks import run_gloo_ranks
+from laws import gossip_laws
+from laws.node_laws import CASES, LAWS, ONE_LEVEL_LAWS
+from laws.sparse_laws import buffer
+from standin import mpi
+
+from hpc_fl.collectives import reduction
+from hpc_fl.comm.threads.transport import run_ranks
+from hpc_fl.compression import BF16, FP16, QSGD, Chunks, OneBit, SignSGD, Ternary, TopK
+from hpc_fl.core.multidevice import DeviceLayout
+from hpc_fl.core.telemetry import Ledger
+from hpc_fl.errors import TransportError
+from hpc_fl.gossip import ChocoMixer, DirectMixer, neighbor_allreduce
+from hpc_fl.gossip.topology import MixingMatrix
+
+pytestmark = [pytest.mark.standin, pytest.mark.gpus(2), pytest.mark.usefixtures("gpus_of_their_own")]
+
+N = 20_003
+FLAGS = 32
+"""The most bytes of a copy that holds only flags, counts or norms."""
+
+
+def over_nccl(hosts, work):
+    def rank(transport):
+        torch.cuda.set_device(transport.rank % 2)
+        return work(transport)
+
+    return run_gloo_ranks(len(hosts), rank, 40, hosts)
+
+
+def over_host_memory(hosts, work):
+    return run_ranks(len(hosts), work, hosts=hosts)
+
+
+BACKENDS = {"nccl": over_nccl, "mpi": mpi.run_ranks}
+
+
+def assert_no_payload_reaches_the_host(activity, most=FLAGS):
+    copies = standin.Activity(copy for copy in activity.d2h if copy.nbytes > most)
+    assert not copies, repr(copies)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", ["onebit-blocks", "chunks", "topk-segments", "bounded"])
+@pytest.mark.parametrize("law", LAWS)
+def test_property_of_two_levels_on_gpus(law, case):
+    mpi.run_ranks("abab", lambda transport: law(transport, CASES[case], "cuda"))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded"])
+@pytest.mark.parametrize("law", ONE_LEVEL_LAWS)
+def test_property_of_one_level_on_gpus(law, case):
+    mpi.run_ranks("aaa", lambda transport: law(transport, CASES[case], "cuda"))
+
+
+REDUCTIONS = {
+    "onebit": {"codec": OneBit()},
+    "chunks": {"codec": Chunks(512, 16, 1)},
+    "topk": {"codec": TopK(ratio=0.01)},
+    "bounded": {"codec": TopK(ratio=0.01), "scheme": "bounded"},
+    "vote": {"codec": SignSGD()},
+    "fp16": {"codec": FP16()},
+    "bf16": {"codec": BF16()},
+    "qsgd": {"codec": QSGD()},
+    "ternary": {"codec": Ternary(ratio=0.1)},
+}
+
+
+def two_calls(options, place):
+    """Return a function of a rank that reduces twice, the second time with a NaN on rank 1."""
+
+    def work(transport):
+        inputs = [buffer(transport.rank, N, number) for number in range(2)]
+        inputs[1][5] = torch.nan if transport.rank == 1 else 0.0
+        inputs = [place(x, transport.rank) for x in inputs]
+        with (
+            closing(reduction(transport, **options)) as reducer,
+            standin.record(this_thread=True) as activity,
+        ):
+            assert [reducer.allreduce(x, transport.rank + 1.0).left_out for x in inputs] == [(), (1,)]
+        return torch.stack([x.cpu() for x in inputs]), activity
+
+    return work
+
+
+def assert_close_to_the_cpu(found, options, hosts):
+    expected = over_host_memory(hosts, two_calls(options, lambda x, _: x))[0][0]
+    tolerance = {FP16: 1e-2, BF16: 6e-2}.get(type(options["codec"]), 1e-5)
+    assert all(torch.equal(result, found[0][0]) for result, _ in found)
+    # Sums in another order can flip a sign or a selection here and there.
+    assert ((found[0][0] - expected).abs() > tolerance).float().mean() < 1e-3
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("hosts", ["aaa", "aabb"])
+@pytest.mark.parametrize("case", REDUCTIONS)
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_reduction_copies_no_payload_to_the_host(backend, case, hosts):
+    found = BACKENDS[backend](hosts, two_calls(REDUCTIONS[case], lambda x, _: x.cuda()))
+    for _, activity in found:
+        assert_no_payload_reaches_the_host(activity)
+    assert_close_to_the_cpu(found, REDUCTIONS[case], hosts)
+
+
+def mixed(x, rank):
+    split = DeviceLayout.of([(N // 3, "cuda:0"), (N - N // 3, "cuda:1")])
+    return split.distribute(x) if rank == 0 else x.cuda() if rank % 2 else x
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("hosts", ["aaa", "aabb"])
+@pytest.mark.parametrize("case", ["onebit", "chunks", "bounded", "bf16", "qsgd"])
+@pytest.mark.parametrize("run", [over_nccl, over_host_memory])
+def test_split_gpu_and_cpu_buffers_meet_on_the_host(run, case, hosts):
+    assert_close_to_the_cpu(run(hosts, two_calls(REDUCTIONS[case], mixed)), REDUCTIONS[case], hosts)
+
+
+def test_ranks_that_share_a_gpu_fall_back_to_the_host(monkeypatch, caplog):
+    monkeypatch.setattr("hpc_fl.comm.torch.nccl.Nccl.gpu_id", lambda *_: 1)
+    assert_close_to_the_cpu(
+        over_nccl("aa", two_calls(REDUCTIONS["onebit"], lambda x, _: x.cuda())), REDUCTIONS["onebit"], "aa"
+    )
+    assert "two ranks share a GPU" in caplog.text
+
+
+def test_an_aborted_collective_is_an_error_and_no_result(monkeypatch):
+    """An abort releases the stream, so that the flags read as if nothing had gone wrong."""
+
+    class Aborted:
+        is_completed = staticmethod(lambda: False)
+        wait = staticmethod(lambda: True)
+
+    def work(transport):
+        reducer = reduction(transport, TopK(ratio=0.01))
+        monkeypatch.setattr(
+            "standin.nccl.ProcessGroupNCCL._allgather_base",
+            lambda _, out, __: (out.zero_(), transport.revoke(), Aborted())[2],
+        )
+        with pytest.raises(TransportError):
+            reducer.allreduce(buffer(transport.rank, N).cuda())
+
+    over_nccl("aa", work)
+
+
+GOSSIP = {
+    "direct bf16": (DirectMixer, BF16()),
+    "direct qsgd": (DirectMixer, QSGD()),
+    "choco topk": (ChocoMixer, TopK(ratio=0.05)),
+    "choco onebit": (ChocoMixer, OneBit()),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", GOSSIP)
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_compressed_gossip_copies_no_payload_to_the_host(backend, case):
+    (mixer_class, codec), placement = GOSSIP[case], [[0, 3], [1], [2, 4]]
+
+    def work(transport, device):
+        rank, mixer = transport.rank, mixer_class(transport, Ledger(), placement, codec)
+        rows, single = gossip_laws.everyones(N, 5)[placement[rank]].to(device), buffer(rank, N).to(device)
+        with standin.record(this_thread=True) as activity:
+            for round_ in range(2):
+                mixer.mix(rows, MixingMatrix.from_dense(gossip_laws.ring(5)), round_)
+            ring = {"src_weights": {(rank + 1) % 3: 0.5}, "dst_weights": [(rank - 1) % 3]}
+            neighbor_allreduce(single, transport, codec=codec, **ring)
+        mixer.close()
+        assert_no_payload_reaches_the_host(activity)
+        return rows.cpu(), single.cpu()
+
+    expected = over_host_memory("abc", lambda transport: work(transport, "cpu"))
+    found = BACKENDS[backend]("abc", lambda transport: work(transport, "cuda"))
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)

@@ -1,0 +1,142 @@
+"""Properties of reductions on several nodes, in one level or two, with messages of a fixed or any size.
+
+Every rank calls each function with its transport, the options of `reduction`, and the device of its buffer.
+"""
+
+from contextlib import closing
+
+import pytest
+import torch
+
+from hpc_fl.collectives import TwoLevels, reduction
+from hpc_fl.collectives.sharded_state import whole_residual
+from hpc_fl.compression import Chunks, OneBit, TopK, WarmUp
+from hpc_fl.errors import NotFiniteError
+from laws.sparse_laws import buffer, everybodys, same_everywhere
+
+N = 1003
+CASES = {
+    "onebit": {"codec": OneBit()},
+    "onebit-blocks": {"codec": OneBit(block=24)},
+    "chunks": {"codec": Chunks(32, 8, 1)},
+    "topk": {"codec": TopK(ratio=0.05)},
+    "topk-k": {"codec": TopK(k=3)},
+    "topk-segments": {"codec": TopK(ratio=0.1, segments=(7, 0, 600, N - 607))},
+    "bounded": {"codec": TopK(ratio=0.02, schedule=WarmUp(2)), "scheme": "bounded"},
+    "regions": {"codec": TopK(ratio=0.05), "scheme": "regions", "refresh": 2},
+}
+
+
+def owed(transport, reducer, n=N):
+    """Return what each rank has yet to send, in the units of its input."""
+    state = reducer.state()
+    return everybodys(
+        transport, whole_residual(state, mean=reducer.mean) if "residual" in state else torch.zeros(n)
+    )
+
+
+def reduced(reducer, x, device, *arguments):
+    x = x.to(device, copy=True)
+    outcome = reducer.allreduce(x, *arguments)
+    return x.cpu(), outcome
+
+
+def law_sent_plus_residual_is_the_input(transport, options, device):
+    sized = getattr(options["codec"], "segments", None)
+    for n, mean in [(N, True), (N, False)] + ([] if sized else [(3, True), (70, True)]):
+        with closing(reduction(transport, mean=mean, **options)) as reducer:
+            inputs = results = 0.0
+            for number in range(3):
+                x = buffer(transport.rank, n, number)
+                inputs += everybodys(transport, x).sum(0)
+                x, outcome = reduced(reducer, x, device)
+                same_everywhere(transport, x)
+                assert (outcome.weight, outcome.left_out) == (transport.size, ())
+                results += x.double() * (transport.size if mean else 1)
+            remaining = owed(transport, reducer, n).sum(0)
+            assert n < N or remaining.abs().max() > 0.1, "nothing was compressed"
+            torch.testing.assert_close(results + remaining, inputs, rtol=1e-5, atol=1e-4)
+
+
+def law_weights_count_as_without_compression(transport, options, device):
+    """Buffers of one magnitude and one pattern of signs pass 1-bit unchanged, and any pass a full top-k."""
+    codec = options["codec"]
+    if isinstance(codec, Chunks) or options.get("scheme") == "regions":
+        return
+    options = options | {"codec": TopK(ratio=1.0) if isinstance(codec, TopK) else codec}
+    weights, signs = [float(rank % 3) for rank in range(transport.size)], buffer(0, N).sign()
+    for mean in (True, False):
+        with closing(reduction(transport, mean=mean, **options)) as reducer:
+            x = signs * (transport.rank + 1 if weights[transport.rank] else torch.nan)
+            x, outcome = reduced(reducer, x, device, weights[transport.rank])
+            total = sum(weight * (rank + 1) for rank, weight in enumerate(weights))
+            torch.testing.assert_close(x, signs * total / (sum(weights) if mean else 1))
+            assert (outcome.weight, outcome.left_out) == (sum(weights), ())
+            assert reduced(reducer, signs, device, 0.0)[0].abs().max() < 1e-5
+
+
+def law_ranks_that_are_not_finite_are_excluded(transport, options, device):
+    size = transport.size
+    with closing(reduction(transport, mean=False, **options)) as reducer:
+        for number, bad in enumerate([(), (1,), (0, 1), tuple(range(size)), (size - 1,)]):
+            x, before = buffer(transport.rank, N, number), owed(transport, reducer).sum(0)
+            if transport.rank in bad:
+                x[number * 250] = (torch.nan, torch.inf)[number % 2]
+            inputs = everybodys(transport, x)[[rank not in bad for rank in range(size)]].sum(0)
+            x, outcome = reduced(reducer, x, device)
+            assert (outcome.left_out, outcome.weight) == (bad, size - len(bad))
+            same_everywhere(transport, x)
+            after = owed(transport, reducer).sum(0)
+            torch.testing.assert_close(x + after - before, inputs, rtol=1e-5, atol=1e-4)
+
+
+def law_an_overflow_in_one_slice_raises_on_every_rank(transport, options, device):
+    with closing(reduction(transport, mean=False, **options)) as reducer:
+        x = buffer(transport.rank, N)
+        x[-300:] = 3e38
+        with pytest.raises(NotFiniteError, match="too large to add"):
+            reduced(reducer, x, device)
+        x, outcome = reduced(reducer, buffer(transport.rank, N), device)
+        assert not outcome.left_out
+        assert x.abs().max() < 100 * transport.size
+
+
+def law_a_restored_or_rolled_back_state_continues_exactly(transport, options, device):
+    with (
+        closing(reduction(transport, **options)) as first,
+        closing(reduction(transport, **options)) as second,
+    ):
+        for number in range(3):
+            reduced(first, buffer(transport.rank, N, number), device)
+        second.restore({name: one.cpu().clone() for name, one in first.state().items()})
+        roll_back = second.savepoint()
+        reduced(second, buffer(transport.rank, N, 9), device, 1.0, 3)
+        roll_back()
+        for number in (3, 4):
+            a, b = (
+                reduced(one, buffer(transport.rank, N, number), device, 1.0, number)[0]
+                for one in (first, second)
+            )
+            assert torch.equal(a, b)
+
+
+def law_a_state_loads_into_the_other_number_of_levels(transport, options, device):
+    state, inputs, results = {}, 0.0, 0.0
+    for number, levels in enumerate((1, 2, 1, 2)):
+        with closing(reduction(transport, **options | {"levels": levels})) as reducer:
+            assert isinstance(reducer, TwoLevels) == (levels == 2)
+            reducer.restore(state)
+            torch.testing.assert_close(
+                owed(transport, reducer).mean(0) + results,
+                inputs + torch.zeros(N).double(),
+                rtol=1e-5,
+                atol=1e-4,
+            )
+            x = buffer(transport.rank, N, number)
+            inputs += everybodys(transport, x).mean(0)
+            results += reduced(reducer, x, device)[0].double()
+            state = {name: one.cpu().clone() for name, one in reducer.state().items()}
+
+
+LAWS = [law for name, law in list(globals().items()) if name.startswith("law_")]
+ONE_LEVEL_LAWS = [law for law in LAWS if law is not law_a_state_loads_into_the_other_number_of_levels]

@@ -1,0 +1,103 @@
+"""``ddp.compress`` on two nodes of two ranks each."""
+
+import pytest
+import torch
+from laws.ddp_ranks import WITH_FEEDBACK, Net, Rank, assert_conserved, on_ranks, owed, with_optimizer
+from torch.amp import GradScaler
+
+from hpc_fl.collectives import agreement, nodes
+from hpc_fl.compression import SignSGD, TopK
+from hpc_fl.errors import CodecError
+
+pytestmark = pytest.mark.filterwarnings("error:ddp.compress")
+
+ROUTES = {
+    "topk": (WITH_FEEDBACK["topk"], {}),
+    "split": (WITH_FEEDBACK["topk"], {"scheme": "split"}),
+    "bounded": (TopK(ratio=0.02), {"scheme": "bounded"}),
+    "onebit": (WITH_FEEDBACK["onebit"], {}),
+    "chunks": (WITH_FEEDBACK["chunks"], {}),
+}
+
+
+def on_nodes(work):
+    return on_ranks(4, work, "aabb")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", ROUTES)
+def test_gradients_are_conserved_and_a_resume_with_an_overflow_is_exact(name):
+    module = Net(branches=True)
+
+    def work(group):
+        first, second = (Rank(group, module, *ROUTES[name], find_unused_parameters=True) for _ in range(2))
+        second.state.load_state_dict(first.train(range(2)).state.state_dict())
+        second.module.load_state_dict(first.module.state_dict())
+        scaler = GradScaler("cpu")
+        for step, factor in ((9, torch.inf if first.rank == 3 else 1.0), (2, 1.0), (3, 1.0)):
+            scaler.scale(second.ddp(step, first.rank) * factor).backward()
+            scaler.step(second.optimizer)
+            scaler.update()
+            second.optimizer.zero_grad()
+        assert torch.equal(second.weights, first.train([2, 3]).weights)
+        assert first.state.algorithm.startswith("two levels of 2 nodes with 2 ranks")
+        return first, first.state.state_dict(gather=True)
+
+    assert_conserved(on_nodes(work))
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1)])
+def test_a_state_of_the_other_number_of_levels_keeps_what_is_owed(before, after):
+    module, codec = Net(), WITH_FEEDBACK["onebit"]
+
+    def first(group):
+        rank = Rank(group, module, codec, {"levels": before}).train(range(2))
+        return rank.module, rank.state.state_dict(gather=True)
+
+    def second(group):
+        rank = Rank(group, trained, codec, {"levels": after})
+        rank.state.load_state_dict(saved)
+        assert ("two levels" in rank.train(range(2, 4)).state.algorithm) == (after == 2)
+        return rank, rank.state.state_dict(gather=True)
+
+    trained, saved = on_nodes(first)[0]
+    assert_conserved(on_nodes(second), owed(saved))
+
+
+@pytest.mark.parametrize("ratio", [None, 0.02])
+def test_adamw_trains_with_two_levels_and_agrees_twice_a_step(ratio, monkeypatch):
+    module, handshakes = Net(), []
+    monkeypatch.setattr(
+        nodes,
+        "handshake",
+        lambda *all_, **named: (handshakes.append(all_[0].rank), agreement.handshake(*all_, **named))[1],
+    )
+
+    def work(group):
+        rank = with_optimizer(group, module, lambda them: torch.optim.AdamW(them, 0.01), ratio).train(
+            range(2)
+        )
+        before = handshakes.count(rank.rank)
+        rank.train(range(2, 6))
+        assert len(rank.state.state_dict()["buckets"]) > 2
+        assert handshakes.count(rank.rank) - before == 2 * 4
+        assert rank.module(0, 0) < 0.9 * module(0, 0)
+        return rank.weights
+
+    first, *others = on_nodes(work)
+    assert all(torch.equal(first, other) for other in others)
+
+
+@pytest.mark.parametrize(
+    ("codec", "route", "message"),
+    [
+        (SignSGD(), {"levels": 2}, "whole buffer"),
+        (None, {"levels": 2}, "needs a codec"),
+        ("onebit", {"scheme": "bounded"}, "only topk"),
+        (TopK(ratio=0.1), {"scheme": "ring"}, "expected one of"),
+        (TopK(ratio=0.1), {"levels": 0}, "levels: got 0"),
+    ],
+)
+def test_a_route_that_does_not_fit_the_codec_is_an_error(codec, route, message):
+    with pytest.raises(CodecError, match=message):
+        on_ranks(1, lambda group: Rank(group, Net(), codec, route))
