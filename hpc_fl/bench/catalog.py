@@ -248,6 +248,22 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "model": _ENCODER,
         "data": _WORDNET,
     }),
+    "nodes": Benchmark(
+        "Two levels against one, in bytes, time and loss, and bounded top-k against the exact sum.",
+        60, "case=bounded ranks=4 steps=5 seeds=0", {
+        "case": ("link,levels,bounded", "link (2 virtual hosts of 2 ranks; needs root), levels, bounded."),
+        "n": ("25e6", "link: the buffer's elements."),
+        "rate": ("100mbit", _RATE[1]),
+        "times": _TIMES,
+        "task": ("decoder", "levels: tasks of bench final_loss, each on 4 ranks."),
+        "methods": ("20,50,onebit,topk", "levels: savings of ddp.compress with an optimiser, and codecs."),
+        "ranks": ("64", "bounded: ranks, which are threads."),
+        "steps": ("", "Steps of each run (default: as in bench final_loss)."),
+        "seeds": _SEEDS,
+        "text": _TEXT,
+        "model": _ENCODER,
+        "data": _WORDNET,
+    }),
     "prox": Benchmark("FedProx on its paper's synthetic data, against FedAvg.", 12, "rounds=10 seeds=0", {
         "rounds": ("200", _ROUNDS),
         "seeds": _SEEDS,

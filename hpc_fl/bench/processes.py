@@ -41,6 +41,7 @@ def run_worker(
     work: Callable[..., object],
     *arguments: object,
     where: int | NetLab = 1,
+    per_host: int = 1,
     timeout: float = TIME_LIMIT,
     variables: dict[str, str] | None = None,
 ) -> Any:
@@ -49,7 +50,8 @@ def run_worker(
     Args:
         work: A module-level function. Its arguments and its result must be JSON-serialisable.
         *arguments: The arguments of ``work``.
-        where: The number of ranks (1 runs without mpirun), or a virtual cluster with one rank per host.
+        where: The number of ranks (1 runs without mpirun), or a virtual cluster.
+        per_host: The ranks on each host of a virtual cluster.
         timeout: The time limit in seconds.
         variables: Extra environment variables.
 
@@ -63,7 +65,7 @@ def run_worker(
         if isinstance(where, int):
             printed = run_command(program if where == 1 else mpirun_command(where, program), timeout, **env)
         else:
-            done = where.run(program, timeout=timeout, capture=True, env=env)
+            done = where.run(program, per_host=per_host, timeout=timeout, capture=True, env=env)
             printed = _checked_stdout(done, f"{work.__module__} in the lab")
     return _answer(printed)
 

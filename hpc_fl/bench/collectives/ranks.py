@@ -190,7 +190,8 @@ class _CallTimer:
         self._buffer[self._series.n - cut :] = self._source[:cut]
 
     def _wire(self) -> int:
-        return wire_bytes() if self._series.wire else 0
+        # A rank cannot see the retransmissions of the other ranks of its host.
+        return wire_bytes(with_retransmissions=self._transport.local_size > 1) if self._series.wire else 0
 
 
 def measure(transport: Transport, series: Series) -> list[Timing]:

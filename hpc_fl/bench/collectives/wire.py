@@ -12,7 +12,7 @@ _BYTES_RETRANSMITTED: Final = struct.Struct("208xQ")
 """The position of ``tcpi_bytes_retrans`` in Linux's ``struct tcp_info``."""
 
 
-def wire_bytes(interface: str = INTERFACE) -> int:
+def wire_bytes(interface: str = INTERFACE, *, with_retransmissions: bool = False) -> int:
     """Return the bytes that this host's interface has sent, with headers but without TCP retransmissions.
 
     Virtual links reorder packets when a sender moves to another core, and TCP then resends data that was not
@@ -21,6 +21,8 @@ def wire_bytes(interface: str = INTERFACE) -> int:
     lines = Path("/proc/self/net/dev").read_text().splitlines()
     names = (line.partition(":") for line in lines)
     sent = next(int(counters.split()[8]) for name, _, counters in names if name.strip() == interface)
+    if with_retransmissions:
+        return sent
     return sent - sum(_retransmitted(int(path.name)) for path in Path("/proc/self/fd").iterdir())
 
 

@@ -15,11 +15,11 @@ from hpc_fl.errors import ConfigError
 from hpc_fl.optimizers.delay_compensation import LEAST_RATIO
 
 _DEFAULT_SAVING: Final = 20
-_TARGETS: Final = {_DEFAULT_SAVING: 1.015, 50: 1.03}
+TARGETS: Final = {_DEFAULT_SAVING: 1.015, 50: 1.03}
 """The largest mean loss relative to DDP's, by the factor by which the bytes shrink."""
 _OTHER_RATE_TARGET: Final = 1.05
 """The largest loss of any seed relative to DDP's, with the default saving at another learning rate."""
-_SECONDS_PER_RUN: Final = 1800
+SECONDS_PER_RUN: Final = 1800
 
 
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
@@ -48,7 +48,7 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
             train_each,
             [asdict(one) for one in runs],
             where=TASKS[task].ranks,
-            timeout=_SECONDS_PER_RUN * len(runs),
+            timeout=SECONDS_PER_RUN * len(runs),
         )
         results: dict[int | None, list[Result]] = {}
         for one, fields in zip(runs, found, strict=True):
@@ -67,7 +67,7 @@ def records(
 ) -> list[Record]:
     """Return the records of each seed's loss, the mean loss and the bytes. None indexes DDP's results."""
     ours, dense, ranks = results[saving], results[None], TASKS[task].ranks
-    each, mean = (None, _TARGETS.get(saving)) if percent == 100 else (_OTHER_RATE_TARGET, None)
+    each, mean = (None, TARGETS.get(saving)) if percent == 100 else (_OTHER_RATE_TARGET, None)
     if not TASKS[task].has_targets:
         each = mean = None
     losses = [(f"seed {seed}", a.loss, b.loss, each) for seed, a, b in zip(seeds, ours, dense, strict=True)]

@@ -6,13 +6,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import nn
+from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from hpc_fl.bench.collectives.cases import gloo_group
-from hpc_fl.bench.final_loss.tasks import TASKS, Run
+from hpc_fl.bench.final_loss.tasks import CODECS, TASKS, Run
 from hpc_fl.bench.processes import worker
+from hpc_fl.comm.torch.process_groups import over_process_group
 from hpc_fl.comm.transport import Transport
 from hpc_fl.ddp import compress
 
@@ -28,6 +29,9 @@ class Result(NamedTuple):
 def train_each(runs: Sequence[Mapping[str, Any]]) -> list[Result]:
     """Carry out each run, given as the fields of a :class:`Run`, in a worker. Every rank must call this."""
     with worker(threads=1) as (transport, _), gloo_group(transport):
+        node = transport.rank * runs[0].get("nodes", 1) // transport.size
+        assert distributed.group.WORLD is not None
+        over_process_group(distributed.group.WORLD, f"node {node}").close()
         return [_train(Run(**fields), transport) for fields in runs]
 
 
@@ -37,7 +41,11 @@ def _train(run: Run, transport: Transport) -> Result:
     job = TASKS[run.task].build(run, transport.rank, transport.size)
     model, optimizer = DistributedDataParallel(job.model, gradient_as_bucket_view=True), job.optimizer
     scheduler = LambdaLR(optimizer, lambda done: run.lr_factor * job.schedule(done))
-    state = compress(model, optimizer=optimizer, ratio=1 / run.saving) if run.saving else None
+    state = None
+    if run.codec:
+        state = compress(model, CODECS[run.codec], levels=run.levels)
+    elif run.saving:
+        state = compress(model, optimizer=optimizer, ratio=1 / run.saving, levels=run.levels)
     for batch in job.batches:
         optimizer.zero_grad()
         model(*batch).backward()

@@ -12,8 +12,11 @@ from torch.optim import SGD, Optimizer
 
 from hpc_fl.bench.time_to_loss import protocol
 from hpc_fl.bench.time_to_loss.workloads import CrossEntropy, FineTuning, FromScratch, Workload, cosine
+from hpc_fl.compression import Codec, OneBit, TopK
 from hpc_fl.data import digits
 from hpc_fl.models.cnn import cnn
+
+CODECS: Final[Mapping[str, Codec]] = {"onebit": OneBit(), "topk": TopK(ratio=0.01)}
 
 
 @dataclass(frozen=True)
@@ -27,6 +30,9 @@ class Run:
         lr_factor: Multiplies the task's learning rate.
         seed: The seed of the weights and the batches.
         saving: The factor by which compression shrinks the bytes, or None for plain DDP.
+        codec: A key of :data:`CODECS`, which replaces the method of ``saving``.
+        nodes: The number of nodes that the ranks play.
+        levels: The argument of ``ddp.compress``.
     """
 
     task: str
@@ -35,6 +41,9 @@ class Run:
     lr_factor: float
     seed: int
     saving: int | None
+    codec: str = ""
+    nodes: int = 1
+    levels: int | None = None
 
 
 class Job(NamedTuple):

@@ -1,9 +1,10 @@
-"""``bench final_loss``: its targets, its input errors, and a short run."""
+"""``bench final_loss`` and ``bench nodes``: their targets, input errors, and short runs."""
 
 import pytest
 
-from hpc_fl.bench import final_loss
+from hpc_fl.bench import final_loss, nodes
 from hpc_fl.bench.final_loss.tasks import TASKS, Run
+from hpc_fl.bench.nodes.simulation import simulate
 from hpc_fl.errors import ConfigError, DataError
 
 
@@ -65,3 +66,19 @@ def test_a_short_run_learns_with_and_without_compression(monkeypatch):
     assert mean.seconds != mean.yardstick_seconds
     assert max(mean.seconds, mean.yardstick_seconds) < 2.2  # Guessing gives ln 10, or 2.3.
     assert 1 / 25 < sent.ratio <= 1 / 20
+
+
+def test_two_levels_are_compared_with_one_level_and_with_ddp(text, monkeypatch):
+    def trained(_, runs, **__):
+        assert {run["nodes"] for run in runs} == {2}
+        return [({None: 1.0, 1: 1.0, 2: 1.02}[run["levels"]], 4, 100) for run in runs]
+
+    monkeypatch.setattr(nodes, "run_worker", trained)
+    found = nodes.run({"case": "levels", "text": text, "methods": "20,50,onebit"})
+    assert [[one.holds for one in some] for some in found] == [[False, False], [False, True], [False, None]]
+
+
+def test_the_simulated_bounded_sum_equals_the_exact_one_until_it_drops_elements():
+    run = Run("cnn", [], 2, 1.0, 0, None)
+    exact, bounded, dense = (simulate(run, 2, name) for name in ("exact", "bounded", "dense"))
+    assert abs(bounded - exact) < 1e-5 < abs(dense - exact)

@@ -1,0 +1,114 @@
+"""``hpc-fl bench nodes``: the bytes, time and loss of two levels, and the loss of bounded top-k."""
+
+from collections.abc import Iterator
+from dataclasses import asdict, replace
+from statistics import fmean
+from typing import Final
+
+from hpc_fl.bench import BenchmarkOptions
+from hpc_fl.bench.collectives.cases import Case, reducing
+from hpc_fl.bench.collectives.ranks import Series, Timing, measure_all
+from hpc_fl.bench.final_loss import SECONDS_PER_RUN, TARGETS
+from hpc_fl.bench.final_loss.ranks import Result, train_each
+from hpc_fl.bench.final_loss.tasks import CODECS, TASKS, Run
+from hpc_fl.bench.nodes.simulation import simulate
+from hpc_fl.bench.processes import run_worker
+from hpc_fl.bench.record import Record
+from hpc_fl.cluster.netlab import namespaces as netns
+from hpc_fl.cluster.netlab.lab import NetLab
+from hpc_fl.collectives import reduction
+from hpc_fl.compression import Codec
+from hpc_fl.core.telemetry.track import track
+from hpc_fl.errors import ConfigError
+
+_NODES: Final = 2
+_PER_NODE: Final = 2
+_RANKS: Final = _NODES * _PER_NODE
+_ONE_LEVEL: Final = "one level"
+_BYTES_TARGETS: Final = {"onebit": 0.55}
+_LOSS_TARGET: Final = 1.01
+_METHODS: Final = dict.fromkeys((*map(str, TARGETS), *CODECS))
+
+
+def _case(codec: Codec, levels: int) -> Case:
+    made = reducing(lambda transport, ledger, _: reduction(transport, codec, ledger=ledger, levels=levels))
+    return Case(made, has_residual=True)
+
+
+CASES: Final = {
+    f"{name} {levels}": _case(codec, levels) for name, codec in CODECS.items() for levels in (1, 2)
+}
+
+
+def run(options: dict[str, str]) -> Iterator[list[Record]]:
+    """Yield the records of each case."""
+    opts = BenchmarkOptions("nodes", options)
+    cases = {"link": _link, "levels": _levels, "bounded": _bounded}
+    if not opts.numbers("seeds", 0):
+        raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
+    for name in opts.names("case", cases):
+        yield from cases[name](opts)
+
+
+def _link(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Time both forms alternately on the virtual cluster, and read the interfaces' counters."""
+    if reason := netns.unavailable_reason(opts["rate"]):
+        raise ConfigError(f"{reason} Leave out the case link.")
+    series = Series(opts.number("n"), list(CASES), times=opts.number("times"), wire=True, cases=__name__)
+    with NetLab(_NODES, opts["rate"]) as lab:
+        found = run_worker(measure_all, asdict(series), where=lab, per_host=_PER_NODE)
+    timings = {one["name"]: Timing(**one) for one in found}
+    for name in CODECS:
+        one, two = (timings[f"{name} {levels}"] for levels in (1, 2))
+        assert one.wire is not None
+        assert two.wire is not None
+        target, fields = _BYTES_TARGETS.get(name), {"n": one.n, "ranks": _RANKS}
+        yield [
+            Record.of(f"{name}: a host's bytes", two.wire, _ONE_LEVEL, one.wire, target, unit="B", **fields),
+            Record.of(f"{name}: time", two.seconds, _ONE_LEVEL, one.seconds, 1.0, **fields),
+        ]
+
+
+def _levels(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Train with ``ddp.compress`` in one level and in two, on ranks that play two nodes."""
+    seeds, methods = opts.numbers("seeds", 0), opts.names("methods", _METHODS)
+    sources = {task: TASKS[task].locate(opts) for task in opts.names("task", TASKS)}
+    for task, located in sources.items():
+        plain = Run(task, located, _steps(opts, task), 1.0, 0, None, nodes=_NODES)
+
+        def loss(run: Run) -> float:
+            runs = [asdict(replace(run, seed=seed)) for seed in seeds]
+            found = run_worker(train_each, runs, where=_RANKS, timeout=SECONDS_PER_RUN * len(runs))
+            return fmean(Result(*fields).loss for fields in found)
+
+        dense, fields = loss(plain), {"unit": "nats", "ranks": _RANKS}
+        for method in track({f"{task}, {method}": method for method in methods}):
+            saving = None if method in CODECS else int(method)
+            chosen = replace(plain, saving=saving, codec="" if saving else method)
+            one, two = (loss(replace(chosen, levels=levels)) for levels in (1, 2))
+            title = f"{task}, {f'1/{saving}' if saving else method}: two levels"
+            target = TARGETS[saving] if saving and TASKS[task].has_targets else None
+            yield [
+                Record.of(title, two, _ONE_LEVEL, one, _LOSS_TARGET, **fields),
+                Record.of(title, two, "DDP", dense, target, **fields),
+            ]
+
+
+def _bounded(opts: BenchmarkOptions) -> Iterator[list[Record]]:
+    """Train on many ranks, which are threads, with the exact and the bounded sum of top-k."""
+    seeds, ranks = opts.numbers("seeds", 0), opts.number("ranks", 2)
+    runs = [Run("cnn", [], _steps(opts, "cnn"), 1.0, seed, None) for seed in seeds]
+    losses = {
+        name: fmean(simulate(one, ranks, name) for one in runs)
+        for name in track({name: name for name in ("dense", "exact", "bounded")})
+    }
+    yield [
+        Record.of(
+            "cnn, top-k 1%: bounded", losses["bounded"], name, losses[name], None, unit="nats", ranks=ranks
+        )
+        for name in ("exact", "dense")
+    ]
+
+
+def _steps(opts: BenchmarkOptions, task: str) -> int:
+    return opts.number("steps") if opts["steps"] else TASKS[task].steps
