@@ -271,7 +271,7 @@ def law_only_codecs_that_select_are_taken(transport: Transport) -> None:
     with pytest.raises(CodecError, match="topk or threshold expected"):
         SparseSum(transport, Ledger(), OneBit(), feedback=True)  # type: ignore[arg-type]
     with pytest.raises(
-        CodecError, match=r"scheme 'ring' given; one of auto, gather, doubling, split, regions"
+        CodecError, match=r"scheme 'ring' given; one of auto, exact, gather, doubling, split, regions"
     ):
         SparseSum(transport, Ledger(), TopK(k=1), feedback=True, scheme="ring")
     with pytest.raises(CodecError, match="refresh = 0"):
