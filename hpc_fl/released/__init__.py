@@ -44,6 +44,9 @@ _NAMES: Final[dict[str, dict[str, str]]] = {
         "released.forms": "ChocoMixer SqueezeMixer twolevel_bytes",
         "core.state": "NodeStates=PartyStates",
     },
+    "hpc_fl.collectives.compressed": {
+        "collectives.call": "shares_of sum_overflow_error too_large=sum_overflow_error"
+    },
     "hpc_fl.collectives.dense": {"collectives": "DenseAllreduce dense_bytes"},
     "hpc_fl.collectives.dense.ring": {"collectives.dense.halves": "Halves"},
     "hpc_fl.collectives.sharded": {"collectives.ownership": "Ownership=ShardOwnership"},

@@ -147,7 +147,7 @@ RENAMED: Final[dict[str, str]] = {
     "bench.strategies": "BAR=TARGET",
     "collectives.agreement": ("Facts=CallSignature compare=handshake difference=describe_mismatch"),
     "collectives.collective": "Lane=CollectiveQueue for_rank=with_thread_context",
-    "collectives.compressed": "Call=CollectiveCall too_large=sum_overflow_error",
+    "collectives.compressed": "Call=CollectiveCall",
     "collectives.compressed_sum": "weigh=scale_by_share",
     "collectives.cost": "agreement=handshake_seconds",
     "collectives.dense.algorithm": "kept_if_it_fails=keep_alive_on_error",
