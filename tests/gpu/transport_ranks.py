@@ -64,7 +64,9 @@ def check_only_supported_calls_reach_a_cuda_aware_mpi():
         assert staged_bytes(direct.allreduce, split_in_two(x, "cuda:0", "cuda:1")) == 16
         assert staged_bytes(limited.allreduce, x) == 16
         for codec in (OneBit(), TopK(ratio=0.5)):
-            with closing(reduction(direct, codec)) as reducer, standin.record() as activity:
+            with patch.dict(os.environ, MPICH_GPU_SUPPORT_ENABLED="1"):  # Its duplicate asks again.
+                reducer = reduction(direct, codec)
+            with closing(reducer), standin.record() as activity:
                 reducer.allreduce(ones := torch.ones(4096, device="cuda"))
             assert activity.d2h.nbytes <= 4, "only the ranks' flags are read"
             assert ones[:2048].tolist() == [1] * 2048
