@@ -38,7 +38,7 @@ def test_law_with_staged_tensors(law: Law, transport: Transport) -> None:
 
 
 def test_buffers_above_the_mpi_count_limit_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reductions and broadcasts above MPI's count limit are split, and other calls are rejected."""
+    """Reductions and broadcasts above MPI's count limit are split, and other collectives are rejected."""
     monkeypatch.setattr(operations, "MAX_ELEMENTS", 3)
     transport = MpiTransport(MPI.COMM_WORLD)
     for buf in (np.arange(10.0).reshape(2, 5), torch.arange(10.0)):
@@ -50,7 +50,25 @@ def test_buffers_above_the_mpi_count_limit_are_split(monkeypatch: pytest.MonkeyP
         transport.broadcast(buf)
         assert buf.reshape(-1).tolist() == [i * transport.size**2 for i in range(10)]
         with pytest.raises(TransportError, match="split it"):
-            transport.send(buf, 0)
+            transport.allgather(np.zeros(10), np.empty(10 * transport.size))
+    transport.close()
+
+
+@pytest.mark.parametrize("make", [np.arange, torch.arange])
+def test_a_message_may_exceed_the_mpi_count_limit(make, monkeypatch: pytest.MonkeyPatch) -> None:
+    transport = MpiTransport(MPI.COMM_WORLD)
+    monkeypatch.setattr(operations, "MAX_ELEMENTS", 3)
+    after, before = ((transport.rank + step) % transport.size for step in (1, -1))
+    for length, shorter in [(10, "no"), (7, "any"), (2, "any"), (0, "empty")]:
+        room = -make(10)
+        receive = transport.irecv(room, before, shorter=shorter)
+        transport.send(make(length) + transport.rank, after)
+        receive.wait()
+        assert room.tolist() == [i + before if i < length else -i for i in range(10)]
+    receive = transport.irecv(make(10), before, shorter="no")
+    transport.isend(make(7), after).wait()
+    with pytest.raises(TransportError, match="56 bytes"):
+        receive.wait()
     transport.close()
 
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate
 from typing import Any, Final
 
@@ -47,7 +47,7 @@ _CACHE_SIZE: Final = 1024
 _abandoned: Final[list[object]] = []
 """Requests whose wait failed or timed out. They are kept alive because MPI may still use their buffers."""
 MAX_ELEMENTS: Final = 2**31 - 1
-"""The largest count of one MPI call. Larger allreduces and broadcasts are chunked; other calls raise."""
+"""MPI's largest count. Larger allreduces and broadcasts are chunked, and other collectives raise."""
 RANK_FAILURE_ERRORS: Final = {MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED} - {
     MPI.ERR_UNKNOWN
 }
@@ -84,6 +84,20 @@ class Messages:
         if not usable or dtype.kind not in NUMERIC_KINDS or buf.size > MAX_ELEMENTS:
             raise self._buffer_error(buf, written=written)
         return buf, _MOVED[dtype.itemsize]
+
+    def addressed(self, buf: Buffer, *, written: bool = False) -> Message:
+        """Return :meth:`moved` for a send or a receive, which may exceed MPI's largest count."""
+        try:
+            return self.moved(buf, written=written)
+        except TooLarge:
+            array: Any = buf
+            _, datatype = self.moved(array.reshape(-1)[:1], written=written)
+            memory = (
+                array
+                if isinstance(buf, np.ndarray)
+                else MPI.buffer.fromaddress(array.data_ptr(), array.nbytes)
+            )
+            return memory, _joined(datatype.Get_size(), elements(buf))
 
     def _tensor(self, tensor: Any, cache: dict[object, Message]) -> Message:
         try:
@@ -133,6 +147,17 @@ class Messages:
         )
 
 
+@cache
+def _joined(itemsize: int, n: int) -> MPI.Datatype:
+    """Return a datatype of n consecutive elements, which MPI counts as one."""
+    starts = range(0, n, MAX_ELEMENTS)
+    lengths, offsets = (
+        [min(MAX_ELEMENTS, n - start) for start in starts],
+        [start * itemsize for start in starts],
+    )
+    return _MOVED[itemsize].Create_hindexed(lengths, offsets).Commit()
+
+
 def pieces(buf: Buffer) -> Iterator[Buffer]:
     """Yield consecutive flat views of `buf` with at most MAX_ELEMENTS elements each."""
     flat = buf.reshape(-1)
@@ -176,19 +201,20 @@ def collective(comm: MPI.Comm, calls: CallCounters, what: str) -> Iterator[None]
 class ExpectedLength:
     """The expected length of a receive, checked on completion. See `Transport.recv` for `shorter`."""
 
-    __slots__ = ("_datatype", "_elements", "_shorter", "_source", "status")
+    __slots__ = ("_count", "_datatype", "_shorter", "_source", "status")
 
     def __init__(self, buf: Buffer, datatype: MPI.Datatype, source: int, shorter: Shorter) -> None:
-        self._elements, self._datatype, self._source, self._shorter = elements(buf), datatype, source, shorter
+        n, self._datatype, self._source, self._shorter = elements(buf), datatype, source, shorter
+        self._count = n if n <= MAX_ELEMENTS else 1
         self.status = MPI.Status()
         """Filled in by MPI when the message arrives."""
 
     def check(self) -> None:
         """Raise TransportError if the received message has a length that is not allowed."""
-        if self._shorter != "any" and self.status.Get_count(self._datatype) != self._elements:
+        if self._shorter != "any" and self.status.Get_count(self._datatype) != self._count:
             what = f"rank {MPI.COMM_WORLD.Get_rank()}: receive from rank {self._source}"
-            expected = self._datatype.Get_size() * self._elements
-            check_length(what, self.status.Get_count(MPI.BYTE), expected, self._shorter)
+            expected = self._datatype.Get_size() * self._count
+            check_length(what, self.status.Get_elements(MPI.BYTE), expected, self._shorter)
 
 
 @dataclass(slots=True, eq=False)

@@ -77,6 +77,7 @@ class MpiTransport(Transport):
         self.concurrent = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         messages = operations.Messages(direct_device=self.direct_device)
         self._moved, self._reduced, self._allreduce = messages.moved, messages.reduced, comm.Allreduce
+        self._addressed = messages.addressed
         self._groups: WeakSet[MpiTransport] = WeakSet()
         group = bytearray(os.urandom(8))
         comm.Bcast(group)
@@ -119,12 +120,12 @@ class MpiTransport(Transport):
     @stages_device_buffers
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
         check_rank(dest, self.size, "dest")
-        self._blocking_call(f"send to rank {dest}", "Send", self._moved(buf), dest, tag)
+        self._blocking_call(f"send to rank {dest}", "Send", self._addressed(buf), dest, tag)
 
     def isend(self, buf: Buffer, dest: int, tag: int = 0) -> Request:
         check_rank(dest, self.size, "dest")
         try:
-            message = self._moved(buf)
+            message = self._addressed(buf)
         except DeviceBufferError:
             return StagedTransport(self).isend(buf, dest, tag)
         return self._start(f"send to rank {dest}", self.comm.Isend, message, dest, tag, keep=buf)
@@ -132,7 +133,7 @@ class MpiTransport(Transport):
     def irecv(self, buf: Buffer, source: int, tag: int = 0, shorter: Shorter = "any") -> Request:
         check_rank(source, self.size, "source")
         try:
-            message = self._moved(buf, written=True)
+            message = self._addressed(buf, written=True)
         except DeviceBufferError:
             return StagedTransport(self).irecv(buf, source, tag, shorter)
         length = operations.ExpectedLength(buf, message[1], source, shorter)
@@ -151,10 +152,10 @@ class MpiTransport(Transport):
         incoming: list[tuple[MPI.Prequest, operations.ExpectedLength]] = []
         try:
             for buf, source in receives:
-                message = self._moved(buf, written=True)
+                message = self._addressed(buf, written=True)
                 length = operations.ExpectedLength(buf, message[1], source, shorter)
                 incoming.append((self.comm.Recv_init(message, source, tag), length))
-            outgoing = [self.comm.Send_init(self._moved(buf), to, tag) for buf, to in sends]
+            outgoing = [self.comm.Send_init(self._addressed(buf), to, tag) for buf, to in sends]
         except MPI.Exception as error:
             raise operations.failure(self.comm, what, error) from None
         return operations.persistent(self.comm, self.calls, what, incoming, outgoing)
