@@ -25,7 +25,7 @@ SECONDS_PER_RUN: Final = 1800
 def run(options: dict[str, str]) -> Iterator[list[Record]]:
     """Yield the loss and the bytes of each task, learning rate and saving."""
     opts = BenchmarkOptions("final_loss", options)
-    seeds, savings = opts.numbers("seeds", 0), opts.numbers("saving")
+    seeds, savings, nodes = opts.numbers("seeds", 0), opts.numbers("saving"), opts.number("nodes")
     if not seeds:
         raise ConfigError("seeds: got none, expected numbers such as 0,1,2")
     if (most := max(savings, default=1)) * LEAST_RATIO > 1:
@@ -38,23 +38,24 @@ def run(options: dict[str, str]) -> Iterator[list[Record]]:
     sources = {task: TASKS[task].locate(opts) for task, _ in cases.values()}
     for title, (task, percent) in track({title: (title, case) for title, case in cases.items()}):
         steps = opts.number("steps") if opts["steps"] else TASKS[task].steps
+        ranks = TASKS[task].ranks if nodes == 1 else 2 * nodes
         chosen = [one for one in savings if percent == 100 or one == _DEFAULT_SAVING]
         runs = [
-            Run(task, sources[task], steps, percent / 100, seed, one)
+            Run(task, sources[task], steps, percent / 100, seed, one, nodes=nodes)
             for one in (None, *chosen)
             for seed in seeds
         ]
         found = run_worker(
             train_each,
             [asdict(one) for one in runs],
-            where=TASKS[task].ranks,
+            where=ranks,
             timeout=SECONDS_PER_RUN * len(runs),
         )
         results: dict[int | None, list[Result]] = {}
         for one, fields in zip(runs, found, strict=True):
             results.setdefault(one.saving, []).append(Result(*fields))
         for saving in chosen:
-            yield records(f"{title}, 1/{saving}", task, percent, saving, seeds, results)
+            yield records(f"{title}, 1/{saving}", task, percent, saving, seeds, results, ranks)
 
 
 def records(
@@ -64,9 +65,10 @@ def records(
     saving: int,
     seeds: Sequence[int],
     results: Mapping[int | None, Sequence[Result]],
+    ranks: int,
 ) -> list[Record]:
     """Return the records of each seed's loss, the mean loss and the bytes. None indexes DDP's results."""
-    ours, dense, ranks = results[saving], results[None], TASKS[task].ranks
+    ours, dense = results[saving], results[None]
     each, mean = (None, TARGETS.get(saving)) if percent == 100 else (_OTHER_RATE_TARGET, None)
     if not TASKS[task].has_targets:
         each = mean = None

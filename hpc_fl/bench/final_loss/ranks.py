@@ -6,14 +6,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import distributed, nn
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
-from hpc_fl.bench.collectives.cases import gloo_group
+from hpc_fl.bench.collectives.cases import gloo_nodes
 from hpc_fl.bench.final_loss.tasks import CODECS, TASKS, Run
 from hpc_fl.bench.processes import worker
-from hpc_fl.comm.torch.process_groups import over_process_group
 from hpc_fl.comm.transport import Transport
 from hpc_fl.ddp import compress
 
@@ -28,10 +27,7 @@ class Result(NamedTuple):
 
 def train_each(runs: Sequence[Mapping[str, Any]]) -> list[Result]:
     """Carry out each run, given as the fields of a :class:`Run`, in a worker. Every rank must call this."""
-    with worker(threads=1) as (transport, _), gloo_group(transport):
-        node = transport.rank * runs[0].get("nodes", 1) // transport.size
-        assert distributed.group.WORLD is not None
-        over_process_group(distributed.group.WORLD, f"node {node}").close()
+    with worker(threads=1) as (transport, _), gloo_nodes(transport, runs[0].get("nodes", 1)):
         return [_train(Run(**fields), transport) for fields in runs]
 
 

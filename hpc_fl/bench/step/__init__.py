@@ -155,5 +155,5 @@ _CASES: Final[dict[str, Callable[[BenchmarkOptions, str], list[Record]]]] = {
     "hidden": _hidden,
     "accuracy": _accuracy,
     "overhead": lambda opts, _: time_records(opts.number("ranks", 2), opts.number("times")),
-    "memory": lambda opts, _: memory_records(opts.number("ranks", 2)),
+    "memory": lambda opts, _: memory_records(opts.number("ranks", 2), opts.number("nodes")),
 }

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Adam, Optimizer
 
 from hpc_fl import horovod as hvd
-from hpc_fl.bench.collectives.cases import gloo_group
+from hpc_fl.bench.collectives.cases import gloo_group, gloo_nodes
 from hpc_fl.bench.processes import resident, run_worker, worker
 from hpc_fl.bench.record import Record, interleave
 from hpc_fl.comm.measurement_cache import max_over_ranks
@@ -96,13 +96,14 @@ def time_records(ranks: int, times: int) -> list[Record]:
     ]
 
 
-def memory_records(ranks: int) -> list[Record]:
+def memory_records(per_node: int, nodes: int = 1) -> list[Record]:
     """Report the peak memory of ``ddp.compress`` above DDP's. Each subject gets new processes."""
+    ranks = per_node * nodes
     # With a fixed threshold, glibc returns freed tensors to the system, so that the peak is repeatable.
     measure = partial(run_worker, peak_memory, where=ranks, variables={"MALLOC_MMAP_THRESHOLD_": "65536"})
-    plain, records = measure(_DDP), []
+    plain, records = measure(_DDP, nodes), []
     for name in (one for one in _SUBJECTS if one.startswith("ddp.compress")):
-        peak, target = measure(name), _MEMORY_TARGETS.get(name)
+        peak, target = measure(name, nodes), _MEMORY_TARGETS.get(name)
         case = f"encoder, memory above DDP's, {name}"
         records.append(Record.of(case, peak - plain, "the model", 1.0, target, ranks=ranks, unit="models"))
     return records
@@ -138,9 +139,9 @@ def step_seconds(times: int) -> dict[str, float]:
         return dict(zip(periods, interleave(*periods.values(), times=times), strict=True))
 
 
-def peak_memory(name: str) -> float:
+def peak_memory(name: str, nodes: int) -> float:
     """Return the peak memory of a subject's first steps in model sizes, in a worker (collective)."""
-    with worker(threads=1) as (transport, _), gloo_group(transport):
+    with worker(threads=1) as (transport, _), gloo_nodes(transport, nodes):
         _period_of(name, transport)()
         peak = max_over_ranks(transport, resident()["VmHWM"])
     with torch.device("meta"):

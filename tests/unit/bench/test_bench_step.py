@@ -24,5 +24,5 @@ def test_overheads_are_held_to_a_step_without_exchange_and_to_the_memory_of_ddp(
     monkeypatch.setattr(overhead, "run_worker", lambda *_, **__: seconds)
     assert failed(overhead.time_records(2, 1)) == ["top-k"]
     peaks = {"DDP": 9.0, "ddp.compress, top-k": 10.4}
-    monkeypatch.setattr(overhead, "run_worker", lambda _, name, **__: peaks.get(name, 11.1))
+    monkeypatch.setattr(overhead, "run_worker", lambda _, name, _nodes, **__: peaks.get(name, 11.1))
     assert failed(overhead.memory_records(2)) == ["1-bit"]
