@@ -1,10 +1,10 @@
-"""What all ranks know about a call of a reduction, and the checks that a caller may postpone."""
+"""The shared description of a reduction's call, and the checks that a caller may postpone."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from math import isfinite
-from typing import Self
+from typing import Final, Self
 
 import torch
 from torch import Tensor
@@ -17,7 +17,7 @@ from hpc_fl.errors import CodecError, NotFiniteError
 
 
 class Placement(IntEnum):
-    """Where the buffers of a call are."""
+    """The kind of memory that holds the buffers of a call."""
 
     HOST = 0
     GPU = 1
@@ -25,16 +25,22 @@ class Placement(IntEnum):
     MIXED = 2
     """Some buffers are split across devices, or only some are on a GPU."""
 
-    @classmethod
-    def of(cls, buffer: object) -> Self:
+    @staticmethod
+    def of(buffer: object) -> "Placement":
         """Return the placement of one buffer."""
-        return cls(cls.MIXED if is_split(buffer) else cls.GPU if is_device_buffer(buffer) else cls.HOST)
+        if type(buffer) is Tensor and buffer.is_cpu:
+            return Placement.HOST
+        if is_split(buffer):
+            return Placement.MIXED
+        return Placement.GPU if is_device_buffer(buffer) else Placement.HOST
 
-    @classmethod
-    def of_all(cls, placements: Iterable[int]) -> Self:
+    @staticmethod
+    def of_all(placements: Iterable[int]) -> "Placement":
         """Return the placement of several buffers, given that of each."""
-        found = set(placements)
-        return cls(found.pop() if len(found) == 1 else cls.MIXED)
+        return _UNIFORM.get(frozenset(placements), Placement.MIXED)
+
+
+_UNIFORM: Final[dict[frozenset[int], Placement]] = {frozenset([one]): one for one in Placement}
 
 
 @dataclass

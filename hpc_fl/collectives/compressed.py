@@ -159,7 +159,7 @@ class Compressed(Reduction):
         self._gather_flags(np.array([not finite], np.uint8), flags)
         if finite and commit and self._residual is not None:
             self._residual.commit()
-        return tuple(np.flatnonzero(flags).tolist()) if flags.any() else ()
+        return tuple(np.flatnonzero(flags).tolist()) if 1 in flags.tobytes() else ()
 
     def _gather_flags(self, flag: NDArray[np.uint8], flags: NDArray[np.uint8]) -> None:
         self._transport.allgather(flag, flags)

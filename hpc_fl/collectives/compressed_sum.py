@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -18,13 +18,13 @@ from hpc_fl.collectives.dense.halves import Halves
 from hpc_fl.collectives.dense.shared_mean import SharedMean
 from hpc_fl.collectives.dense.short_mean import SHORT, ShortMean
 from hpc_fl.collectives.dense.twolevel import TwoLevel
-from hpc_fl.collectives.ownership import codec_for, kernel_sized
+from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rows import RowLink, not_finite
 from hpc_fl.comm.buffers import is_split
 from hpc_fl.comm.gate import gate_of
 from hpc_fl.comm.staging import on_host, uses_nccl
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, Codec, Identity, Payload
+from hpc_fl.compression import BF16, FP16, Codec, Identity
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import NotFiniteError
@@ -171,18 +171,16 @@ class Linear(Summed):
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
         rank = self._transport.rank
         takes_part = call.weights[rank] > 0
-        parts = kernel_sized(x.numel())
-        codecs = [codec_for(self.codec.at(call.number, 0), part, x.numel()) for part in parts]
-        payloads = None
+        codec, payload = self.codec.at(call.number, 0), None
         if takes_part:
             with suppress(NotFiniteError):
-                payloads = [self._encode(codec, x, part) for codec, part in zip(codecs, parts, strict=True)]
-        left_out = self._not_finite(payloads is not None or not takes_part, commit=takes_part)
-        for number, (codec, part) in enumerate(zip(codecs, parts, strict=True)):
-            payload = payloads[number] if payloads else codec.encode(part.of(x).zero_())
-            values = as_tensor(payload.parts[0]).mul_(call.shares(left_out)[rank])
+                payload = self._encode(codec, x, Piece(0, x.numel()))
+        left_out = self._not_finite(payload is not None or not takes_part, commit=takes_part)
+        payload = payload or codec.encode(x.zero_())
+        sums = [as_tensor(part).mul_(call.shares(left_out)[rank]) for part in payload.parts]
+        for values in sums:
             self._add(values)
-            codec.decode(Payload(payload.codec, payload.n, (as_array(values),), payload.meta), part.of(x))
+        codec.decode(replace(payload, parts=tuple(map(as_array, sums))), x)
         return left_out
 
 

@@ -28,7 +28,7 @@ _ALIGNMENT: Final = 16
 
 def is_on_gpu(payload: Payload) -> bool:
     """Return whether the payload has a body, all of which is on a GPU."""
-    return payload.nbytes > 0 and not any(isinstance(part, np.ndarray) for part in payload.parts)
+    return np.ndarray not in map(type, payload.parts) and payload.nbytes > 0
 
 
 def header_and_body(payload: Payload) -> tuple[NDArray[np.uint8], Tensor]:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from hpc_fl.collectives.device_payloads import BODY_TAG, MARKER, header_and_body, is_on_gpu, receive_body
 from hpc_fl.comm.staging import takes_device_memory
 from hpc_fl.comm.transport import Request, Transport
-from hpc_fl.compression import Payload
+from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.payload import ENVELOPE, Frame
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import CodecError, WireError
@@ -48,6 +48,13 @@ class Link:
     def seconds(self, messages: float, nbytes: float) -> float:
         """Return the time to send ``messages`` messages with ``nbytes`` bytes in total."""
         return messages * self.latency + nbytes / self.bandwidth
+
+
+def room_for(codec: Codec, n: int) -> int:
+    """Return the most bytes of a payload besides its envelope: the body, and the meta of each tensor."""
+    # The meta has a segment's length, or a matrix's rows and columns, in 8 bytes each.
+    numbers = len(getattr(codec, "segments", None) or ()) + 2 * len(getattr(codec, "shapes", None) or ())
+    return codec.nbytes(n) + 8 * numbers
 
 
 def other_ranks(transport: Transport) -> list[int]:

@@ -1,15 +1,11 @@
 """The division of a buffer into one shard per owner, and of each shard into the pieces that are sent."""
 
-from dataclasses import dataclass, replace
-from itertools import accumulate, pairwise
-from typing import Any, Final, Self, TypeVar
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final, Self
 
 from hpc_fl.collectives.residual import Piece
-from hpc_fl.compression.backends.signature import MAX_N
-from hpc_fl.compression.limits import lengths_of
-from hpc_fl.compression.specs import GRAIN, SparsitySpec, Spec
-
-S = TypeVar("S", bound=Spec)
+from hpc_fl.compression.specs import GRAIN
 
 _PIECE: Final = 1 << 20
 """Elements encoded and sent at once: large enough for the memory's speed, small enough to overlap."""
@@ -65,30 +61,3 @@ class ShardOwnership:
             for owner in ((first + step) % ranks for step in range(ranks))
             if index < len(self.of[owner])
         ]
-
-
-def kernel_sized(n: int) -> list[Piece]:
-    """Cut a buffer into the fewest parts of about equal length that int32 indices can address."""
-    count = max(1, -(-n // MAX_N))
-    return [Piece(n * part // count, n * (part + 1) // count) for part in range(count)]
-
-
-def codec_for(codec: S, piece: Piece, n: int) -> S:
-    """Return the codec for a piece of n elements, with its share of ``k`` and its part of ``segments``.
-
-    Raises:
-        CodecError: If ``k`` or ``segments`` do not fit n elements.
-    """
-    options: Any = codec
-    if len(piece) == n:
-        return codec
-    if isinstance(codec, SparsitySpec) and codec.k:
-        k = codec.amount(n)
-        # A piece without a share would keep its residual for ever.
-        options = replace(options, k=min(len(piece), max(1, k * piece.stop // n - k * piece.start // n)))
-    elif getattr(codec, "segments", None):
-        ends = accumulate(lengths_of(options.segments, n), initial=0)
-        inside = sorted({min(max(end, piece.start), piece.stop) for end in ends})
-        options = replace(options, segments=tuple(stop - start for start, stop in pairwise(inside)) or (0,))
-    fitted: S = options
-    return fitted

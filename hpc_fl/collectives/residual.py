@@ -37,10 +37,7 @@ class Piece:
 
 
 class Encoder(Protocol):
-    """What a :class:`Residual` needs of the codec or coder that has encoded a piece. See :class:`Codec`."""
-
-    @property
-    def keeps(self) -> tuple[str, ...]: ...
+    """The codec or coder that has encoded a piece, which can form its residual. See :class:`Codec`."""
 
     def form_residual(self, kept: Kept) -> None: ...
 
@@ -108,9 +105,14 @@ class Residual:
         self._new[piece] = codec, {name: tensor for name, tensor in new.items() if name != RESIDUAL}
         return payload
 
-    def inputs(self, encoder: Encoder, x: Tensor, piece: Piece) -> Inputs:
+    def inputs(self, x: Tensor, piece: Piece) -> Inputs:
         """Return the arrays of a piece, for a caller that runs kernels itself and then calls :meth:`keep`."""
-        return inputs_of(*self._terms(x, piece), encoder.keeps)
+        if type(x) is Tensor and x.is_cpu and self._restored is None and self.both()[0].is_cpu:
+            e, kept, c = self.on_host(piece)
+            others = {name: tensor.numpy() for name, tensor in (kept or {}).items()}
+            return Inputs(x.numpy()[piece.start : piece.stop], e, c, others)
+        part, kept, spare = self._terms(x, piece)
+        return inputs_of(part, kept, spare, tuple(kept or ()))
 
     def _terms(self, x: Tensor, piece: Piece) -> tuple[Tensor, Kept | None, Tensor]:
         """Return a piece of ``x``, its error-feedback state if any, and the memory for its next residual."""

@@ -35,8 +35,6 @@ class RowCoder(ABC):
     Call the methods that encode or sum inside :func:`hpc_fl.collectives.rows.attempt`.
     """
 
-    keeps: tuple[str, ...] = ("residual",)
-
     def __init__(self, shards: ShardOwnership) -> None:
         self.width = -(-shards.length(0) // GRAIN) * GRAIN
 
@@ -70,7 +68,7 @@ class RowCoder(ABC):
             if residual is None:
                 self._encode(Inputs(as_array(run.of(x))), beside)
             else:
-                residual.keep(self, run, self._encode(residual.inputs(self, x, run), beside))
+                residual.keep(self, run, self._encode(residual.inputs(x, run), beside))
             for target, written in zip(rows, beside, strict=True):
                 if written is not target:
                     target.copy_(written)
@@ -92,8 +90,6 @@ class RowCoder(ABC):
 
 class SignRows(RowCoder):
     """The scales and sign bits of the 1-bit and signSGD codecs. Each piece has the segments of its codec."""
-
-    keeps = ("residual", _SCALES)
 
     def __init__(self, codec: Signed, shards: ShardOwnership) -> None:
         super().__init__(shards)

@@ -15,6 +15,7 @@ from torch import Tensor
 from zlib_ng.zlib_ng import crc32
 
 from hpc_fl.collectives.call import Checks, CollectiveCall, sum_overflow_error
+from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.staging import Staged, uses_nccl
 from hpc_fl.comm.transport import Transport
 from hpc_fl.compression.arrays import all_finite, as_array, as_tensor
@@ -90,6 +91,13 @@ class RowLink:
         else:
             getattr(transport, kind)(rows, received)
         return received
+
+    def largest(self, count: int) -> int:
+        """Return the largest of the ranks' counts, by a message of the hosts."""
+        most = np.array([count], np.int64)
+        self._transport.allreduce(most, "max")
+        self._ledger.add("headers", dense_bytes(2, self.size))
+        return int(most[0])
 
     def _through_host(self, kind: Kind, rows: Any) -> Any:
         signed = np.concatenate([rows, _checksums(rows)], 1)

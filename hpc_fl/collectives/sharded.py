@@ -105,6 +105,8 @@ class Sharded(ShardedState):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._messages = SignMessages(self.codec) if type(self.codec) is OneBit else None
+        # A rank begins with its neighbour, or all would send to rank 0 first.
+        self._turns = lru_cache(1)(lambda n: self._cut(n).turns(self._transport.rank + 1))
         self._row_coder = lru_cache(1)(self._make_row_coder)
 
     @classmethod
@@ -220,8 +222,7 @@ class Sharded(ShardedState):
         """
         rank, kept, finite = self._transport.rank, {}, True
         sends: list[Request] = []
-        # A rank begins with its neighbour, or all would send to rank 0 first.
-        for owner, piece in self._shards.turns(rank + 1):
+        for owner, piece in self._turns(coder.x.numel()):
             if owner == rank and not self.encodes_own:
                 continue
             payload = coder.encode(piece) if takes_part and finite else None
@@ -247,7 +248,7 @@ class Sharded(ShardedState):
     def _spread(self, coder: PieceCoder, sums: Sequence[Payload | None]) -> None:
         """Send the own encoded ``sums`` to all ranks, and decode the sums of all owners into the buffer."""
         rank, peers = self._transport.rank, other_ranks(self._transport)
-        turns = self._shards.turns(rank + 1)
+        turns = self._turns(coder.x.numel())
         arrivals = [(coder.expect(owner, piece), piece) for owner, piece in turns if owner != rank]
         sends: list[Request] = []
         for payload in sums:

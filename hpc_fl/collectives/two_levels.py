@@ -25,13 +25,13 @@ from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.compressed_sum import scale_by_share
 from hpc_fl.collectives.dense.algorithm import floats
 from hpc_fl.collectives.nodes import Nodes
-from hpc_fl.collectives.ownership import codec_for
 from hpc_fl.collectives.residual import RESIDUAL, Piece, require_length
 from hpc_fl.collectives.rows import RowLink
 from hpc_fl.collectives.sharded_state import PLACE, SERVER, ShardedState, whole_residual
 from hpc_fl.comm.control import allgather_integers
 from hpc_fl.comm.staging import on_host
 from hpc_fl.compression.arrays import all_finite
+from hpc_fl.compression.sections import codec_for
 from hpc_fl.core.multidevice import place_like
 from hpc_fl.core.state import flatten_state, substate
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -69,7 +69,7 @@ class TwoLevels(Compressed):
         self._residual = None
         self._n: int | None = None
         self._elsewhere: Tensor | None = None
-        """What a restored residual holds outside this rank's slice, until it has joined the node's sum."""
+        """The part of a restored residual outside this rank's slice, until it has joined the node's sum."""
 
     def describe(self) -> str:
         nodes, places = self.nodes.ranks.shape
@@ -98,7 +98,8 @@ class TwoLevels(Compressed):
         rank, n = self._transport.rank, x.numel()
         if self.feedback and self._n is not None:
             require_length(x, self._n)
-        self.between.codec = codec_for(self.codec, self._slice(n, self.nodes.inside.rank), n)
+        mine = self._slice(n, self.nodes.inside.rank)
+        self.between.codec = codec_for(self.codec, mine.start, mine.stop, n)
         self._n = n
         if self._elsewhere is not None:
             x.add_(place_like(self._elsewhere, x))

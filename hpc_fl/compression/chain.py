@@ -18,6 +18,7 @@ from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indi
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.qsgd import QSGD
 from hpc_fl.compression.reading import Reading, require, require_values, validation_site
+from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.signs import OneBit, SignSGD
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_reading
 from hpc_fl.compression.specs import ChainSpec, TernarySpec
@@ -26,7 +27,7 @@ from hpc_fl.errors import CodecError, WireError
 Values = FP16 | BF16 | OneBit | SignSGD | QSGD
 
 
-class Chained(Codec):
+class Chained(KernelCodec):
     """The base class of codecs that select elements with one codec and encode their values with another.
 
     The payload holds the parts of the values' payload, then the indices. Its meta is (k, index coding, id of
@@ -46,7 +47,7 @@ class Chained(Codec):
         d1, d2 = first.contraction(n), second.contraction(first.most(n))
         return None if d1 is None or d2 is None else d1 * d2
 
-    def nbytes(self, n: int) -> int:
+    def _section_bytes(self, n: int) -> int:
         first, second = self.pair()
         k = first.most(n)
         return second.nbytes(k) + max_index_bytes(k, n)
@@ -68,7 +69,7 @@ class Chained(Codec):
         return Payload(self.id, n, (*values.parts, part), meta), extra
 
     @classmethod
-    def read(cls, payload: Payload, like: Array) -> Reading:
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
         enough = len(payload.meta) >= 3 and len(payload.parts) >= 1
         require(enough, payload, "3 meta and an index part expected")
         k, coding, codec, *meta = payload.meta

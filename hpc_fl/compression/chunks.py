@@ -9,16 +9,17 @@ from dataclasses import dataclass
 from hpc_fl.compression.arrays import move_all_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.chunks import code_bytes, low_bits, selected_count
-from hpc_fl.compression.codec import Codec, Inputs, Kept
+from hpc_fl.compression.codec import Inputs, Kept
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
+from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.sparse import sparse_reading
 from hpc_fl.compression.specs import ChunksSpec
 from hpc_fl.errors import CodecError, WireError
 
 
 @dataclass(frozen=True)
-class Chunks(ChunksSpec, Codec):
+class Chunks(ChunksSpec, KernelCodec):
     """Sends the largest elements of each fixed-size chunk, quantised to a few bits (SparseLoCo).
 
     Ties go to the lower index, and zeros are not sent. A value is a sign and one of 2^(bits-1) magnitudes:
@@ -41,7 +42,7 @@ class Chunks(ChunksSpec, Codec):
         # the best scale preserves at least 1 / k of that.
         return 1 / max(1, min(n, self.size))
 
-    def nbytes(self, n: int) -> int:
+    def _section_bytes(self, n: int) -> int:
         return 4 * -(-n // self.size) + code_bytes(n, self.size, self.keep, self.bits) + self._most_unary(n)
 
     def _most_unary(self, n: int) -> int:
@@ -64,8 +65,8 @@ class Chunks(ChunksSpec, Codec):
         backend.encode_mask(ones, unary)
         return Payload(self.id, n, (scales, codes, unary), form), {}
 
-    @staticmethod
-    def read(payload: Payload, like: Array) -> Reading:
+    @classmethod
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
         require(len(payload.meta) == 3, payload, "size, keep and bits expected as meta")
         try:
             codec = Chunks(*payload.meta)

@@ -11,9 +11,10 @@ import numpy as np
 
 from hpc_fl.compression.arrays import all_finite, move_all_like
 from hpc_fl.compression.backends import Array, backend_of
-from hpc_fl.compression.codec import Codec, Inputs, Kept
+from hpc_fl.compression.codec import Inputs, Kept
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
+from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.specs import QsgdSpec
 from hpc_fl.core import rng
 from hpc_fl.errors import NotFiniteError
@@ -23,7 +24,7 @@ _WIDTHS: Final = range(2, 9)
 
 
 @dataclass(frozen=True)
-class QSGD(QsgdSpec, Codec):
+class QSGD(QsgdSpec, KernelCodec):
     """Unbiased stochastic quantisation, with one scale per block.
 
     The rounding is a deterministic function of the seed, the party, the round and the position.
@@ -46,7 +47,7 @@ class QSGD(QsgdSpec, Codec):
     def at(self, round_: int, party_id: int) -> Self:
         return replace(self, round_=round_, party_id=party_id)
 
-    def nbytes(self, n: int) -> int:
+    def _section_bytes(self, n: int) -> int:
         return -(-n // 8) * self.width + 4 * -(-n // self.block)
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
@@ -60,8 +61,8 @@ class QSGD(QsgdSpec, Codec):
             raise NotFiniteError("the update is too close to the limit of float32 to be quantised")
         return Payload(self.id, n, (scales, codes), (self.width, self.block)), {}
 
-    @staticmethod
-    def read(payload: Payload, like: Array) -> Reading:
+    @classmethod
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
         require(len(payload.meta) == 2, payload, "width and block expected as meta")
         width, block = payload.meta
         require(width in _WIDTHS, payload, f"a width of {width} bits")

@@ -13,10 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpc_fl.compression.arrays import move_all_like, move_like
-from hpc_fl.compression.backends import Array, on_device
-from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept, encode_with_residual, require_finite
+from hpc_fl.compression.backends import Array
+from hpc_fl.compression.codec import Inputs, Kept, encode_with_residual, require_finite
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
+from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.sparse import sparse_reading
 from hpc_fl.compression.specs import RandomKSpec
 from hpc_fl.core import rng
@@ -26,7 +27,7 @@ _ROUNDS: Final = 4
 
 
 @dataclass(frozen=True)
-class RandomK(RandomKSpec, Codec):
+class RandomK(RandomKSpec, KernelCodec):
     """Sends a random subset of the elements, which depends only on the seed and the round.
 
     Attributes:
@@ -58,30 +59,27 @@ class RandomK(RandomKSpec, Codec):
         share = self.amount(n) / n if n else 1.0
         return None if self.unbiased and share < 1 else share
 
-    def nbytes(self, n: int) -> int:
+    def _section_bytes(self, n: int) -> int:
         return 4 * self.amount(n)
 
-    def encode(self, x: Buffer) -> Payload:
-        payload = super().encode(x)
-        if self.unbiased and payload.n:
+    def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
+        payload = encode_with_residual(inputs, self, self._payload)
+        if self.unbiased and payload.n and inputs.c is None:
             (values,) = payload.parts
-            with on_device(values), np.errstate(over="ignore"):
+            with np.errstate(over="ignore"):
                 values *= np.float32(payload.n / values.size)
             require_finite(values)
-        return payload
-
-    def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
-        return encode_with_residual(inputs, self, self._payload), {}
+        return payload, {}
 
     def _payload(self, g: Array) -> Payload:
         k, key = self.amount(g.size), rng.key(self.seed, _STREAM, self.round_)
         return Payload(self.id, g.size, (g[move_like(random_indices(key, g.size, k), g)],), (k, key))
 
-    @staticmethod
-    def read(payload: Payload, like: Array) -> Reading:
+    @classmethod
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
         require(len(payload.meta) == 2, payload, "k and the key of the choice expected as meta")
         k, key = payload.meta
-        require(k <= payload.n < 2**31, payload, f"{k} elements chosen")
+        require(k <= payload.n, payload, f"{k} elements chosen")
         (values,) = validated_parts(payload, validation_site(payload, like), ("float32", k))
         require_values(values, payload)
         return sparse_reading(*move_all_like([random_indices(key, payload.n, k), values], like))

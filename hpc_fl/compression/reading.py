@@ -19,7 +19,8 @@ class Reading:
     Attributes:
         add: ``add(weight, out)`` adds ``weight`` times the decoded buffer to ``out``.
         write: ``write(out)`` overwrites ``out`` with the decoded buffer. If None, :meth:`into` adds to zeros.
-        indices: The ascending int32 indices of a sparse payload, or None for a dense one.
+        indices: The ascending indices of a sparse payload, or None for a dense one. They are int32, or int64
+            in a buffer of 2^31 elements or more.
         add_part: ``add_part(weight, start, out)`` is like ``add`` for the elements from ``start``, a multiple
             of 8. It is None if the codec cannot decode a range.
         values: The float32 values at ``indices``, or None if only ``add`` yields them.
@@ -94,6 +95,9 @@ def require(sound: bool, payload: Payload, what: str) -> None:
 
 def require_scales(scales: Array, payload: Payload) -> None:
     """Raise :class:`WireError` if a scale is negative, NaN or infinite."""
+    # The bits of the finite floats without a sign are the integers below those of infinity.
+    if type(scales) is np.ndarray and np.maximum.reduce(scales.view(np.uint32), initial=0) < 0x7F800000:
+        return
     require(all_finite(scales) and not (scales < 0).any(), payload, "a scale is negative or not finite")
 
 

@@ -21,10 +21,11 @@ from torch import Tensor
 from hpc_fl.compression.arrays import as_array, as_tensor, module_of, move_all_like, move_like
 from hpc_fl.compression.backends import Array, backend_of
 from hpc_fl.compression.backends.multidevice import overlapping_segments
-from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
+from hpc_fl.compression.codec import Buffer, Inputs, Kept
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_scales, validated_parts, validation_site
+from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.specs import OneBitSpec, SignSgdSpec
 from hpc_fl.errors import CodecError
 
@@ -32,7 +33,7 @@ Layout = tuple[int, ...]
 """A sign payload's meta, which defines its segments: (block,) or (0, length, length, ...)."""
 
 
-class Signed(Codec):
+class Signed(KernelCodec):
     """The base class of the 1-bit and signSGD codecs.
 
     The residual is stored lazily, as the corrected buffer c = x + previous residual (under ``residual``) and
@@ -49,6 +50,9 @@ class Signed(Codec):
 
     keeps = ("residual", "scales")
 
+    def _section_bytes(self, n: int) -> int:
+        return -(-n // 8) + 4 * segments_in(self.layout(n), n)
+
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         g, layout = inputs.g, self.layout(inputs.g.size)
         backend, bounds = backend_of(g), move_like(self.bounds(g.size), g)
@@ -63,8 +67,8 @@ class Signed(Codec):
     def form_residual(self, kept: Kept) -> None:
         form_sign_residual(kept, self.bounds(kept["residual"].numel()))
 
-    @staticmethod
-    def read(payload: Payload, like: Array) -> Reading:
+    @classmethod
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
         n, layout = payload.n, payload.meta
         by_block = len(layout) == 1 and 0 < layout[0] < 2**63
         by_length = len(layout) > 1 and layout[0] == 0 and sum(layout[1:]) == n
@@ -137,9 +141,6 @@ class OneBit(OneBitSpec, Signed):
         longest = max(lengths_of(self.segments, n)) if self.block is None else min(self.block, n)
         return 1.0 / max(1, longest)
 
-    def nbytes(self, n: int) -> int:
-        return -(-n // 8) + 4 * segments_in(self.layout(n), n)
-
     def encode_sum(self, x: Buffer, e: Buffer, spare: Tensor, hints: Kept) -> Payload:
         return self._encode_on_device(Inputs(as_array(x, "update"), as_array(e, "second term")))[0]
 
@@ -168,9 +169,6 @@ class SignSGD(SignSgdSpec, Signed):
 
     def contraction(self, n: int) -> float | None:
         return None  # The scale does not depend on the input.
-
-    def nbytes(self, n: int) -> int:
-        return -(-n // 8) + 4
 
     def _encode(self, inputs: Inputs) -> tuple[Payload, Kept]:
         payload, others = super()._encode(inputs)

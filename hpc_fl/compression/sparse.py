@@ -13,16 +13,17 @@ from torch import Tensor
 
 from hpc_fl.compression.arrays import as_array, as_tensor, move_all_like, move_like
 from hpc_fl.compression.backends import Array, backend_of
-from hpc_fl.compression.codec import Buffer, Codec, Inputs, Kept
+from hpc_fl.compression.codec import Buffer, Inputs, Kept
 from hpc_fl.compression.indices import max_index_bytes, read_indices, write_indices
 from hpc_fl.compression.limits import lengths_of
 from hpc_fl.compression.payload import Payload
 from hpc_fl.compression.reading import Reading, require, require_values, validated_parts, validation_site
+from hpc_fl.compression.sections import KernelCodec
 from hpc_fl.compression.specs import ThresholdSpec, TopKSpec
 from hpc_fl.errors import CodecError
 
 
-class Sparse(Codec):
+class Sparse(KernelCodec):
     """The base class of codecs that send selected elements unrounded.
 
     Decoded + new residual = input + old residual holds exactly. The payload holds the values and then the
@@ -41,7 +42,7 @@ class Sparse(Codec):
             The ascending int32 indices, their float32 values, and the state other than the residual.
         """
 
-    def nbytes(self, n: int) -> int:
+    def _section_bytes(self, n: int) -> int:
         k = self.most(n)
         return 4 * k + max_index_bytes(k, n)
 
@@ -49,8 +50,8 @@ class Sparse(Codec):
         indices, values, extra = self.select(inputs)
         return sparse_payload(self.id, inputs.g.size, indices, values), extra
 
-    @staticmethod
-    def read(payload: Payload, like: Array) -> Reading:
+    @classmethod
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
         return sparse_reading(*sparse_parts(payload, like))
 
 

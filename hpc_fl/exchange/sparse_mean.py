@@ -14,16 +14,23 @@ from hpc_fl.compression import Codec, Payload
 from hpc_fl.compression.arrays import as_array, as_tensor, module_of, move_like
 from hpc_fl.compression.backends import Array, backend_of, on_device
 from hpc_fl.compression.reading import output_of, require_id
+from hpc_fl.compression.sections import sections_of
 from hpc_fl.exchange.message import Contribution
 from hpc_fl.exchange.payloads import PayloadExchange, payload_of
 
 
 class _Sums(NamedTuple):
-    """At ascending int32 ``indices``, the senders' weighted ``values`` and ``weights``, each summed."""
+    """At ascending ``indices``, the senders' weighted ``values`` and ``weights``, each summed."""
 
     indices: Array
     values: Array
     weights: Array
+
+    def within(self, section: slice) -> _Sums:
+        """Return the entries in a section, with int32 indices that count from its start."""
+        inside = (self.indices >= section.start) & (self.indices < section.stop)
+        indices = (self.indices[inside] - section.start).astype(np.int32)
+        return _Sums(indices, self.values[inside], self.weights[inside])
 
     def plus(self, other: _Sums) -> _Sums:
         backend, room = backend_of(self.values), self.indices.size + other.indices.size
@@ -59,20 +66,32 @@ class SparseMeanExchange(PayloadExchange):
         self, received: Sequence[tuple[int, Contribution]], place: int, name: str
     ) -> tuple[Array, Array]:
         """Return the indices and the values of the mean of every party's ``place``-th payload."""
-        terms = []
+        buffer, sent = self._buffers[name], []
         for rank, one in received:
             codec = self.encoders[name].codec.at(self._round, one.party_id)
             with payload_of(rank, one.party_id):
-                indices, values = _entries(codec, one.payloads[place], self._buffers[name])
+                indices, values = _entries(codec, one.payloads[place], buffer)
             if indices.size and one.weight > 0:
                 weights = module_of(values).full(values.size, one.weight, np.float32)
-                terms.append(_Sums(indices, values * np.float32(one.weight), weights))
-        if not terms:
+                sent.append(_Sums(indices, values * np.float32(one.weight), weights))
+        if not sent:
             return np.empty(0, np.int32), np.empty(0, np.float32)
-        sums = reduce(_Sums.plus, terms)
+        sums = _merged(sent, len(buffer))
         mean = sums.values
         mean /= sums.weights
         return _without_zeros(sums.indices, mean)
+
+
+def _merged(terms: Sequence[_Sums], n: int) -> _Sums:
+    """Add up terms with indices below n. Each section is merged on its own, because that takes int32."""
+    sections = sections_of(n)
+    if len(sections) == 1:
+        return reduce(_Sums.plus, terms)
+    merged = []
+    for section in sections:
+        sums = reduce(_Sums.plus, (term.within(section) for term in terms))
+        merged.append(sums._replace(indices=sums.indices.astype(np.int64) + section.start))
+    return _Sums(*map(module_of(merged[0].values).concatenate, zip(*merged, strict=True)))
 
 
 def _entries(codec: Codec, payload: Payload, scratch: Tensor) -> tuple[Array, Array]:
@@ -85,7 +104,7 @@ def _entries(codec: Codec, payload: Payload, scratch: Tensor) -> tuple[Array, Ar
     codec.decode(payload, scratch)  # A user's codec need not list its entries.
     dense = move_like(out, out)
     [indices] = dense.nonzero()
-    return indices.astype(np.int32), dense[indices]
+    return indices.astype(np.int32 if len(sections_of(out.size)) == 1 else np.int64), dense[indices]
 
 
 def _without_zeros(indices: Array, values: Array) -> tuple[Array, Array]:

@@ -13,7 +13,7 @@ from typing import ClassVar, Final, Literal
 from torch import Tensor
 
 from hpc_fl.collectives.dense.algorithm import keep_alive_on_error, wait_all
-from hpc_fl.collectives.messages import PendingPayload, progress, send_gossip, sent_by
+from hpc_fl.collectives.messages import PendingPayload, progress, room_for, send_gossip, sent_by
 from hpc_fl.collectives.rows import rows_device
 from hpc_fl.comm.transport import Request, Transport
 from hpc_fl.compression import Codec, Payload
@@ -149,7 +149,7 @@ class IncomingPayloads:
 
     def __init__(self, transport: Transport, codec: Codec, routes: Routes, rows: Tensor) -> None:
         self._transport, self.codec, self._rows, self._n = transport, codec, rows, rows.shape[1]
-        self._nbytes = codec.nbytes(self._n)
+        self._nbytes = room_for(codec, self._n)
         self._expected = deque(routes.received)
         self._posted: deque[tuple[Received, PendingPayload]] = deque()
         for _ in range(_POSTED):

@@ -16,7 +16,7 @@ from torch import Tensor
 from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.collective import CollectiveQueue, Running, check_threads
 from hpc_fl.collectives.dense.algorithm import TAG, keep_alive_on_error, wait_all
-from hpc_fl.collectives.messages import send_gossip
+from hpc_fl.collectives.messages import room_for, send_gossip
 from hpc_fl.collectives.reduction import Ranks, is_communicator, transport_of
 from hpc_fl.comm.buffers import unusable_buffer_error
 from hpc_fl.comm.staging import uses_nccl
@@ -151,7 +151,7 @@ class NeighborAllreduce:
             buffer.detach().copy_(torch.from_numpy(row).view(buffer.shape))
 
     def _compare_lengths(self, routes: Routes, n: int, itemsize: int) -> None:
-        longest = n * itemsize if self._codec is None else self._codec.nbytes(n) + ENVELOPE
+        longest = n * itemsize if self._codec is None else room_for(self._codec, n) + ENVELOPE
         if not 0 < longest <= MAX_UNCHECKED_BYTES:
             self._ledger.add("headers", compare_lengths(self._transport, routes, n, itemsize))
 

@@ -21,7 +21,7 @@ from hpc_fl.optimizers.delay_compensation import Method, residual_damping
 
 
 class _Undelivered(NamedTuple):
-    """What :meth:`BucketReductions.deliver` needs of a bucket's exchange."""
+    """The results of a bucket's exchange that :meth:`BucketReductions.deliver` needs."""
 
     own_norm: Tensor | None
     small_result: Tensor | None

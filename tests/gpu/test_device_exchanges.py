@@ -13,7 +13,7 @@ from standin import mpi
 
 from hpc_fl.collectives import reduction
 from hpc_fl.comm.threads.transport import run_ranks
-from hpc_fl.compression import BF16, FP16, QSGD, Chunks, OneBit, SignSGD, Ternary, TopK
+from hpc_fl.compression import BF16, FP16, QSGD, Chunks, OneBit, RandomK, SignSGD, Ternary, Threshold, TopK
 from hpc_fl.core.multidevice import DeviceLayout
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import TransportError
@@ -55,7 +55,7 @@ def test_property_of_two_levels_on_gpus(law, case):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded"])
+@pytest.mark.parametrize("case", ["onebit", "chunks", "topk", "bounded", "split"])
 @pytest.mark.parametrize("law", ONE_LEVEL_LAWS)
 def test_property_of_one_level_on_gpus(law, case):
     mpi.run_ranks("aaa", lambda transport: law(transport, CASES[case], "cuda"))
@@ -66,6 +66,12 @@ REDUCTIONS = {
     "chunks": {"codec": Chunks(512, 16, 1)},
     "topk": {"codec": TopK(ratio=0.01)},
     "bounded": {"codec": TopK(ratio=0.01), "scheme": "bounded"},
+    "gather": {"codec": TopK(ratio=0.01), "scheme": "gather"},
+    "split": {"codec": TopK(ratio=0.01), "scheme": "split"},
+    "full split": {"codec": TopK(ratio=0.4), "scheme": "split"},
+    "threshold": {"codec": Threshold(2.0)},
+    "threshold above all": {"codec": Threshold(1e6)},
+    "randomk": {"codec": RandomK(0.1)},
     "vote": {"codec": SignSGD()},
     "fp16": {"codec": FP16()},
     "bf16": {"codec": BF16()},
@@ -108,6 +114,14 @@ def test_reduction_copies_no_payload_to_the_host(backend, case, hosts):
     for _, activity in found:
         assert_no_payload_reaches_the_host(activity)
     assert_close_to_the_cpu(found, REDUCTIONS[case], hosts)
+
+
+def test_the_exact_sum_of_many_nodes_copies_no_payload_to_the_host():
+    options, hosts = {"codec": TopK(ratio=0.05), "scheme": "exact"}, "abcdefghij"
+    found = mpi.run_ranks(hosts, two_calls(options, lambda x, _: x.cuda()))
+    for _, activity in found:
+        assert_no_payload_reaches_the_host(activity)
+    assert_close_to_the_cpu(found, options, hosts)
 
 
 def mixed(x, rank):

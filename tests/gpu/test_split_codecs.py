@@ -3,6 +3,7 @@
 import pytest
 import standin
 import torch
+from laws import section_laws
 from laws.codec_laws import CASES
 from split_buffers import HALVES, LARGE, MARKS, ODD, N, codec_named, normal, on_host, unsplit
 
@@ -117,3 +118,20 @@ def test_unusable_split_buffers_are_rejected():
         TopK(0.1).encode(ODD.zeros(dtype=torch.float64))
     with pytest.raises(CodecError, match=r"spare: on cuda:0, the buffer is on cuda:1\[0:37\]"):
         TopK(0.1).encode_keeping(ODD.zeros(), None, unsplit("cuda:0").zeros())
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("split", [False, True])
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("law", section_laws.LAWS)
+def test_a_buffer_of_several_sections(law, case, split, monkeypatch):
+    section_laws.lower_the_limit(monkeypatch)
+    layout = DeviceLayout.of([(500, "cuda:0"), (section_laws.N - 500, "cuda:1")])
+    law(CASES[case](section_laws.N), layout.distribute if split else torch.Tensor.cuda)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", ["choco onebit", "diloco"])
+def test_an_exchange_of_several_sections(case, monkeypatch):
+    section_laws.lower_the_limit(monkeypatch)
+    section_laws.EXCHANGES[case]("cuda")

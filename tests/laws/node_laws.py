@@ -23,6 +23,7 @@ CASES = {
     "topk-k": {"codec": TopK(k=3)},
     "topk-segments": {"codec": TopK(ratio=0.1, segments=(7, 0, 600, N - 607))},
     "bounded": {"codec": TopK(ratio=0.02, schedule=WarmUp(2)), "scheme": "bounded"},
+    "split": {"codec": TopK(ratio=0.05), "scheme": "split"},
     "regions": {"codec": TopK(ratio=0.05), "scheme": "regions", "refresh": 2},
 }
 

@@ -10,7 +10,7 @@
 
 K is the size of the union. The first three are exact and give the same sum, up to the order of adding. They
 compress their indices, so they send fewer bytes than the formulas say. :mod:`.fixed` has ``bounded``, and the
-form of ``gather`` that stays on a GPU.
+forms of ``gather`` and ``split`` that stay on a GPU.
 """
 
 import logging
@@ -29,10 +29,9 @@ from hpc_fl.collectives.agreement import handshake
 from hpc_fl.collectives.call import CollectiveCall, sum_overflow_error
 from hpc_fl.collectives.compressed import Compressed
 from hpc_fl.collectives.messages import Link
-from hpc_fl.collectives.ownership import codec_for, kernel_sized
 from hpc_fl.collectives.residual import Piece
 from hpc_fl.collectives.rows import FEW_RANKS, RowLink, add_entries, attempt, rows_device
-from hpc_fl.collectives.sparse.fixed import Bounded, Selection, gather_is_cheap, padded_gather
+from hpc_fl.collectives.sparse.fixed import Bounded, PaddedSplit, Selection, gather_is_cheap, padded_gather
 from hpc_fl.collectives.sparse.output import output_for
 from hpc_fl.collectives.sparse.scheme import Peers, SparseCall, SparseScheme
 from hpc_fl.collectives.sparse.split import REFRESH, Regions, SplitScheme
@@ -41,6 +40,7 @@ from hpc_fl.collectives.sparse.whole import Gather, SparseDoubling
 from hpc_fl.compression.arrays import HOST, all_finite, as_array, as_tensor, move_all_like
 from hpc_fl.compression.backends import Array
 from hpc_fl.compression.codec import Inputs
+from hpc_fl.compression.sections import codec_for, sections_of
 from hpc_fl.compression.sparse import Sparse, Threshold, TopK, sparse_parts
 from hpc_fl.errors import CodecError, NotFiniteError
 
@@ -52,7 +52,9 @@ BOUNDED: Final = "bounded"
 EXACT: Final[dict[str, type[SparseScheme]]] = {one.name: one for one in (Gather, SparseDoubling, SplitScheme)}
 """The schemes that compute the exact sum, among which ``exact`` chooses."""
 SCHEMES: Final = (AUTO, ANY_EXACT, *EXACT, Regions.name, BOUNDED)
-_PADDED: Final = "padded gather"
+_PADDED_GATHER: Final = "padded gather"
+_PADDED_SPLIT: Final = "padded split"
+_IN_ROWS: Final = (AUTO, ANY_EXACT, Gather.name, SplitScheme.name, BOUNDED)
 _FULLEST_NODE: Final = 32
 """The ranks of a single node have no link to save. More ranks than these simulate a node each."""
 _LARGEST: Final = float(np.finfo(np.float32).max)
@@ -113,12 +115,13 @@ class SparseSum(Compressed):
         makers: dict[str, Callable[[Peers], SparseScheme]] = {**EXACT, **split}
         names = [self.scheme] if self.scheme in makers else list(EXACT)
         self._schemes = {name: makers[name](self._peers) for name in names}
+        self._choice: dict[object, SparseScheme] = {}
 
     def describe(self) -> str:
         return f"{self.name} by {self._chosen}"
 
     def _reduce(self, x: Tensor, call: CollectiveCall) -> tuple[int, ...]:
-        rank, parts = self._transport.rank, kernel_sized(x.numel())
+        rank, parts = self._transport.rank, [Piece(one.start, one.stop) for one in sections_of(x.numel())]
         if len(parts) == 1:
             left_out = self._reduce_part(x, parts[0], call)
         else:  # All parts must exclude the same ranks.
@@ -133,7 +136,7 @@ class SparseSum(Compressed):
 
     def _reduce_part(self, x: Tensor, part: Piece, call: CollectiveCall) -> tuple[int, ...]:
         """Reduce a part of the buffer, and write its next residual without committing that."""
-        codec = codec_for(self.codec.at(call.number, self._transport.rank), part, x.numel())
+        codec = codec_for(self.codec.at(call.number, self._transport.rank), part.start, part.stop, x.numel())
         name = self._fixed_scheme(codec, len(part), call)
         if name is None:
             return self._reduce_on_host(codec, x, part, call)
@@ -141,6 +144,8 @@ class SparseSum(Compressed):
         link, mine = RowLink(self._transport, self.ledger, call), self._selection(codec, x, part, call)
         if name == BOUNDED:
             write, left_out, dropped = Bounded(len(part), len(mine.values), link.size).reduce(link, mine)
+        elif name == _PADDED_SPLIT:
+            write, left_out, dropped = PaddedSplit(len(part), link.size).reduce(link, mine)
         else:
             write, left_out, dropped = padded_gather(link, mine)
         if self._residual is not None and dropped is not None:
@@ -150,16 +155,27 @@ class SparseSum(Compressed):
 
     def _fixed_scheme(self, codec: Sparse, n: int, call: CollectiveCall) -> str | None:
         """Return the scheme of :mod:`.fixed` for this call, or None for variable messages on the host."""
-        if type(codec) is not TopK or self.global_k or self.scheme not in (AUTO, ANY_EXACT, BOUNDED):
+        size, on_gpus = self._transport.size, call.stays_on_gpus(self._transport)
+        if not (on_gpus or size > FEW_RANKS or self.scheme == BOUNDED) or self.scheme not in _IN_ROWS:
             return None
-        size, k = self._transport.size, codec.most(n)
-        if not k or self.scheme == BOUNDED:
-            return BOUNDED if k else None
+        if type(codec) not in (TopK, Threshold) or self.global_k or not (k := codec.most(n)):
+            return None
+        if self.scheme == BOUNDED:
+            return BOUNDED
+        if type(codec) is Threshold or self.scheme == SplitScheme.name:
+            return _PADDED_SPLIT if on_gpus else None
+        return self._top_k_scheme(n, k, on_gpus=on_gpus)
+
+    def _top_k_scheme(self, n: int, k: int, *, on_gpus: bool) -> str | None:
+        """Choose :meth:`_fixed_scheme` by the bytes on a node's link."""
+        size = self._transport.size
         per_node = 1 if self._per_node == size > _FULLEST_NODE else self._per_node
-        if size > FEW_RANKS and not gather_is_cheap(n, k, size, per_node):
-            return BOUNDED if self.scheme == AUTO and self.feedback else None
-        many_peers = self.scheme == AUTO and size > max(FEW_RANKS, per_node)
-        return _PADDED if many_peers or call.stays_on_gpus(self._transport) else None
+        gathers = self.scheme == Gather.name or size <= FEW_RANKS or gather_is_cheap(n, k, size, per_node)
+        if self.scheme == AUTO and self.feedback and not gathers:
+            return BOUNDED
+        if on_gpus:
+            return _PADDED_GATHER if gathers else _PADDED_SPLIT
+        return _PADDED_GATHER if self.scheme == AUTO and gathers and size > per_node else None
 
     def _announce(self, name: str) -> None:
         if name != self._chosen and self._transport.rank == 0:
@@ -171,13 +187,14 @@ class SparseSum(Compressed):
         found: list[Array] = []
         takes_part = call.weights[self._transport.rank] > 0
         failed = attempt(x, lambda: found.extend(self._select(codec, x, part) if takes_part else ()))
-        if found:
+        if found and found[0].size:
             return Selection(as_tensor(found[0]), as_tensor(found[1]), failed)
-        indices = torch.arange(codec.most(len(part)), dtype=torch.int32, device=rows_device(x))
+        count = codec.most(len(part)) if type(codec) is TopK else 1
+        indices = torch.arange(count, dtype=torch.int32, device=rows_device(x))
         return Selection(indices, torch.zeros_like(indices, dtype=torch.float32), failed)
 
     def _reduce_on_host(self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall) -> tuple[int, ...]:
-        rank, output = self._transport.rank, output_for(part.of(x))
+        rank, output = self._transport.rank, output_for(x if len(part) == x.numel() else part.of(x))
         selected, code = self._selected(codec, x, part, call)
         counts = self._gather_counts(code)
         if _TOO_LARGE in counts:
@@ -204,11 +221,10 @@ class SparseSum(Compressed):
         """Gather the ranks' counts. Unless all have restored the same choices, reset these on all."""
         agreed = self._agreed()
         digest = crc32(struct.pack(f"{len(agreed)}d", *agreed)) >> 1
-        digests, counts = np.divmod(self._peers.allgather((digest << 32) + code - _TOO_LARGE)[:, 0], 1 << 32)
-        if (digests != digest).any():
+        words = self._peers.allgather((digest << 32) + code - _TOO_LARGE).ravel().tolist()
+        if not min(words) >> 32 == digest == max(words) >> 32:
             self._set_agreed([1.0])
-        codes: list[int] = (counts + _TOO_LARGE).tolist()
-        return codes
+        return [(word & 0xFFFFFFFF) + _TOO_LARGE for word in words]
 
     def _selected(
         self, codec: Sparse, x: Tensor, part: Piece, call: CollectiveCall
@@ -232,13 +248,16 @@ class SparseSum(Compressed):
             return sparse_parts(self._encode(codec, x, part), HOST)
         if self._residual is None:
             return codec.select(Inputs(as_array(part.of(x))))[:2]
-        indices, values, others = codec.select(self._residual.inputs(codec, x, part))
+        indices, values, others = codec.select(self._residual.inputs(x, part))
         self._residual.keep(codec, part, others)
         return indices, values
 
     def choose(self, load: SparseCall) -> SparseScheme:
         """Return the cheapest scheme on the host for ``load``. Every rank makes the same choice."""
-        return min(self._schemes.values(), key=lambda scheme: scheme.seconds(load, self.link))
+        key = load.n, load.counts, load.growth, load.keep
+        if key not in self._choice:
+            self._choice = {key: min(self._schemes.values(), key=lambda one: one.seconds(load, self.link))}
+        return self._choice[key]
 
     def state(self) -> dict[str, Tensor]:
         """Return ``residual`` and ``agreed``, with which a resumed run makes the same choices.

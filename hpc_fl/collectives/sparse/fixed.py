@@ -1,10 +1,13 @@
-"""Sums of top-k selections in messages of a fixed size, which stay on a GPU and suit any number of ranks.
+"""Sums of selections in messages of one size, which stay on a GPU and suit any number of ranks.
 
-``padded gather`` is exact: every rank sends its k entries to all. ``bounded`` sends O(k) bytes for any P::
+``padded gather`` is exact: every rank sends its k entries to all. The other two schemes have owners::
 
-    select      each rank's k largest elements, each of which goes to the rank that owns its index
-    owner       sums what it has received, and sends the largest KEPT k / P of its sums to all
+    select      each rank's selected elements, each of which goes to the rank that owns its index
+    owner       sums what it has received, and sends sums to all
     sender      returns to its residual each element that is not in the result
+
+With ``padded split`` an owner sends all its sums, which is exact. With ``bounded`` it sends the largest
+KEPT k / P, so that a rank sends O(k) bytes for any P.
 
 An owner has one element of every P consecutive ones, at a pseudo-random place. Each rank therefore sends
 about k / P elements to each owner, wherever its large elements cluster. After Li, Hoefler: Near-Optimal
@@ -12,7 +15,9 @@ Sparse Allreduce for Distributed Deep Learning (Ok-Topk), PPoPP 2022, which bala
 """
 
 import math
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import torch
@@ -26,8 +31,10 @@ from hpc_fl.collectives.rows import (
     attempt,
     contributions,
     for_kernel,
+    not_finite,
     sum_sparse_rows,
 )
+from hpc_fl.compression.arrays import chunks
 from hpc_fl.compression.backends import backend_of
 
 KEPT: Final = 6
@@ -40,6 +47,7 @@ _DEVIATIONS: Final = 4
 """A row has room for its expected entries plus so many standard deviations. Others stay in the residual."""
 _CHEAP_SHARE: Final = 1 / 12
 """An exact sum is cheap while it puts at most this share of a dense ring's bytes on a node's link."""
+_WRITTEN_AT_ONCE: Final = 1 << 22
 _GOLDEN: Final = 2654435761
 """Knuth's multiplicative hash."""
 
@@ -80,42 +88,49 @@ def padded_gather(link: RowLink, mine: Selection) -> FixedSum:
     return FixedSum(lambda x: sum_sparse_rows(indices, values, x) if len(indices) else x.zero_(), left_out)
 
 
-class Bounded:
-    """The bounded sum of k of n elements from each of ``ranks`` ranks."""
+class _OwnersSum(ABC):
+    """The base class of the sums in which each of ``ranks`` ranks owns some of the n elements.
 
-    def __init__(self, n: int, k: int, ranks: int) -> None:
-        self._ranks, self._width, expected = ranks, -(-n // ranks), k / ranks
-        self._room = min(self._width, k, math.ceil(expected + _DEVIATIONS * math.sqrt(expected)))
-        self._kept = min(self._width, math.ceil(KEPT * expected))
+    An element is sent as its value and the number of its block of P elements, which the owner completes.
+    """
 
-    @property
-    def row_bytes(self) -> int:
-        """The bytes that a rank sends to each other one."""
-        return _ENTRY_BYTES * (self._room + self._kept)
+    def __init__(self, n: int, ranks: int) -> None:
+        self._ranks, self._width = ranks, -(-n // ranks)
+
+    @abstractmethod
+    def _room(self, link: RowLink, counts: Tensor) -> int:
+        """Return the entries of a row to an owner, equal on all ranks, given the own ``counts`` (P,)."""
+
+    @abstractmethod
+    def _sent_sums(self, link: RowLink, sums: Tensor) -> Rows:
+        """Return the row in which an owner sends ``sums``, one for each block, or some with their blocks."""
+
+    def _dropped(
+        self, result: Sequence[Tensor], owners: Tensor, blocks: Tensor, fits: Tensor
+    ) -> Tensor | None:
+        """Return :attr:`FixedSum.dropped`."""
+        return None
 
     def reduce(self, link: RowLink, mine: Selection) -> FixedSum:
-        """Sum the ranks' selections, and keep each owner's largest sums. Every rank must call this."""
+        """Sum the ranks' selections, none of which is empty. Every rank must call this."""
         blocks = mine.indices.long() // self._ranks
-        owners = (mine.indices + self._shift(blocks)) % self._ranks
-        rows, fits = self._rows_for(owners, blocks, mine.values)
+        owners = (mine.indices + _rotation(blocks)) % self._ranks
+        rows, fits = self._rows_for(link, owners, blocks, mine.values)
         received = link.exchange("alltoall", Rows(rows, mine.failed))
-        (kept, values), left_out = link.conclude(
-            received.failed, lambda shares: link.exchange("allgather", self._largest(received, shares))
-        )
-        blocks_kept, owner = kept.long(), torch.arange(self._ranks, device=kept.device)[:, None]
-        indices = blocks_kept * self._ranks + (owner - self._shift(blocks_kept)) % self._ranks
-        keys, wanted = (owner * self._width + blocks_kept).view(-1), owners * self._width + blocks
-        found = keys[torch.searchsorted(keys, wanted).clamp_(max=len(keys) - 1)] == wanted
-        return FixedSum(
-            lambda x: add_entries(x.zero_(), indices.view(-1), values.view(-1)), left_out, ~(fits & found)
-        )
 
-    @staticmethod
-    def _shift(blocks: Tensor) -> Tensor:
-        """Return the rotation of the owners in each block of P elements."""
-        return blocks * _GOLDEN >> 16
+        def add_up(shares: list[float]) -> Rows:
+            (arrived, values), factors = contributions(received, shares)
+            sums = values.new_zeros(self._width + values.shape[1])
+            if len(arrived):
+                sum_sparse_rows(arrived, values.mul_(factors), sums)
+            return link.exchange("allgather", self._sent_sums(link, sums[: self._width]))
 
-    def _rows_for(self, owners: Tensor, blocks: Tensor, values: Tensor) -> tuple[list[Tensor], Tensor]:
+        result, left_out = link.conclude(received.failed, add_up)
+        return FixedSum(partial(self._write, result), left_out, self._dropped(result, owners, blocks, fits))
+
+    def _rows_for(
+        self, link: RowLink, owners: Tensor, blocks: Tensor, values: Tensor
+    ) -> tuple[list[Tensor], Tensor]:
         """Return each owner's row of blocks and values, and whether each element has found room in one.
 
         A row is padded with zeros in blocks past the last one, so that its blocks still ascend.
@@ -123,26 +138,74 @@ class Bounded:
         device, k = values.device, len(values)
         ordered, order = owners.sort(stable=True)
         starts = torch.searchsorted(ordered, torch.arange(self._ranks + 1, device=device))
-        slots = torch.arange(self._room, device=device)
+        slots = torch.arange(self._room(link, starts[1:] - starts[:-1]), device=device)
         places = starts[:-1, None] + slots
         filled, taken = places < starts[1:, None], order[places.clamp_(max=k - 1)]
-        has_room = torch.arange(k, device=device) - starts[ordered] < self._room
+        has_room = torch.arange(k, device=device) - starts[ordered] < len(slots)
         rows = [blocks[taken].where(filled, slots + self._width).int(), values[taken].where(filled, 0.0)]
         return rows, torch.empty_like(has_room).index_copy_(0, order, has_room)
 
-    def _largest(self, received: Rows, shares: list[float]) -> Rows:
-        """Return the row of this owner's largest sums, with ascending blocks."""
-        (blocks, values), factors = contributions(received, shares)
-        sums = values.new_zeros(self._width + self._room)
-        if len(blocks):
-            sum_sparse_rows(blocks, values.mul_(factors), sums)
-        kept, largest = (
-            torch.arange(self._kept, dtype=torch.int32, device=sums.device),
-            sums.new_zeros(self._kept),
-        )
-        arrays = for_kernel(sums[: self._width]), None, None, for_kernel(kept), for_kernel(largest), 0.0
-        overflowed = attempt(sums, lambda: backend_of(sums).add_topk(*arrays))
-        return Rows([kept[None], largest[None]], overflowed)
+    def _write(self, result: Sequence[Tensor], x: Tensor) -> None:
+        """Overwrite ``x`` with the owners' rows, a few columns at a time to bound the indices' memory."""
+        *named, values = result
+        owner = torch.arange(self._ranks, device=values.device)[:, None]
+        x.zero_()
+        for columns in chunks(values.shape[1], max(1, _WRITTEN_AT_ONCE // self._ranks)):
+            every = partial(torch.arange, columns.start, columns.stop, device=values.device)
+            blocks = named[0][:, columns].long() if named else every()
+            indices = blocks * self._ranks + (owner - _rotation(blocks)) % self._ranks
+            add_entries(x, indices.view(-1), values[:, columns].reshape(-1))
+
+
+def _rotation(blocks: Tensor) -> Tensor:
+    """Return the rotation of the owners in each block of P elements."""
+    return blocks * _GOLDEN >> 16
+
+
+def _largest(sums: Tensor, count: int) -> Rows:
+    """Return the row of the ``count`` largest sums, with ascending blocks."""
+    blocks, largest = torch.arange(count, dtype=torch.int32, device=sums.device), sums.new_zeros(count)
+    arrays = for_kernel(sums), None, None, for_kernel(blocks), for_kernel(largest), 0.0
+    overflowed = attempt(sums, lambda: backend_of(sums).add_topk(*arrays))
+    return Rows([blocks[None], largest[None]], overflowed)
+
+
+class PaddedSplit(_OwnersSum):
+    """The exact sum of selections of any sizes. The host waits twice, for the longest row of each phase."""
+
+    def _room(self, link: RowLink, counts: Tensor) -> int:
+        return link.largest(int(counts.max()))
+
+    def _sent_sums(self, link: RowLink, sums: Tensor) -> Rows:
+        count = max(1, link.largest(int(sums.count_nonzero())))
+        # An entry takes twice the bytes of a value.
+        return _largest(sums, count) if 2 * count < len(sums) else Rows([sums[None]], not_finite(sums))
+
+
+class Bounded(_OwnersSum):
+    """The bounded sum of k of n elements from each of ``ranks`` ranks."""
+
+    def __init__(self, n: int, k: int, ranks: int) -> None:
+        super().__init__(n, ranks)
+        expected = k / ranks
+        self._entries = min(self._width, k, math.ceil(expected + _DEVIATIONS * math.sqrt(expected)))
+        self._kept = min(self._width, math.ceil(KEPT * expected))
+
+    @property
+    def row_bytes(self) -> int:
+        """The bytes that a rank sends to each other one."""
+        return _ENTRY_BYTES * (self._entries + self._kept)
+
+    def _room(self, link: RowLink, counts: Tensor) -> int:
+        return self._entries
+
+    def _sent_sums(self, link: RowLink, sums: Tensor) -> Rows:
+        return _largest(sums, self._kept)
+
+    def _dropped(self, result: Sequence[Tensor], owners: Tensor, blocks: Tensor, fits: Tensor) -> Tensor:
+        owner = torch.arange(self._ranks, device=owners.device)[:, None]
+        keys, wanted = (owner * self._width + result[0]).view(-1), owners * self._width + blocks
+        return ~(fits & (keys[torch.searchsorted(keys, wanted).clamp_(max=len(keys) - 1)] == wanted))
 
 
 def gather_is_cheap(n: int, k: int, ranks: int, per_node: int) -> bool:

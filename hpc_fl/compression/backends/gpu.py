@@ -12,7 +12,7 @@ from hpc_fl.compression.backends.cuda import Cuda
 from hpc_fl.compression.backends.cupy_launcher import import_cupy
 from hpc_fl.compression.backends.device import gpu_index, on_device
 from hpc_fl.compression.backends.signature import Array
-from hpc_fl.errors import CodecError, HpcFlError
+from hpc_fl.errors import CodecError, HpcFlError, NotFiniteError
 
 
 class _Unchecked(threading.local):
@@ -69,13 +69,18 @@ class GpuBackend(Backend):
         check_streams()
 
     def attempt(self, kernels: Callable[[], object]) -> Array:
-        _unchecked.attempting = True
+        _unchecked.attempting, raised = True, False
         try:
             kernels()
+        except NotFiniteError:  # A kernel that returns a count has waited for its verdict.
+            raised = True
         finally:
             _unchecked.attempting = False
         with on_device(self._device):
-            return self._kernels.take_error()
+            failed = self._kernels.take_error()
+            if raised:
+                failed.fill(True)
+            return failed
 
     def _call(self, name: str, /, *given: Any, **named: Any) -> Any:
         indices = sorted({index for index in map(gpu_index, (*given, *named.values())) if index is not None})

@@ -256,6 +256,5 @@ def test_python_calls_do_not_grow_with_single_rank_nodes(codec):
 )
 @pytest.mark.parametrize("law", [LAWS[0], node_laws.law_ranks_that_are_not_finite_are_excluded])
 def test_a_buffer_beyond_the_kernels_indices_is_reduced_in_parts(law, options, monkeypatch):
-    monkeypatch.setattr(ownership, "MAX_N", 400)
     monkeypatch.setattr(signature, "MAX_N", 400)
     run_ranks(3, lambda transport: law(transport, options, "cpu"))

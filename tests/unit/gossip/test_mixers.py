@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from hpc_fl.comm.threads.transport import run_ranks, solo
 from hpc_fl.comm.transport import Transport
-from hpc_fl.compression import BF16, FP16, Codec, LowRank, SignSGD, Threshold, TopK
+from hpc_fl.compression import BF16, FP16, Codec, LowRank, OneBit, SignSGD, Threshold, TopK
 from hpc_fl.core.telemetry import Ledger
 from hpc_fl.errors import CodecError, TransportError
 from hpc_fl.gossip import (
@@ -273,3 +273,17 @@ def test_choco_with_low_rank_codec_reaches_consensus() -> None:
         torch.testing.assert_close(rows.mean(0), mean, rtol=1e-4, atol=1e-4)
 
     run_ranks(1, law)
+
+
+@pytest.mark.parametrize(
+    "codec", [OneBit(segments=(16,) * 400), LowRank(1, ((4, 4),) * 400)], ids=["onebit", "lowrank"]
+)
+def test_a_model_of_many_tensors_fits_the_receive_buffer(codec) -> None:
+    def work(transport):
+        mixer = DeepSqueezeMixer(transport, Ledger(), [[0], [1]], codec, 1.0)
+        row = torch.full((1, 6400), float(transport.rank))
+        mixer.mix(row, MixingMatrix.from_dense(np.full((2, 2), 0.5)), 0)
+        mixer.close()
+        torch.testing.assert_close(row, torch.full_like(row, 0.5))
+
+    run_ranks(2, work)

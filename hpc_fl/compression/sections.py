@@ -1,0 +1,123 @@
+"""The encoding of buffers that are too long for the kernels' int32 indices, in sections.
+
+The payload of such a buffer joins those of its sections::
+
+    parts   the parts of each section in turn
+    meta    for each section: its number of parts, its number of meta, and its meta
+"""
+
+from abc import abstractmethod
+from dataclasses import replace
+from itertools import accumulate, pairwise
+from typing import Any, TypeVar
+
+from hpc_fl.compression.arrays import as_tensor, module_of
+from hpc_fl.compression.backends import Array, on_device, signature
+from hpc_fl.compression.codec import Codec, Inputs, Kept
+from hpc_fl.compression.limits import lengths_of
+from hpc_fl.compression.payload import Payload
+from hpc_fl.compression.reading import Reading, require
+from hpc_fl.compression.specs import ChainSpec, SparsitySpec, Spec
+
+S = TypeVar("S", bound=Spec)
+
+
+def sections_of(n: int) -> list[slice]:
+    """Cut n elements into the fewest sections of about equal length that int32 indices can address."""
+    count = max(1, -(-n // signature.MAX_N))
+    return [slice(n * number // count, n * (number + 1) // count) for number in range(count)]
+
+
+def codec_for(codec: S, start: int, stop: int, n: int) -> S:
+    """Return the codec for a range of n elements, with its share of ``k`` and its part of ``segments``.
+
+    Raises:
+        CodecError: If ``k`` or ``segments`` do not fit n elements.
+    """
+    options: Any = codec
+    if stop - start == n:
+        return codec
+    if isinstance(codec, ChainSpec):
+        options = replace(options, sparsifier=codec_for(codec.sparsifier, start, stop, n))
+    elif isinstance(codec, SparsitySpec) and codec.k:
+        k = codec.amount(n)
+        # A range without a share would keep its residual for ever.
+        options = replace(options, k=min(stop - start, max(1, k * stop // n - k * start // n)))
+    elif getattr(codec, "segments", None):
+        ends = accumulate(lengths_of(options.segments, n), initial=0)
+        inside = sorted({min(max(end, start), stop) for end in ends})
+        options = replace(options, segments=tuple(last - first for first, last in pairwise(inside)) or (0,))
+    fitted: S = options
+    return fitted
+
+
+class KernelCodec(Codec):
+    """The base class of the built-in codecs that use int32 indices. A subclass handles one section."""
+
+    @abstractmethod
+    def _section_bytes(self, n: int) -> int:
+        """Return :meth:`Codec.nbytes` for a section."""
+
+    @classmethod
+    @abstractmethod
+    def _read_section(cls, payload: Payload, like: Array) -> Reading:
+        """Return :meth:`Codec.read` for a section."""
+
+    def nbytes(self, n: int) -> int:
+        if n <= signature.MAX_N:
+            return self._section_bytes(n)
+        return sum(codec_for(self, s.start, s.stop, n).nbytes(s.stop - s.start) for s in sections_of(n))
+
+    def _encode_on_device(self, inputs: Inputs) -> tuple[Payload, Kept]:
+        with on_device(inputs.g):
+            return self._encode(inputs) if inputs.g.size <= signature.MAX_N else self._encode_sections(inputs)
+
+    def _encode_sections(self, inputs: Inputs) -> tuple[Payload, Kept]:
+        """Encode each section. The error-feedback state is only the residual, which is never lazy."""
+        n, parts, meta = inputs.g.size, list[Array](), list[int]()
+        for section in sections_of(n):
+            codec = codec_for(self, section.start, section.stop, n)
+            e, c = (None if whole is None else whole[section] for whole in (inputs.e, inputs.c))
+            payload, others = codec._encode(Inputs(inputs.g[section], e, c))
+            if c is not None:  # Forming a residual clears its scales, which the payload shares.
+                copies = {name: tensor.clone() for name, tensor in others.items()}
+                codec.form_residual({"residual": as_tensor(c), **copies})
+            parts += payload.parts
+            meta += len(payload.parts), len(payload.meta), *payload.meta
+        return Payload(self.id, n, tuple(parts), tuple(meta)), {}
+
+    @classmethod
+    def read(cls, payload: Payload, like: Array) -> Reading:
+        if payload.n <= signature.MAX_N:
+            return cls._read_section(payload, like)
+        readings = [(section, cls._read_section(one, like[section])) for section, one in _split(payload)]
+
+        def add(weight: float, out: Array) -> None:
+            for section, reading in readings:
+                reading.add(weight, out[section])
+
+        def write(out: Array) -> None:
+            for section, reading in readings:
+                reading.into(out[section])
+
+        indices = [one.indices.astype("int64") + s.start for s, one in readings if one.indices is not None]
+        if not indices:
+            return Reading(add, write)
+        join = module_of(like).concatenate
+        return Reading(add, write, join(indices), values=join([one.values for _, one in readings]))
+
+
+def _split(payload: Payload) -> list[tuple[slice, Payload]]:
+    """Return the range and the payload of each section, or raise WireError if the meta do not list them."""
+    parts, meta, found = payload.parts, payload.meta, []
+    require(payload.n <= len(meta) * signature.MAX_N, payload, "its meta list too few sections")
+    for section in sections_of(payload.n):
+        complete = len(meta) >= 2 and meta[0] <= len(parts) and meta[1] <= len(meta) - 2
+        require(complete, payload, f"the section from element {section.start} is incomplete")
+        count, end = meta[0], 2 + meta[1]
+        found.append(
+            (section, Payload(payload.codec, section.stop - section.start, parts[:count], meta[2:end]))
+        )
+        parts, meta = parts[count:], meta[end:]
+    require(not parts and not meta, payload, "some parts or meta belong to no section")
+    return found
