@@ -212,7 +212,7 @@ def lower_bound(correct: int, guesses: int, canaries: int, delta: float) -> floa
     Under (epsilon, delta)-differential privacy, the number of correct guesses is dominated by a binomial
     variable with success probability e^epsilon / (1 + e^epsilon), up to a term in delta.
     """
-    from scipy.stats import binom  # type: ignore[import-untyped]  # comes with the privacy extra
+    from scipy.stats import binom
 
     def p_value(epsilon: float) -> float:
         shortfalls = np.arange(correct + 1)

@@ -141,7 +141,7 @@ class ChocoMixer(EncodedMixer):
                 if measures:
                     after = self._energy(rows[row], kept[row])
                     kept[row].energy = torch.tensor([before, after], dtype=torch.float64)
-                for receiver, weight in ((row, routes.weights[row, row] - 1.0), *routes.inside[row]):
+                for receiver, weight in ((row, routes.own[row] - 1.0), *routes.inside[row]):
                     pulls[receiver].take(weight, reading)
         if self._chooses:
             self._choose_gamma(rows.shape[1])

@@ -30,7 +30,6 @@ BUDGET: Final = 1 << 24
 """The maximum bytes of incoming segments in flight, from all sources together."""
 _SHORTEST: Final = 1 << 14
 _MAX_SLOTS: Final = 512
-_SPARSE: Final = 8
 _SHORT: Final = 1 << 14
 """The largest row, in bytes, that MPI sends eagerly, without a handshake with the receiver."""
 _NOTHING: Final = np.empty(0, np.uint8)
@@ -103,7 +102,7 @@ def bind_short_row(row: Floats, routes: Routes) -> tuple[Floats, ShortRow]:
     """Return receive buffers (sources, n) for a rank's only ``row`` (n > 0), and a kernel that mixes them."""
     slots = np.empty((len(routes.received), row.size), row.dtype)
     takes = [source.targets[0][1] for source in routes.received]
-    return slots, short_row(row, slots, float(routes.weights[0, 0]), takes)
+    return slots, short_row(row, slots, routes.own[0], takes)
 
 
 class _Mixing:
@@ -127,11 +126,11 @@ class _Mixing:
         self._slots, self._mixed, self._product = memory[: -b - 1], memory[-b - 1 : -1], memory[-1]
         self._columns = cut(n, -(-n // width))
         self._finite_rows = np.flatnonzero(finite)
-        weights = without_non_finite(routes.weights, finite)
-        self._weights = weights.astype(rows.dtype)
+        hosted = routes.among_hosted(finite)
         # Multiply only the non-zero weights if the matrix is sparse or some row is not finite.
-        sparse = np.count_nonzero(weights) * _SPARSE < weights.size or len(self._finite_rows) < b
-        self._sources = [(row, np.flatnonzero(weights[row])) for row in self._finite_rows] if sparse else None
+        sparse = hosted.is_sparse or len(self._finite_rows) < b
+        self._dense = None if sparse else hosted.dense.astype(rows.dtype)
+        self._sources = hosted.sources
         self._receives: deque[tuple[Floats, Request]] = deque()
         self._sends: deque[list[Request]] = deque()
         self._posted = 0
@@ -179,9 +178,7 @@ class _Mixing:
         wait_all(*self._sends[0])
         self._sends.popleft()
         weight = self._routes.received[0].targets[0][1]
-        kernel = short_row(
-            self._rows[0, column], slot[np.newaxis], float(self._routes.weights[0, 0]), [weight]
-        )
+        kernel = short_row(self._rows[0, column], slot[np.newaxis], self._routes.own[0], [weight])
         kernel.mix()
         self._receives.popleft()
         self._post_receive()
@@ -207,13 +204,14 @@ class _Mixing:
 
     def _mix_inside(self, block: Floats, out: Floats) -> None:
         """Compute out = weights @ block among the hosted rows that are finite."""
-        if len(block) == 1:
-            np.multiply(block, self._weights[0, 0], out=out)
-        elif self._sources is None:
-            np.matmul(self._weights, block, out=out)
+        if self._dense is None:
+            for row in self._finite_rows:
+                sources, weights = self._sources[row]
+                np.matmul(weights.astype(block.dtype), block[sources], out=out[row])
+        elif len(block) == 1:
+            np.multiply(block, self._dense[0, 0], out=out)
         else:
-            for row, sources in self._sources:
-                np.matmul(self._weights[row, sources], block[sources], out=out[row])
+            np.matmul(self._dense, block, out=out)
 
 
 def compare_lengths(
@@ -243,13 +241,3 @@ def compare_lengths(
             "; all must give buffers of one length and dtype"
         )
     return mine.nbytes * len(targets)
-
-
-def without_non_finite(weights: NDArray[np.float64], finite: list[bool]) -> NDArray[np.float64]:
-    """Return ``weights`` (B, B) with the weight of each non-finite row moved to its receivers' diagonals."""
-    if all(finite):
-        return weights
-    adjusted, bad = weights.copy(), np.flatnonzero(~np.array(finite))
-    adjusted[np.diag_indices(len(adjusted))] += adjusted[:, bad].sum(1)
-    adjusted[:, bad] = 0
-    return adjusted

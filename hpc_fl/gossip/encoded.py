@@ -115,7 +115,7 @@ class EncodedMixer(Mixer):
         # Subtract the outgoing share first, so that no partial sum exceeds the terms of the mean.
         for row, mine in enumerate(read):
             if mine is not None:
-                mine.add(step * (routes.weights[row, row] - 1.0), arrays[row])
+                mine.add(step * (routes.own[row] - 1.0), arrays[row])
         for reading, receivers in zip(read, routes.inside, strict=True):
             take(reading, receivers)
         for receivers, reading in arrivals.readings():

@@ -128,7 +128,7 @@ class NeighborAllreduce:
         )
         received = tuple(Received(j, ((0, sources[j]),)) for j in reversed(order) if j in sources)
         own = 1.0 - sum(sources.values()) if self_weight is None else self_weight
-        return Routes(_NO_MATRIX, sent, received, np.array([[own]]), ((),)), copies
+        return Routes(_NO_MATRIX, sent, received, (float(own),), ((),)), copies
 
     def _run(self, buffer: Any, call: tuple[Routes, tuple[float, ...]], check: bool) -> None:
         routes, scales = call
@@ -178,7 +178,7 @@ class NeighborAllreduce:
                     )
                     sends += send_gossip(self._transport, self._ledger, payload, sent.ranks)
                 before = row.clone()
-                row *= float(routes.weights[0, 0]) if finite else 1
+                row *= routes.own[0] if finite else 1
                 for receivers, reading in arrivals.readings():
                     for _, weight in receivers if finite else ():
                         if reading is None:

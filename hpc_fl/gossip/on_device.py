@@ -11,12 +11,14 @@ from hpc_fl.collectives.dense.algorithm import TAG, cut
 from hpc_fl.comm.transport import Buffer, Transport, exchange
 from hpc_fl.core.multidevice import parts_of
 from hpc_fl.core.multidevice.tensor import gather
-from hpc_fl.gossip.columns import SEGMENT, without_non_finite
-from hpc_fl.gossip.routes import Routes
+from hpc_fl.gossip.columns import SEGMENT
+from hpc_fl.gossip.routes import HostedWeights, Routes
 
 COLUMN_BYTES: Final = 1 << 24
 """The bytes of one column of all hosted rows. Each message is negotiated, so messages must be long."""
 _NOTHING: Final = np.empty(0, np.uint8)
+_DENSE_ROWS: Final = 1024
+"""Up to so many hosted rows, one dense product takes less time than the launches of a sparse one."""
 
 
 class DeviceMixer:
@@ -72,15 +74,28 @@ class DeviceMixer:
 
 def _combine(routes: Routes, block: Tensor, slots: Tensor, finite: list[bool]) -> Tensor:
     """Return the weighted sums of the hosted segments ``block`` and the received ``slots``."""
-    weights = without_non_finite(routes.weights, finite)
     if len(block) == 1:
-        mixed = block * float(weights[0, 0])
+        mixed = block * routes.own[0]
     else:
         # The product is in float64, because a float32 one may be set to use TF32's 10 bits.
-        inside = torch.from_numpy(weights).to(block.device)
-        mixed = (inside @ block.double().nan_to_num(0.0, 0.0, 0.0)).to(block.dtype)
+        wide = block.double().nan_to_num(0.0, 0.0, 0.0)
+        mixed = _product(routes.among_hosted(finite), wide).to(block.dtype)
     for slot, source in zip(slots, routes.received, strict=True):
         missing = slot[:1].isnan()
         for row, weight in source.targets:
             mixed[row].add_(torch.where(missing, block[row], slot), alpha=weight)
+    return mixed
+
+
+def _product(hosted: HostedWeights, block: Tensor) -> Tensor:
+    """Return the weights times ``block``. Many sparse rows add the first source of each, then the second."""
+    if not hosted.is_sparse or len(block) <= _DENSE_ROWS:
+        return torch.from_numpy(hosted.dense).to(block.device) @ block
+    mixed = torch.zeros_like(block)
+    for place in range(max(len(sources) for sources, _ in hosted.sources)):
+        terms = [(b, j[place], w[place]) for b, (j, w) in enumerate(hosted.sources) if place < len(j)]
+        rows, sources, weights = (
+            torch.from_numpy(np.array(one)).to(block.device) for one in zip(*terms, strict=True)
+        )
+        mixed.index_add_(0, rows, block.index_select(0, sources) * weights[:, None])
     return mixed

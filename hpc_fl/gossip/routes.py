@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Generic, Self, TypeVar
 
 import numpy as np
@@ -17,6 +18,8 @@ Placement = tuple[Sequence[int], ...]
 
 MAX_CACHED_MATRICES: Final = 64
 """The number of matrices whose routes are cached. It exceeds the period of the usual schedules."""
+
+_SPARSE: Final = 8
 
 T = TypeVar("T")
 
@@ -45,20 +48,36 @@ class Routes:
         matrix: The mixing matrix.
         sent: The outgoing rows.
         received: The incoming rows.
-        weights: The weights w_ij among the hosted nodes, (B, B) float64, in row order.
+        own: The self-weight of each hosted row.
         inside: For each hosted row, the (row, weight) pairs of the other hosted rows that use it.
     """
 
     matrix: MixingMatrix
     sent: tuple[Sent, ...]
     received: tuple[Received, ...]
-    weights: NDArray[np.float64]
+    own: tuple[float, ...]
     inside: tuple[tuple[tuple[int, float], ...], ...]
 
     @property
     def leaving(self) -> int:
         """The number of messages that leave this rank."""
         return sum(len(sent.ranks) for sent in self.sent)
+
+    def among_hosted(self, finite: Sequence[bool]) -> "HostedWeights":
+        """Return the weights among the hosted rows. That of a non-finite row goes to its receivers' own."""
+        return self._among_finite if all(finite) else self._among(finite)
+
+    @cached_property
+    def _among_finite(self) -> "HostedWeights":
+        return self._among([True] * len(self.own))
+
+    def _among(self, finite: Sequence[bool]) -> "HostedWeights":
+        rows = [{b: own} for b, own in enumerate(self.own)]
+        for source, receivers in enumerate(self.inside):
+            for b, weight in receivers:
+                column = source if finite[source] else b
+                rows[b][column] = rows[b].get(column, 0.0) + weight
+        return HostedWeights(MixingMatrix(tuple(rows)))
 
     @classmethod
     def of(cls, matrix: MixingMatrix, placement: Placement, rank: int) -> Self:
@@ -70,14 +89,10 @@ class Routes:
                 f"mixing matrix of {matrix.size} nodes, the ranks host {len(host)}; these must be the same"
             )
         row = {node: b for b, node in enumerate(nodes)}
-        weights = np.zeros((len(nodes), len(nodes)))
         taken: dict[int, list[tuple[int, float]]] = {}
         for node, b in row.items():
-            weights[b, b] = matrix.self_weight(node)
             for source, weight in matrix.sources(node):
-                if source in row:
-                    weights[b, row[source]] = weight
-                else:
+                if source not in row:
                     taken.setdefault(source, []).append((b, weight))
         # Each rank starts with the next rank, so that they do not all send to rank 0 first.
         size = len(placement)
@@ -91,9 +106,30 @@ class Routes:
             matrix,
             tuple(sent),
             tuple(Received(host[node], tuple(taken[node])) for node in sources),
-            weights,
+            tuple(map(matrix.self_weight, nodes)),
             tuple(tuple((row[to], w) for to, w in matrix.targets(node) if to in row) for node in nodes),
         )
+
+
+class HostedWeights:
+    """The weights among the B rows that a rank hosts, in the forms that the products take.
+
+    Attributes:
+        sources: Each row's sources, ascending, and their weights.
+        is_sparse: Whether multiplying only the non-zero weights is faster than a dense product.
+    """
+
+    def __init__(self, matrix: MixingMatrix) -> None:
+        self._matrix = matrix
+        self.sources = [
+            (np.array(sorted(row), np.int64), np.array([row[j] for j in sorted(row)])) for row in matrix.rows
+        ]
+        self.is_sparse = sum(map(len, matrix.rows)) * _SPARSE < matrix.size**2
+
+    @cached_property
+    def dense(self) -> NDArray[np.float64]:
+        """The weights as (B, B)."""
+        return self._matrix.dense()
 
 
 class PerMatrix(Generic[T]):

@@ -27,6 +27,7 @@ import torch
 from hpc_fl.compression import Codec
 from hpc_fl.errors import CodecError
 from hpc_fl.gossip.topology import MixingMatrix
+from hpc_fl.gossip.topology.spectrum import eigenvalues
 
 SQUEEZE: Final = 0.2
 """DeepSqueeze's step size divided by s. It is small because a payload carries many rounds' residuals."""
@@ -65,14 +66,14 @@ def stable_step_factor(matrix: MixingMatrix, codec: Codec) -> float | None:
     wait much longer than 1/s, it shrinks in proportion to pi/2 - |arg l|. The factors were tuned on every
     topology of 2 to 16 nodes (tests/unit/gossip/test_steps.py); twice the value diverges on some.
     """
-    weights, phase_margin = matrix.dense(), 1.0
+    phase_margin = 1.0
     # A symmetric matrix has real eigenvalues, so the costly decomposition can be skipped.
-    if not np.allclose(weights, weights.T):
-        modes = 1 - np.linalg.eigvals(weights)
+    if not matrix.is_symmetric(_ROUNDING):
+        modes = 1 - eigenvalues(matrix)
         phase_margin -= np.abs(np.angle(modes[np.abs(modes) > _ROUNDING])).max(initial=0.0) / (np.pi / 2)
     if not codec.selects and phase_margin > 1 - _ROUNDING:
         return None
-    neighbour_weight = 1 - weights.diagonal().min()
+    neighbour_weight = 1 - min(map(matrix.self_weight, range(matrix.size)))
     return (
         float(max(phase_margin, _MIN_PHASE_MARGIN if codec.selects else 0.0) / (2 * neighbour_weight))
         if neighbour_weight > 0

@@ -75,9 +75,11 @@ def expand_to_nodes(between: MixingMatrix, groups: Groups, size: int) -> MixingM
 
 def contract_to_groups(matrix: MixingMatrix, groups: Groups) -> MixingMatrix:
     """Invert :func:`expand_to_nodes`, returning the matrix between groups. Empty groups get identity rows."""
-    rows = []
+    group_of, rows = {node: g for g, group in enumerate(groups) for node in group}, []
     for g, group in enumerate(groups):
-        row = matrix.rows[group[0]] if group else {}
-        sums = {h: sum(row.get(j, 0.0) for j in other) for h, other in enumerate(groups)}
-        rows.append(sums if group else {g: 1.0})
+        sums = {} if group else {g: 1.0}
+        for j, weight in sorted(matrix.rows[group[0]].items()) if group else ():
+            if j in group_of:
+                sums[group_of[j]] = sums.get(group_of[j], 0.0) + weight
+        rows.append(dict(sorted(sums.items())))
     return MixingMatrix(tuple(rows))

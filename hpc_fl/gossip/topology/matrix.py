@@ -85,13 +85,16 @@ class MixingMatrix:
         """Return the graph with an edge from j to i for each non-zero off-diagonal w_ij."""
         return Graph(self.size, frozenset((j, i) for i, row in enumerate(self.rows) for j in row if i != j))
 
+    def is_symmetric(self, tolerance: float) -> bool:
+        """Return whether no w_ij differs from w_ji by more than ``tolerance``."""
+        rows = self.rows
+        return all(
+            abs(w - rows[j].get(i, 0.0)) <= tolerance for i, row in enumerate(rows) for j, w in row.items()
+        )
+
     def dense(self) -> Array:
         """Return a square float64 array with w_ij in row i and column j."""
-        matrix = np.zeros((self.size, self.size))
-        for i, row in enumerate(self.rows):
-            for j, weight in row.items():
-                matrix[i, j] = weight
-        return matrix
+        return _block_of(self, range(self.size), range(self.size))
 
 
 def keeps_mean(matrix: MixingMatrix, target: Array, where: str) -> bool:
@@ -143,14 +146,37 @@ def without_absent(matrix: MixingMatrix, present: frozenset[int]) -> MixingMatri
     that ``matrix`` lacks.
     """
     # Absent nodes that reach no present node would make the system singular, and are left out of it.
-    components = matrix.graph().components()
-    passed = {node for component in components if not present.isdisjoint(component) for node in component}
-    stay, gone = sorted(present), sorted(passed - present)
-    dense = matrix.dense()
-    result = np.eye(matrix.size)
-    through = np.linalg.solve(np.eye(len(gone)) - dense[np.ix_(gone, gone)], dense[np.ix_(gone, stay)])
-    result[np.ix_(stay, stay)] = dense[np.ix_(stay, stay)] + dense[np.ix_(stay, gone)] @ through
-    return MixingMatrix.from_dense(result)
+    graph = matrix.graph()
+    passed = {
+        node for component in graph.components() if not present.isdisjoint(component) for node in component
+    }
+    gone = frozenset(passed - present)
+    rows = [
+        {j: w for j, w in row.items() if j in present} if i in present else {i: 1.0}
+        for i, row in enumerate(matrix.rows)
+    ]
+    # The system has one block for each group of absent nodes that are adjacent.
+    for block in Graph.undirected(matrix.size, graph.restricted(gone).edges).components():
+        if block[0] in gone:
+            sources = sorted(present.intersection(j for node in block for j in graph.sources(node)))
+            targets = sorted(present.intersection(i for node in block for i in graph.targets(node)))
+            inner = np.eye(len(block)) - _block_of(matrix, block, block)
+            through = _block_of(matrix, targets, block) @ np.linalg.solve(
+                inner, _block_of(matrix, block, sources)
+            )
+            for i, weights in zip(targets, through.tolist(), strict=True):
+                rows[i].update({j: rows[i].get(j, 0.0) + w for j, w in zip(sources, weights, strict=True)})
+    return MixingMatrix(tuple(dict(sorted(row.items())) for row in rows))
+
+
+def _block_of(matrix: MixingMatrix, rows: Sequence[int], columns: Sequence[int]) -> Array:
+    """Return some rows and columns of a matrix as a dense array."""
+    places, block = {j: place for place, j in enumerate(columns)}, np.zeros((len(rows), len(columns)))
+    for row, i in zip(block, rows, strict=True):
+        for j, weight in matrix.rows[i].items():
+            if j in places:
+                row[places[j]] = weight
+    return block
 
 
 def contraction(matrix: Array, target: Array) -> float:

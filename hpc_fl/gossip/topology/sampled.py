@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from hpc_fl.core.rng import Words, key, words
 from hpc_fl.errors import TopologyError
 from hpc_fl.gossip.topology.graph import Edge, Graph
-from hpc_fl.gossip.topology.matrix import contraction
+from hpc_fl.gossip.topology.spectrum import contraction_of
 from hpc_fl.gossip.topology.topology import Topology, circulant, fixed, varying
 from hpc_fl.gossip.topology.weights import uniform
 
@@ -78,7 +78,7 @@ def expander(size: int, degree: int = 4, seed: int = 0) -> Topology:
             _draw_regular(size, degree, seed, _EXPANDER, _CANDIDATES * attempt + t)
             for t in range(_CANDIDATES)
         ]
-        return min(drawn, key=lambda graph: contraction(uniform(graph).dense(), even))
+        return min(drawn, key=lambda graph: contraction_of([uniform(graph)], even))
 
     return _first_connected(name, f"degree {degree}", draw)
 

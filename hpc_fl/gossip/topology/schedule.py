@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property, lru_cache, partial, reduce
+from functools import cached_property, lru_cache, partial
 from math import ceil, log
 from typing import Any, Final
 
@@ -11,13 +11,8 @@ from numpy.typing import NDArray
 
 from hpc_fl.errors import TopologyError, listed
 from hpc_fl.gossip.topology.hierarchy import contract_to_groups, expand_to_nodes, group_graph, restrict_groups
-from hpc_fl.gossip.topology.matrix import (
-    MixingMatrix,
-    contraction,
-    keeps_mean,
-    second_eigenvalue,
-    without_absent,
-)
+from hpc_fl.gossip.topology.matrix import MixingMatrix, keeps_mean, second_eigenvalue, without_absent
+from hpc_fl.gossip.topology.spectrum import contraction_of, dense_product, second_eigenvalue_of
 from hpc_fl.gossip.topology.topology import Groups, Topology
 from hpc_fl.gossip.topology.weights import Rule, auto, metropolis
 from hpc_fl.gossip.topology.weights import lazy as halved
@@ -131,8 +126,7 @@ class Schedule:
     @cached_property
     def symmetric(self) -> bool:
         """Whether all matrices are symmetric."""
-        dense = [matrix.dense() for matrix in self._steps]
-        return all(bool(np.allclose(w, w.T, rtol=0, atol=1e-12)) for w in dense)
+        return all(matrix.is_symmetric(1e-12) for matrix in self._steps)
 
     @property
     def doubly_stochastic(self) -> bool:
@@ -188,12 +182,8 @@ class Schedule:
     @cached_property
     def _factor(self) -> float:
         """The contraction factor of the consensus error over one period or window."""
-        steps = self._product()
-        return contraction(steps, self._target) if self._keeps_mean else second_eigenvalue(steps)
-
-    def _product(self) -> NDArray[np.float64]:
-        """Return the product of the matrices of one period or window, with round 0 applied first."""
-        return reduce(lambda before, step: step @ before, [matrix.dense() for matrix in self._steps])
+        steps = self._steps
+        return contraction_of(steps, self._target) if self._keeps_mean else second_eigenvalue_of(steps)
 
     def _validate_present(self, present: Iterable[int] | None) -> frozenset[int]:
         known = self._all if present is None else frozenset(present)
@@ -219,7 +209,7 @@ class Schedule:
                 "reach each other; add edges between them, both ways or in a cycle"
             )
         no_self_weight = [i for w in self._steps for i in range(self.size) if w.self_weight(i) == 0]
-        if no_self_weight and second_eigenvalue(self._product()) > 1 - 1e-9:
+        if no_self_weight and second_eigenvalue(dense_product(self._steps)) > 1 - 1e-9:
             raise TopologyError(
                 f"{self.name}: no consensus is reached, because nodes {listed(no_self_weight)} have a self "
                 "weight of 0; give them a positive one, or set lazy=True"

@@ -1,0 +1,90 @@
+"""The mixing rates and eigenvalues of mixing matrices, in memory that grows only with the edges.
+
+A large matrix is solved by ARPACK, through SciPy. Its iteration is slow if the graph mixes slowly, because
+the eigenvalues then crowd near 1. Such a graph has small cuts, so it is cheap to factorise instead.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import reduce
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl.gossip.topology.matrix import Array, MixingMatrix, contraction, second_eigenvalue
+
+DENSE_UP_TO: Final = 512
+"""Up to so many nodes, a dense decomposition takes less time than importing SciPy."""
+_ARPACK: Final = {"ncv": 32, "tol": 1e-11}
+_RESTARTS: Final = 30
+_SHIFT: Final = 1 + 1e-10
+"""Just above the eigenvalue 1, at which the factorisation would be singular."""
+_EXACT: Final = 1e-12
+
+
+def dense_product(steps: Sequence[MixingMatrix]) -> Array:
+    """Return the product of the matrices, with the first one applied first."""
+    return reduce(lambda before, step: step @ before, [matrix.dense() for matrix in steps])
+
+
+def contraction_of(steps: Sequence[MixingMatrix], target: Array) -> float:
+    """Return :func:`contraction` of the product of ``steps``, which preserve the ``target``-weighted mean."""
+    if len(target) <= DENSE_UP_TO:
+        return contraction(dense_product(steps), target)
+    from scipy.sparse import diags_array
+
+    root = np.sqrt(target)
+    scaled = [diags_array(root) @ _sparse(step) @ diags_array(1 / root) for step in steps]
+    return _second_modulus([*scaled, *(step.T for step in reversed(scaled))], root, symmetric=True)
+
+
+def second_eigenvalue_of(steps: Sequence[MixingMatrix]) -> float:
+    """Return :func:`second_eigenvalue` of the product of ``steps``, whose columns sum to one."""
+    size = steps[0].size
+    if size <= DENSE_UP_TO:
+        return second_eigenvalue(dense_product(steps))
+    return _second_modulus(list(map(_sparse, steps)), np.full(size, size**-0.5), symmetric=False)
+
+
+def eigenvalues(matrix: MixingMatrix) -> NDArray[Any]:
+    """Return all eigenvalues. A large matrix is made dense unless it is circulant, like a directed ring's."""
+    size, first = matrix.size, matrix.rows[0]
+    shifted = ({(j - i) % size: weight for j, weight in row.items()} for i, row in enumerate(matrix.rows))
+    if size <= DENSE_UP_TO or any(row != first for row in shifted):
+        return np.linalg.eigvals(matrix.dense())
+    return np.fft.fft([first.get(j, 0.0) for j in range(size)])
+
+
+def _sparse(matrix: MixingMatrix) -> Any:
+    from scipy.sparse import csr_array
+
+    rows, columns, weights = zip(
+        *((i, j, weight) for i, row in enumerate(matrix.rows) for j, weight in row.items()), strict=True
+    )
+    return csr_array((weights, (rows, columns)), shape=(matrix.size, matrix.size))
+
+
+def _second_modulus(factors: Sequence[Any], left: Array, *, symmetric: bool) -> float:
+    """Return the second largest modulus of the product's eigenvalues, or its root if ``symmetric``.
+
+    ``left`` is the left unit eigenvector of the eigenvalue 1, so the vectors orthogonal to it stay so.
+    """
+    from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigs, eigsh
+
+    def deflated(x: Array) -> Array:
+        return x - left * float(left @ x)
+
+    def apply(x: Array) -> Array:
+        return deflated(reduce(lambda vector, factor: factor @ vector, factors, deflated(x)))
+
+    solve, power, size = eigsh if symmetric else eigs, 0.5 if symmetric else 1.0, len(left)
+    start = np.random.default_rng(0).standard_normal(size)
+    options = {"v0": start, "return_eigenvectors": False, **_ARPACK}
+    if np.linalg.norm(apply(start)) < _EXACT:  # ARPACK fails on an operator that is zero.
+        return 0.0
+    with suppress(ArpackNoConvergence):
+        operator = LinearOperator((size, size), apply, dtype=np.float64)
+        return float(np.abs(solve(operator, 1, maxiter=_RESTARTS, **options)).max() ** power)
+    product = reduce(lambda before, factor: factor @ before, factors).tocsc()
+    return float(np.sort(np.abs(solve(product, 4, sigma=_SHIFT, **options)))[-2] ** power)
