@@ -141,6 +141,7 @@ class Manifest:
         parties: The file that holds each party's state.
         stateless: The ids of the parties without state, as (start, stop, step) ranges.
         run_format: The version of the tensors' format; see :mod:`hpc_fl.checkpoint.migrations`.
+        empty: The ids of the parties whose state has no tensor, as such ranges. They need no file.
     """
 
     round: int
@@ -149,6 +150,7 @@ class Manifest:
     parties: dict[int, str]
     stateless: list[tuple[int, int, int]] = field(default_factory=list)
     run_format: int = migrations.FORMAT
+    empty: list[tuple[int, int, int]] = field(default_factory=list)
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest file; CheckpointError when `meta` is not JSON with string keys."""

@@ -3,7 +3,7 @@
     root/round-00000012/server.safetensors         the state that all ranks share; written by rank 0
                         model.safetensors          the module's state, for its users (see export)
                         parties-0000.safetensors   the parties of rank 0; tensors are named "PARTY/NAME"
-                        parties-0001.safetensors   the parties of rank 1; none for a rank without parties
+                        parties-0001.safetensors   the parties of rank 1; none if they have no state
                         manifest.json              round, meta, SHA-256 of the files, the file of each party,
                                                    and the parties without state
 
@@ -268,16 +268,17 @@ def _write_part(folder: Path, snapshot: Snapshot, rank: int) -> dict[str, Any]:
         files[SERVER] = write_tensors(folder / SERVER, snapshot.tensors)
         files[MODEL] = write_tensors(folder / MODEL, snapshot.model)
     name = f"parties-{rank:04d}.safetensors"
-    if snapshot.parties:
-        states = snapshot.parties.items()
-        named = {f"{party}/{key}": value for party, state in states for key, value in state.items()}
+    states = {party: state for party, state in snapshot.parties.items() if state}
+    if states:
+        named = {f"{party}/{key}": value for party, state in states.items() for key, value in state.items()}
         files[name] = write_tensors(folder / name, named)
     stateless = np.setdiff1d(np.asarray(snapshot.hosted, np.int64), list(snapshot.parties))
     return {
         "round": snapshot.round,
         "files": {file: [record.sha256, record.size] for file, record in files.items()},
-        "parties": {str(party): name for party in snapshot.parties},
+        "parties": {str(party): name for party in states},
         "stateless": layout.progressions(stateless),
+        "empty": layout.progressions(np.array(sorted(snapshot.parties.keys() - states.keys()), np.int64)),
     }
 
 
@@ -287,14 +288,17 @@ def _manifest_of(snapshot: Snapshot, parts: list[dict[str, Any]]) -> Manifest:
         raise CheckpointError(f"the ranks disagree on the round ({rounds}, by rank): call write() in step")
     files: dict[str, FileRecord] = {}
     parties: dict[int, str] = {}
-    for part in parts:
+    hosts: dict[int, int] = {}
+    for rank, part in enumerate(parts):
         files.update({file: FileRecord(*record) for file, record in part["files"].items()})
-        for party, file in part["parties"].items():
-            other = parties.setdefault(int(party), file)
-            if other != file:
-                raise CheckpointError(f"party {party} is in {other} and in {file}: host it on one rank")
-    stateless = [progression for part in parts for progression in part["stateless"]]
-    return Manifest(snapshot.round, snapshot.meta, files, parties, stateless, snapshot.format)
+        parties.update({int(party): file for party, file in part["parties"].items()})
+        for party in [*map(int, part["parties"]), *_ids_in(part["empty"]).tolist()]:
+            if hosts.setdefault(party, rank) != rank:
+                raise CheckpointError(
+                    f"party {party} is on ranks {hosts[party]} and {rank}: host it on one rank"
+                )
+    stateless, empty = ([one for part in parts for one in part[kind]] for kind in ("stateless", "empty"))
+    return Manifest(snapshot.round, snapshot.meta, files, parties, stateless, snapshot.format, empty)
 
 
 def read_manifest(folder: Path) -> Manifest:
@@ -319,16 +323,20 @@ def read_folder(folder: Path, party_ids: Sequence[int], *, lazy: bool = False) -
     """
     manifest = read_manifest(folder)
     tensors = open_tensors(folder / SERVER, manifest.files[SERVER])
-    parties: dict[int, dict[str, Tensor]] = {party: {} for party in party_ids if party in manifest.parties}
-    for name in dict.fromkeys(manifest.parties[party] for party in parties):
+    listed = manifest.parties.keys() | set(_ids_in(manifest.empty).tolist())
+    parties: dict[int, dict[str, Tensor]] = {party: {} for party in party_ids if party in listed}
+    for name in dict.fromkeys(manifest.parties[party] for party in parties if party in manifest.parties):
         found = open_tensors(folder / name, manifest.files[name], lambda key: _party(key) in parties)
         for key, tensor in found.items():
             parties[_party(key)][key.partition("/")[2]] = tensor
-    stateless = np.concatenate([np.arange(0), *(np.arange(*numbers) for numbers in manifest.stateless)])
-    known = np.union1d(stateless, list(parties)).astype(np.int64)
+    known = np.union1d(_ids_in(manifest.stateless), list(parties)).astype(np.int64)
     hosted: list[int] = np.asarray(party_ids, np.int64)[np.isin(party_ids, known)].tolist()
     snapshot = Snapshot(manifest.round, tensors, parties, manifest.meta, hosted, format=manifest.run_format)
     return snapshot if lazy else snapshot.materialized()
+
+
+def _ids_in(progressions: Sequence[tuple[int, int, int]]) -> layout.Int64Array:
+    return np.concatenate([np.arange(0), *(np.arange(*numbers) for numbers in progressions)])
 
 
 def _party(key: str) -> int:

@@ -196,23 +196,32 @@ class Measure:
         moments = np.split(message[len(sums) :], len(groups))
         if not any(count for _, _, count in moments):
             return message[: len(sums)], [None] * len(groups)
-        highest = np.array([v.max(initial=-np.inf) for v in groups])
-        self.reduce(highest, "control", "max")
-        lowest = self._lowest(groups, [-(-int(count) // _TENTH) for _, _, count in moments])
+        largest = np.array([(v.max(initial=-np.inf), len(v)) for v in groups])
+        self.reduce(largest.reshape(-1), "control", "max")
+        tenths = [-(-int(count) // _TENTH) for _, _, count in moments]
+        tails = self._lowest(groups, tenths, np.minimum(tenths, largest[:, 1]).astype(int).tolist())
         return message[: len(sums)], [
-            _summarise(*each) for each in zip(moments, lowest, highest.tolist(), strict=True)
+            _summarise(*each) for each in zip(moments, tails, largest[:, 0].tolist(), strict=True)
         ]
 
-    def _lowest(self, groups: Sequence[Values], numbers: Sequence[int]) -> list[Values]:
-        """Return the ``numbers[i]`` lowest values of group i over all ranks, sorted (collective)."""
-        mine = [np.sort(v)[:n] for v, n in zip(groups, numbers, strict=True)]
-        padded = [np.append(v, np.full(n - len(v), np.inf)) for v, n in zip(mine, numbers, strict=True)]
-        message = np.concatenate(padded)
-        table = np.empty((self._transport.size, len(message)))
-        self._transport.allgather(message, table)
-        self._ledger.add("control", (self._transport.size - 1) * message.nbytes)
-        parts = np.split(table, np.cumsum(numbers)[:-1], axis=1)
-        return [np.sort(part, axis=None)[:n] for part, n in zip(parts, numbers, strict=True)]
+    def _lowest(self, groups: Sequence[Values], numbers: Sequence[int], most: Sequence[int]) -> Values:
+        """Return :func:`_tail` of the ``numbers[i]`` lowest values of group i over all ranks (collective).
+
+        Only rank 0 receives the values, ``most[i]`` from each rank.
+        """
+        transport, tails = self._transport, np.zeros((len(groups), 2))
+        mine = [np.sort(v)[:n] for v, n in zip(groups, most, strict=True)]
+        message = np.concatenate(
+            [np.append(v, np.full(n - len(v), np.inf)) for v, n in zip(mine, most, strict=True)]
+        )
+        table = np.empty((transport.size, len(message))) if transport.rank == 0 else None
+        transport.gather(message, table)
+        if table is not None:
+            parts = np.split(table, np.cumsum(most)[:-1], axis=1)
+            tails[:] = [_tail(part, n) for part, n in zip(parts, numbers, strict=True)]
+        transport.broadcast(tails)
+        self._ledger.add("control", message.nbytes if transport.rank else (transport.size - 1) * tails.nbytes)
+        return tails
 
 
 def ring_bytes(nbytes: int, ranks: int) -> int:
@@ -285,17 +294,21 @@ def scores_of(sums: Values) -> tuple[float, float | None, float | None]:
 def spread_of(values: Values) -> Spread | None:
     """Return the :data:`Spread` of values that are all at hand, or None if there are none."""
     moments = np.array([values.sum(), np.square(values).sum(), len(values)])
-    return _summarise(
-        moments, np.sort(values)[: -(-len(values) // _TENTH)], float(values.max(initial=-np.inf))
-    )
+    return _summarise(moments, _tail(values, -(-len(values) // _TENTH)), float(values.max(initial=-np.inf)))
 
 
-def _summarise(moments: Values, lowest: Values, high: float) -> Spread | None:
+def _tail(values: Values, count: int) -> Values:
+    """Return the least and the mean of the ``count`` lowest values, or NaNs for a count of 0."""
+    lowest = np.sort(values, axis=None)[:count]
+    return np.array([lowest[0], lowest.mean()]) if count else np.full(2, np.nan)
+
+
+def _summarise(moments: Values, tail: Values, high: float) -> Spread | None:
     total, squares, count = (float(moment) for moment in moments)
     if not count:
         return None
     mean = total / count
     # MPI's maximum with a NaN depends on the order of reduction, whereas the sum is NaN on every rank.
-    low, worst, high = (mean,) * 3 if np.isnan(mean) else (float(lowest[0]), float(lowest.mean()), high)
+    low, worst, high = (mean,) * 3 if np.isnan(mean) else (float(tail[0]), float(tail[1]), high)
     std = float(np.sqrt(np.maximum(squares / count - mean * mean, 0.0)))
     return {"min": low, "mean": mean, "max": high, "std": std, "worst_tenth": worst}

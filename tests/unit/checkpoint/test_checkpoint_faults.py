@@ -59,7 +59,7 @@ def test_a_root_that_cannot_be_made_fails_everywhere(size: int, tmp_path: Path) 
     ("change", "message"),
     [
         (lambda rank: {"round": rank}, r"disagree on the round \(\[0, 1\], by rank\)"),
-        (lambda _: {"parties": {3: {}}}, r"party 3 is in parties-0000\.safetensors and in parties-0001"),
+        (lambda _: {"parties": {3: {}}}, r"party 3 is on ranks 0 and 1"),
         (
             lambda _: {"tensors": {"z": torch.tensor(1j, dtype=torch.complex128)}},
             "rank 0: tensor 'z' of torch.complex128 cannot be",
