@@ -9,7 +9,7 @@ from hpc_fl.cluster.slurm import commands as slurm
 from hpc_fl.cluster.slurm.script import SETTINGS
 from hpc_fl.cluster.slurm.submission import Submission
 from hpc_fl.config.load import read_yaml
-from hpc_fl.core.telemetry import read_jsonl
+from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.units import terminal
 from hpc_fl.engine.rundir import RunDir
 
@@ -51,6 +51,6 @@ def _current_job(
 def _latest_metrics(metrics: Path) -> dict[str, Any]:
     """Return the latest value of every key in a metrics file."""
     newest: dict[str, Any] = {}
-    for record in read_jsonl(metrics) if metrics.exists() else ():
+    for record in JsonlFile(metrics) if metrics.exists() else ():
         newest |= record
     return newest

@@ -2,10 +2,12 @@
 
 import json
 import math
+import mmap
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import fields
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, fields
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -13,6 +15,7 @@ from hpc_fl.core.telemetry.events import Event, RoundFinished
 from hpc_fl.errors import HpcFlError
 
 EVENTS_FILE: Final = "events.jsonl"
+CHUNK_BYTES: Final = 1 << 20
 
 
 class JsonlSink:
@@ -52,6 +55,17 @@ class JsonlSink:
         self._events.close()
 
 
+@dataclass(frozen=True)
+class JsonlFile:
+    """The first ``most`` or all records of :func:`read_jsonl`, which each iteration reads one at a time."""
+
+    path: Path
+    most: int | None = None
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        return (record for _, record in islice(_lines(self.path), self.most))
+
+
 def read_jsonl(path: Path) -> list[dict[str, Any]]:
     """Read the records of metrics.jsonl or events.jsonl, skipping a half-written last line.
 
@@ -65,7 +79,7 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
         HpcFlError: If an earlier line is not a JSON object, or a line's round is not a number.
         FileNotFoundError: If the file does not exist.
     """
-    return [record for _, record in _lines(path)]
+    return list(JsonlFile(path))
 
 
 def _to_json_type(value: object) -> object:
@@ -102,11 +116,11 @@ def _write_line(file: TextIO, record: Mapping[str, Any]) -> None:
         raise _file_error(Path(file.name), error) from error
 
 
-def _open(path: Path, append_after_round: int | None, keep: Callable[[Path, int], bytes]) -> TextIO:
+def _open(path: Path, append_after_round: int | None, keep: Callable[[Path, int], Iterable[bytes]]) -> TextIO:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if append_after_round is not None and path.exists():
-            _replace(path, keep(path, append_after_round))
+            replace_lines(path, keep(path, append_after_round))
         return path.open("w" if append_after_round is None else "a", encoding="utf-8")
     except OSError as error:
         raise _file_error(path, error) from error
@@ -116,36 +130,52 @@ def _file_error(path: Path, error: OSError) -> HpcFlError:
     return HpcFlError(f"{path}: {error.strerror or error}; free space there, or choose another run folder")
 
 
-def _replace(path: Path, content: bytes) -> None:
+def replace_lines(path: Path, content: Iterable[bytes]) -> None:
     """Put a new file in place of the old, which a crash leaves whole and a suspended writer keeps."""
     temporary = path.with_name(path.name + ".tmp")
-    with temporary.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
+    try:
+        with temporary.open("wb") as file:
+            file.writelines(content)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
-def _keep_by_records(path: Path, last_round: int) -> bytes:
-    """Return the file without the lines of later rounds, after checking every line."""
-    return "".join(
-        f"{text}\n" for text, record in _lines(path) if record.get("round", 0) <= last_round
-    ).encode()
+def chunks_of(path: Path, length: int) -> Iterator[bytes]:
+    """Yield the first ``length`` bytes of a file, in pieces of :data:`CHUNK_BYTES`."""
+    with path.open("rb") as file:
+        for start in range(0, length, CHUNK_BYTES):
+            yield file.read(min(CHUNK_BYTES, length - start))
 
 
-def _keep_by_tail(path: Path, last_round: int) -> bytes:
-    """Return the file without the lines of later rounds, which must all follow the last line of any other."""
-    lines, tail = path.read_bytes().split(b"\n")[:-1], list[bytes]()
-    while lines:
+def _keep_by_records(path: Path, last_round: int) -> Iterator[bytes]:
+    """Yield the file without the lines of later rounds, checking every line."""
+    return (f"{text}\n".encode() for text, record in _lines(path) if record.get("round", 0) <= last_round)
+
+
+def _keep_by_tail(path: Path, last_round: int) -> Iterator[bytes]:
+    """Yield the file without the lines of later rounds, which must all follow the last line of any other."""
+    if not path.stat().st_size:
+        return
+
+    def round_of(line: bytes) -> Any:
         try:
-            round_ = json.loads(lines[-1]).get("round")
+            return json.loads(line).get("round")
         except (ValueError, AttributeError):  # The disk was full.
-            round_ = last_round + 1
-        if round_ is not None and round_ <= last_round:
-            break
-        line = lines.pop()
-        tail += [line] if round_ is None else []
-    return b"\n".join([*lines, *reversed(tail), b""])
+            return last_round + 1
+
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:
+        end = text.rfind(b"\n") + 1
+        while end:
+            start = text.rfind(b"\n", 0, end - 1) + 1
+            if (round_ := round_of(text[start:end])) is not None and round_ <= last_round:
+                break
+            end = start
+        yield from chunks_of(path, end)
+        file.seek(end)
+        yield from (line for line in file if line.endswith(b"\n") and round_of(line) is None)
 
 
 def _lines(path: Path) -> Iterator[tuple[str, dict[str, Any]]]:

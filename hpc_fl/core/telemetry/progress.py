@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from hpc_fl.core.telemetry import events
-from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.messages import (
     describe_checkpoint,
     describe_exclusion,
@@ -169,7 +169,7 @@ class ProgressSink:
         if started is None or not started.recovered or started.run_dir is None:
             return outcome_table(finished, started, self._totals)
         totals, seconds = Totals(), finished.seconds
-        for record in read_jsonl(started.run_dir / "metrics.jsonl"):
+        for record in JsonlFile(started.run_dir / "metrics.jsonl"):
             totals.add(record)
             seconds = record["elapsed"]
         return outcome_table(replace(finished, seconds=seconds), replace(started, first_round=1), totals)

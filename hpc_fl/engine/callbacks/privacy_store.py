@@ -22,13 +22,14 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 from hpc_fl.checkpoint.agreement import on_every
 from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.comm.transport import Transport
-from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.errors import HpcFlError
 from hpc_fl.privacy.account import Account, decode_calls, encode_calls
 from hpc_fl.privacy.record import Calls
@@ -157,7 +158,7 @@ class AccountStore:
         for path in () if self.recovering and copy else logs:
             with suppress(HpcFlError, *_DAMAGED):
                 recorded = max(
-                    [recorded, *(line.get("releases", line["round"]) for line in read_jsonl(path))]
+                    chain([recorded], (line.get("releases", line["round"]) for line in JsonlFile(path)))
                 )
         unreserved = [*filter(None, map(_read, folder.privacy.parent.glob("privacy-*.json")))]
         return {"copy": copy, "unreserved": unreserved, "releases": releases, "recorded": recorded}

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
 from pathlib import Path
 from zlib import crc32
 
-from hpc_fl.checkpoint.files import replace_durably
 from hpc_fl.comm.control import allgather_integers, broadcast_bytes
 from hpc_fl.comm.gate import declare
 from hpc_fl.comm.gate.kinds.control import RECORDS
 from hpc_fl.comm.transport import Transport
-from hpc_fl.core.telemetry.jsonl import JsonlSink
+from hpc_fl.core.telemetry.jsonl import CHUNK_BYTES, JsonlSink, chunks_of, replace_lines
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.elastic.replicas import RECOVERY, REPLICATION
 from hpc_fl.engine.callbacks.base import Callback
@@ -34,19 +34,24 @@ class RecordCopies(Callback):
 
         See :class:`JsonlSink` for the arguments.
         """
-        transport, path, own = self._transport, self._path, b""
+        transport, path, mine = self._transport, self._path, (-1, 0, 0)
         if path is not None:
             JsonlSink(path, after_round, recovering=recovering).close()
-            own = path.read_bytes()
-        mine = (-1, 0, 0) if path is None else (own.count(b"\n"), len(own), crc32(own))
+            mine = _fingerprint(path)
         table = allgather_integers(transport, *mine)
         source = int(table[:, 0].argmax())
-        self._copied = int(table[source, 1])
-        if (table[table[:, 0] >= 0] != table[source]).any():
-            whole = broadcast_bytes(transport, own, source)
-            self._unreported = len(whole) * (transport.size - 1) if transport.rank == source else 0
-            if path is not None and whole != own:
-                replace_durably(path, whole)
+        self._copied = length = int(table[source, 1])
+        if (table[table[:, 0] >= 0] == table[source]).all():
+            return
+        is_source = transport.rank == source
+        own = chunks_of(path, length) if is_source and path else (b"" for _ in range(0, length, CHUNK_BYTES))
+        chunks = (broadcast_bytes(transport, chunk, source) for chunk in own)
+        self._unreported = length * (transport.size - 1) if is_source else 0
+        try:
+            if path is not None and mine != tuple(table[source]):
+                replace_lines(path, chunks)
+        finally:
+            deque(chunks, 0)  # Every rank takes part in all broadcasts, also if it cannot write.
 
     def before_commit(self) -> None:
         transport, path, lines = self._transport, self._path, b""
@@ -61,3 +66,11 @@ class RecordCopies(Callback):
         if transport.rank > 0 and path is not None:
             with path.open("ab") as file:
                 file.write(lines)
+
+
+def _fingerprint(path: Path) -> tuple[int, int, int]:
+    """Return the number of lines, the length and the checksum of a file."""
+    lines, length, checksum = 0, path.stat().st_size, 0
+    for chunk in chunks_of(path, length):
+        lines, checksum = lines + chunk.count(b"\n"), crc32(chunk, checksum)
+    return lines, length, checksum

@@ -108,7 +108,7 @@ def _table(groups: Sequence[RunGroup], target: float | None, columns: Mapping[st
 
 
 def _has_score(group: RunGroup, score: str) -> bool:
-    return any(score in record for run in group.runs for record in run.records)
+    return any(score in run.history.last_with for run in group.runs)
 
 
 def _format_settings(group: RunGroup, keys: Sequence[str]) -> str:
@@ -127,12 +127,12 @@ def _format_score(group: RunGroup, score: str) -> str:
 
 def _format_time_to_target(group: RunGroup, target: float) -> str:
     """Format the mean time to reach the ``target`` accuracy, with a count if only some runs reached it."""
-    places = [(run, first_reaching(run, target)) for run in group.runs]
-    seconds = [run.elapsed[place] for run, place in places if place is not None]
+    costs = [first_reaching(run, target) for run in group.runs]
+    seconds = [cost.elapsed for cost in costs if cost is not None]
     if not seconds:
         return "never"
     return format_seconds(fmean(seconds)) + (
-        f" ({len(seconds)} of {len(places)})" if len(seconds) < len(places) else ""
+        f" ({len(seconds)} of {len(costs)})" if len(seconds) < len(costs) else ""
     )
 
 
@@ -152,9 +152,9 @@ def write_csv(groups: Sequence[RunGroup], target: float | None, path: Path) -> N
         for run in group.runs:
             row = {"run": run.path, "group": number, **group.settings}
             row |= {name: "" if isnan(value := measure(run)) else value for name, measure in MEASURES.items()}
-            place = None if target is None else first_reaching(run, target)
-            if place is not None:
-                row |= zip(costs, (run.rounds[place], run.sent[place], run.elapsed[place]), strict=True)
+            reached = None if target is None else first_reaching(run, target)
+            if reached is not None:
+                row |= zip(costs, reached, strict=True)
             rows.append(row)
     try:
         with path.open("w", newline="", encoding="utf-8") as file:

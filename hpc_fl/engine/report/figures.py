@@ -11,6 +11,7 @@ from hpc_fl.core.telemetry.units import byte_unit, time_unit
 from hpc_fl.engine.report import canvas
 from hpc_fl.engine.report.canvas import BLUE, INK, VERMILION, Axes, Figure, curve, grid, integer_ticks, legend
 from hpc_fl.engine.report.folder import RunRecords
+from hpc_fl.engine.report.history import SPREAD, TIMES
 
 _PANELS: Final[dict[str, dict[str, dict[str, Any]]]] = {
     "test accuracy": {"accuracy": {"label": "test", "color": BLUE}},
@@ -27,7 +28,6 @@ _OWN_MODELS: Final = (("accuracy", "model_accuracy", "min"), ("loss", "model_los
 Each is (the consensus model's key, the key of the parties' own models, the statistic that is worst).
 """
 _METRIC_COLUMNS: Final = 3
-_SPREAD: Final = ("min", "mean", "max", "std")
 
 
 def quality_against_cost(run: RunRecords) -> Figure | None:
@@ -35,17 +35,17 @@ def quality_against_cost(run: RunRecords) -> Figure | None:
     panels = _panels(run)
     if not panels:
         return None
-    bytes_per, bytes_name = byte_unit(run.sent[-1])
-    seconds_per, seconds_name = time_unit(run.elapsed[-1])
+    bytes_per, bytes_name = byte_unit(run.history.end.sent)
+    seconds_per, seconds_name = time_unit(run.history.end.elapsed)
     costs = {
-        "round": run.rounds,
-        f"sent by all ranks together [{bytes_name}]": [value / bytes_per for value in run.sent],
-        f"wall time [{seconds_name}]": [value / seconds_per for value in run.elapsed],
+        "round": ("round", 1.0),
+        f"sent by all ranks together [{bytes_name}]": ("sent", bytes_per),
+        f"wall time [{seconds_name}]": ("elapsed", seconds_per),
     }
     figure, axes = grid(len(panels), len(costs), height=2.4 * len(panels) + 0.4, shared=True)
     for row, label in zip(axes, panels, strict=True):
         for axis, x in zip(row, costs.values(), strict=True):
-            _draw_panel(axis, run, label, x)
+            _draw_panel(axis, run, label, *x)
         row[0].set_ylabel(label)
         legend(row[0])
     for axis, cost in zip(axes[-1], costs, strict=True):
@@ -61,7 +61,7 @@ def curves(run: RunRecords) -> Figure | None:
         return None
     figure, axes = grid(1, len(panels), height=3.3, width=4.7 * len(panels))
     for axis, label in zip(axes[0], panels, strict=True):
-        _draw_panel(axis, run, label, run.rounds)
+        _draw_panel(axis, run, label)
         axis.set(xlabel="round", ylabel=label)
         integer_ticks(axis)
         legend(axis)
@@ -73,11 +73,11 @@ def _panels(run: RunRecords) -> list[str]:
     return [label for label, keys in _PANELS.items() if any(run.series(key)[1] for key in keys)]
 
 
-def _draw_panel(axis: Axes, run: RunRecords, label: str, x: Sequence[float]) -> None:
+def _draw_panel(axis: Axes, run: RunRecords, label: str, x: str = "round", unit: float = 1.0) -> None:
     for key, style in _PANELS[label].items():
         at, values = run.series(key, x)
         if values:
-            curve(axis, at, values, **style)
+            curve(axis, [one / unit for one in at], values, **style)
 
 
 def user_metrics(run: RunRecords) -> Figure | None:
@@ -137,12 +137,7 @@ def consensus(run: RunRecords) -> Figure | None:
 
 def _spreads(run: RunRecords, key: str) -> list[tuple[float, ...]]:
     """Return (round, min, mean, max, std) of a per-party score, for each round in which all are finite."""
-    found = ((record["round"], record.get(key) or {}) for record in run.records)
-    return [
-        (at, *(spread[name] for name in _SPREAD))
-        for at, spread in found
-        if all(spread.get(name) is not None for name in _SPREAD)
-    ]
+    return list(zip(*map(run.history.series[key].column, ("round", *SPREAD)), strict=True))
 
 
 def _draw_spread(axis: Axes, rows: list[tuple[float, ...]], noun: str, worst: str) -> None:
@@ -164,21 +159,17 @@ def time_by_phase(run: RunRecords) -> Figure | None:
     phases = [phase for phase, seconds in run.totals.phase_seconds.items() if seconds > 0]
     if not phases:
         return None
-    ranges = canvas.bins(len(run.records))
-    whole = canvas.means([record.get("round_seconds", 0.0) for record in run.records], ranges)
+    times = run.history.series[TIMES]
+    ranges = canvas.bins(len(times))
+    whole = canvas.means(times.column("round_seconds"), ranges)
     scale, unit = (1e3, "ms") if max(whole) < 1 else (1.0, "s")
-    stacks = {
-        phase: canvas.means(
-            [scale * record.get("seconds", {}).get(phase, 0.0) for record in run.records], ranges
-        )
-        for phase in phases
-    }
+    stacks = {phase: [scale * one for one in canvas.means(times.column(phase), ranges)] for phase in phases}
     figure, [[axis]] = grid(1, 1, height=3.2)
     # Each bar is centred on the rounds that it averages, and spans them.
-    x = [(run.rounds[begin] + run.rounds[end - 1]) / 2 for begin, end in ranges]
+    x = canvas.means(times.column("round"), ranges)
     marks: dict[str, Any] = {"linestyle": "", "marker": "_", "color": INK, "markeredgewidth": 1.5}
     axis.plot(x, [scale * value for value in whole], label="whole round", **marks)
-    _stack(axis, x, stacks, 0.84 * ranges[0][1])
+    _stack(axis, x, stacks, 0.84 * ranges[0][1] * times.step)
     axis.set(xlabel="round", ylabel=f"time of a round [{unit}]")
     canvas.legend_beside(axis)
     return figure

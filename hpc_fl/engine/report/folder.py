@@ -1,24 +1,25 @@
 """Reading and validating a run folder for reports and comparisons."""
 
 import json
-import math
-from collections.abc import Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import cached_property
-from itertools import accumulate
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias
 
 from pydantic import BaseModel, Field, NonNegativeInt, TypeAdapter, ValidationError, model_validator
 
 from hpc_fl.core.telemetry.events import CheckpointWritten, Notice, PartyLeftOut, StagesRan
-from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, read_jsonl
-from hpc_fl.core.telemetry.totals import METRICS, Totals
+from hpc_fl.core.telemetry.jsonl import EVENTS_FILE, JsonlFile
+from hpc_fl.core.telemetry.totals import Totals
+from hpc_fl.engine.report.history import History, Record
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError, HpcFlError
 
 _Spread: TypeAlias = dict[str, float | None] | None
 _Interval: TypeAlias = Annotated[list[float], Field(min_length=2, max_length=2)]
+_MOST_EVENTS: Final = 1000
 
 
 class ScoreFields(BaseModel):
@@ -128,17 +129,34 @@ class DrawnGraph(BaseModel):
         return self
 
 
+class Events:
+    """The last events of each class, and the ``counts`` of all by the class's name."""
+
+    def __init__(self, events: Iterable[dict[str, Any]] = ()) -> None:
+        self.counts: Counter[str] = Counter()
+        self._last: defaultdict[str, deque[tuple[int, dict[str, Any]]]] = defaultdict(
+            partial(deque, maxlen=_MOST_EVENTS)
+        )
+        for number, event in enumerate(events):
+            self.counts[event.get("event", "")] += 1
+            self._last[event.get("event", "")].append((number, event))
+
+    def of(self, *kinds: str) -> list[dict[str, Any]]:
+        """Return the last events of these classes, in their order."""
+        return [event for _, event in sorted(one for kind in kinds for one in self._last[kind])]
+
+
 @dataclass
 class RunRecords:
     """The contents of a run folder, with at least one metrics record, in the order of rounds.
 
     ``config`` and ``versions`` are the texts of config.yaml and versions.json. They and ``graph`` are None if
-    the file is missing.
+    the file is missing. ``records`` may read its file again each time, so prefer :attr:`history`.
     """
 
     path: Path
-    records: list[dict[str, Any]]
-    events: list[dict[str, Any]] = field(default_factory=list)
+    records: Iterable[dict[str, Any]]
+    events: Events = field(default_factory=Events)
     config: str | None = None
     versions: str | None = None
     graph: DrawnGraph | None = None
@@ -161,51 +179,32 @@ class RunRecords:
     def party_samples(self) -> str:
         """The samples on which parties were scored, as a label. Earlier releases did not record them."""
         kinds = {"train": "training samples", "test": "test samples"}
-        recorded = (record.get("party_scores_on") for record in reversed(self.records))
-        return kinds.get(next(filter(None, recorded), ""), "samples (may be training samples)")
+        recorded = self.history.last_set.get("party_scores_on", {}).get("party_scores_on", "")
+        return kinds.get(recorded, "samples (may be training samples)")
 
     @property
-    def last_evaluation(self) -> dict[str, Any]:
-        """The record of the last evaluated round, or an empty dictionary."""
-        return next((record for record in reversed(self.records) if "loss" in record), {})
+    def last_evaluation(self) -> Record:
+        """The record of the last evaluated round, or an empty one."""
+        return self.history.last_with.get("loss", {})
 
     @cached_property
+    def history(self) -> History:
+        """The summary of all records."""
+        return History(self.records)
+
+    @property
     def totals(self) -> Totals:
         """Sums over all rounds."""
-        totals = Totals()
-        for record in self.records:
-            totals.add(record)
-        return totals
+        return self.history.totals
 
-    @cached_property
-    def rounds(self) -> list[float]:
-        """The round of each record."""
-        return [float(record["round"]) for record in self.records]
-
-    @cached_property
-    def sent(self) -> list[float]:
-        """The cumulative bytes sent by all ranks, at the end of each round."""
-        each = (sum(map(sum, record.get("bytes_sent", {}).values())) for record in self.records)
-        return list(accumulate(map(float, each)))
-
-    @cached_property
-    def elapsed(self) -> list[float]:
-        """The seconds since the run began, at the end of each round. Virtual if time was simulated."""
-        return [float(record.get("virtual_seconds", record["elapsed"])) for record in self.records]
-
-    def series(self, key: str, x: Sequence[float] | None = None) -> tuple[list[float], list[float]]:
-        """Return (x, y) lists for plotting the finite values of ``key``. ``x`` defaults to the rounds."""
-        holders = (
-            record.get("metrics") or {} if key.startswith(METRICS) else record for record in self.records
-        )
-        values = (holder.get(key.removeprefix(METRICS)) for holder in holders)
-        pairs = zip(self.rounds if x is None else x, values, strict=True)
-        found = [(at, float(value)) for at, value in pairs if value is not None and math.isfinite(value)]
-        return [at for at, _ in found], [value for _, value in found]
+    def series(self, key: str, x: str = "round") -> tuple[list[float], list[float]]:
+        """Return (x, y) lists for plotting the finite values of ``key``. ``x`` names a field of ``Cost``."""
+        series = self.history.series[key]
+        return series.column(x), series.column("value")
 
     def events_of(self, *kinds: str) -> list[dict[str, Any]]:
-        """Return the events whose class name is one of ``kinds``."""
-        return [event for event in self.events if event.get("event") in kinds]
+        """Return the last events whose class name is one of ``kinds``."""
+        return self.events.of(*kinds)
 
     @property
     def started(self) -> dict[str, Any]:
@@ -232,7 +231,7 @@ class RunRecords:
     def finished(self) -> bool:
         """Whether the run reached its stopping target, or completed its planned rounds without failing."""
         reached = self.state.startswith("completed: ")
-        return reached or (self.state != "failed" and self.rounds[-1] >= self.started.get("rounds", 0))
+        return reached or (self.state != "failed" and self.history.end.round >= self.started.get("rounds", 0))
 
 
 def read_run(run_dir: Path) -> RunRecords:
@@ -244,25 +243,25 @@ def read_run(run_dir: Path) -> RunRecords:
     metrics = folder.metrics
     if not metrics.is_file():
         raise HpcFlError(f"{metrics} does not exist; give the folder of a run (`hpc-fl train` names it)")
-    records = read_jsonl(metrics)
-    if not records:
+    history = History(validated(metrics))
+    if not history.last:
         raise HpcFlError(f"{metrics} holds no finished round yet; report again after the first round")
-    validate_lines(metrics, records)
     config, versions = _text_or_none(folder.config), _text_or_none(folder.versions)
-    return RunRecords(run_dir, records, read_events(run_dir), config, versions, _read_graph(folder.topology))
+    records = JsonlFile(metrics, history.totals.rounds)
+    run = RunRecords(run_dir, records, read_events(run_dir), config, versions, _read_graph(folder.topology))
+    run.history = history
+    return run
 
 
-def read_events(folder: Path) -> list[dict[str, Any]]:
+def read_events(folder: Path) -> Events:
     """Read a folder's events.jsonl, which may be missing. Raise HpcFlError if it is damaged."""
     path = folder / EVENTS_FILE
-    events = read_jsonl(path) if path.is_file() else []
-    validate_lines(path, events)
-    return events
+    return Events(validated(path) if path.is_file() else ())
 
 
-def validate_lines(path: Path, records: list[dict[str, Any]], schema: TypeAdapter[Any] | None = None) -> None:
-    """Raise HpcFlError for the first line that does not fit ``schema``, by default that of its event."""
-    for number, record in enumerate(records, start=1):
+def validated(path: Path, schema: TypeAdapter[Any] | None = None) -> Iterator[dict[str, Any]]:
+    """Yield a file's records. Raise HpcFlError for one that misfits ``schema``, by default its event's."""
+    for number, record in enumerate(JsonlFile(path), start=1):
         try:
             (schema or _SCHEMAS[record.get("event")]).validate_json(json.dumps(record), strict=True)
         except (KeyError, TypeError) as error:
@@ -271,6 +270,7 @@ def validate_lines(path: Path, records: list[dict[str, Any]], schema: TypeAdapte
             raise HpcFlError(
                 f"{path}, line {number}: {_first_problem(error)}; fix or remove that line"
             ) from error
+        yield record
 
 
 def _read_graph(path: Path) -> DrawnGraph | None:

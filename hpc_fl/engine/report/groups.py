@@ -4,6 +4,8 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
+from heapq import merge
+from itertools import groupby
 from math import isfinite, nan
 from pathlib import Path
 from statistics import fmean, stdev
@@ -12,6 +14,7 @@ from typing import Any, Final
 from hpc_fl.checkpoint.migrations import infer_format, migrate_config
 from hpc_fl.config.load import parse_yaml
 from hpc_fl.engine.report.folder import RunRecords, read_run
+from hpc_fl.engine.report.history import Cost, Series, with_costs
 from hpc_fl.engine.rundir import RunDir
 from hpc_fl.errors import ConfigError
 
@@ -23,23 +26,30 @@ AUTOMATIC_KEYS: Final = ("comm.threads", "training.executor")
 
 def _last(key: str, run: RunRecords) -> float:
     """Return the last recorded value of ``key``, or NaN if it is null or was never recorded."""
-    values = [record[key] for record in run.records if key in record]
-    return nan if not values or values[-1] is None else float(values[-1])
+    value = run.history.last_with.get(key, {}).get(key)
+    return nan if value is None else float(value)
 
 
 MEASURES: Final[Mapping[str, Callable[[RunRecords], float]]] = {
     **{key: partial(_last, key) for key in ("accuracy", "loss", "bits_per_byte", "auroc")},
-    "rounds_done": lambda run: run.rounds[-1],
-    "bytes": lambda run: run.sent[-1],
-    "seconds": lambda run: run.elapsed[-1],
+    "rounds_done": lambda run: run.history.end.round,
+    "bytes": lambda run: run.history.end.sent,
+    "seconds": lambda run: run.history.end.elapsed,
 }
 """Functions that summarise a run: its final test scores (NaN if missing), rounds, total bytes and time."""
 
 
-def first_reaching(run: RunRecords, accuracy: float) -> int | None:
-    """Return the index of the first record with at least this accuracy, or None."""
-    found = (index for index, record in enumerate(run.records) if (record.get("accuracy") or 0.0) >= accuracy)
-    return next(found, None)
+def first_reaching(run: RunRecords, accuracy: float) -> Cost | None:
+    """Return the cost up to the first round with at least this accuracy, or None."""
+    return next(
+        (cost for record, cost in with_costs(run.records) if (record.get("accuracy") or 0.0) >= accuracy),
+        None,
+    )
+
+
+def _accuracies(run: RunRecords) -> Iterator[tuple[Cost, float]]:
+    scored = ((cost, record.get("accuracy")) for record, cost in with_costs(run.records))
+    return ((cost, accuracy) for cost, accuracy in scored if accuracy is not None)
 
 
 @dataclass(frozen=True)
@@ -69,20 +79,18 @@ class RunGroup:
     @cached_property
     def curve(self) -> list[tuple[float, list[float], float, float]]:
         """(round, each run's accuracy, mean bytes, mean seconds) for each round that all runs evaluated."""
-        by_round = [
-            {
-                record["round"]: (record["accuracy"], sent, seconds)
-                for record, sent, seconds in zip(run.records, run.sent, run.elapsed, strict=True)
-                if record.get("accuracy") is not None
-            }
-            for run in self.runs
-        ]
-        common = sorted(set.intersection(*map(set, by_round)))
-        columns = (zip(*(run[round_] for run in by_round), strict=True) for round_ in common)
-        return [
-            (float(round_), list(accuracy), fmean(sent), fmean(seconds))
-            for round_, (accuracy, sent, seconds) in zip(common, columns, strict=True)
-        ]
+
+        def round_of(point: tuple[Cost, float]) -> float:
+            return point[0].round
+
+        series, names = Series(), list(map(str, range(len(self.runs))))
+        for round_, found in groupby(merge(*map(_accuracies, self.runs), key=round_of), round_of):
+            costs, accuracies = zip(*found, strict=True)
+            if len(costs) == len(self.runs):
+                mean = Cost(round_, fmean(one.sent for one in costs), fmean(one.elapsed for one in costs))
+                series.add(mean._asdict() | dict(zip(names, accuracies, strict=True)))
+        rows = zip(*map(series.column, (*Cost._fields, *names)), strict=True)
+        return [(round_, each, sent, seconds) for round_, sent, seconds, *each in rows]
 
 
 def short_key(key: str, keys: Iterable[str]) -> str:
@@ -152,7 +160,7 @@ def without_rounds(folders: Sequence[Path]) -> list[Path]:
 def unfinished(groups: Sequence[RunGroup]) -> list[str]:
     """Return a message for each run that has not finished."""
     runs = (run for group in groups for run in group.runs if not run.finished)
-    return [f"not finished: {run.path}, round {run.rounds[-1]:.0f}, {run.state}" for run in runs]
+    return [f"not finished: {run.path}, round {run.history.end.round:.0f}, {run.state}" for run in runs]
 
 
 def _runs_in(folder: Path) -> list[Path]:
@@ -189,9 +197,9 @@ def _settings(run: RunRecords) -> dict[str, str]:
     if not tree:
         raise ConfigError(f"{run.path}: its config.yaml is missing or damaged, by which runs are compared")
     tree = migrate_config(tree, run.path, infer_format(run.facts))
-    flat = {**dict(_flatten(tree)), "ranks": str(run.records[0].get("world_size", ""))}
+    flat = {**dict(_flatten(tree)), "ranks": str(run.history.first.get("world_size", ""))}
     if not run.finished:
-        flat["rounds"] = f"{run.rounds[-1]:.0f} of {flat.get('rounds')}"
+        flat["rounds"] = f"{run.history.end.round:.0f} of {flat.get('rounds')}"
     for key in run.given:  # the configuration does not say what these were
         description = f"{run.started.get('facts', {}).get(key)} from Python"
         if key == "model":

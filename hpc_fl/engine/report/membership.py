@@ -1,7 +1,7 @@
 """The workers that took part in each round of an elastic run, and its recoveries."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby, pairwise
+from collections.abc import Iterator, Sequence
+from itertools import chain, groupby, pairwise
 from typing import Any, Final, NamedTuple
 
 from hpc_fl.engine.report import canvas
@@ -45,7 +45,7 @@ class Change(NamedTuple):
 def changes(run: RunRecords) -> list[Change]:
     """Return the run's recoveries in the order of their rounds."""
     found = []
-    for before, record in pairwise([{}, *run.records]):
+    for before, record in pairwise(chain([{}], run.records if run.history.counts["recovery"] else ())):
         if recovery := record.get("recovery"):
             now = record.get("members", [])
             earlier = before.get("members", now)
@@ -58,27 +58,44 @@ def changes(run: RunRecords) -> list[Change]:
     return found
 
 
-def intervals(records: Sequence[Mapping[str, Any]], worker: str) -> Iterator[tuple[str, int, int]]:
-    """Yield a worker's state with the first and the last round of each stretch of the records."""
+class _Stretch(NamedTuple):
+    """Consecutive rounds with the same workers."""
+
+    members: list[str]
+    first: int
+    last: int
+
+
+def _stretches(run: RunRecords) -> list[_Stretch]:
+    found: list[_Stretch] = []
+    for record in run.records if run.history.counts["members"] else ():
+        if found and found[-1].members == record.get("members"):
+            found[-1] = found[-1]._replace(last=record["round"])
+        elif record.get("members"):
+            found.append(_Stretch(record["members"], record["round"], record["round"]))
+    return found
+
+
+def _intervals(stretches: Sequence[_Stretch], worker: str) -> Iterator[tuple[str, int, int]]:
+    """Yield each of a worker's states with its first and last round."""
     has_joined = False
-    for present, stretch in groupby(records, lambda record: worker in record["members"]):
-        rounds, has_joined = [record["round"] for record in stretch], has_joined or present
+    for present, group in groupby(stretches, lambda stretch: worker in stretch.members):
+        joined, has_joined = list(group), has_joined or present
         state = "took part" if present else "missing" if has_joined else "not yet joined"
-        yield state, rounds[0], rounds[-1]
+        yield state, joined[0].first, joined[-1].last
 
 
 def timeline(run: RunRecords) -> Figure | None:
     """Plot the rounds in which each worker took part. Return None if the group has never changed."""
-    records = [record for record in run.records if record.get("members")]
-    recoveries = [change.round - 0.5 for change in changes(run)]
-    groups = [members for members, _ in groupby(records, lambda record: record["members"])]
+    stretches, recoveries = _stretches(run), [change.round - 0.5 for change in changes(run)]
+    groups = [stretch.members for stretch in stretches]
     if not groups or (len(groups) == 1 and not recoveries):
         return None
     workers = list(dict.fromkeys(worker for group in groups for worker in group))
     steady = set(groups[0]).intersection(*groups) if len(workers) > _MOST_ROWS else set()
     rows = {f"{len(steady):,} other workers": next(iter(steady))} if steady else {}
     rows = {worker: worker for worker in workers if worker not in steady} | rows
-    bars = [(row, *one) for row, worker in enumerate(rows.values()) for one in intervals(records, worker)]
+    bars = [(row, *one) for row, worker in enumerate(rows.values()) for one in _intervals(stretches, worker)]
     figure, [[axis]] = grid(1, 1, height=1.2 + 0.28 * min(len(rows), _MOST_ROWS))
     for state, style in _STATES.items():
         boxes = [(row, last - first + 1, first - 0.5) for row, of, first, last in bars if of == state]
@@ -89,7 +106,7 @@ def timeline(run: RunRecords) -> Figure | None:
         axis.vlines(recoveries, -0.5, len(rows) - 0.5, INK, ":", label="recovery", linewidth=1)
     step = -(-len(rows) // _MOST_ROWS)
     axis.set_yticks(range(0, len(rows), step), list(rows)[::step], parse_math=False)
-    rounds = records[0]["round"] - 0.5, records[-1]["round"] + 0.5
+    rounds = stretches[0].first - 0.5, stretches[-1].last + 0.5
     axis.set(xlabel="round", xlim=rounds, ylim=(len(rows) - 0.5, -0.5))
     axis.grid(visible=False)
     integer_ticks(axis)

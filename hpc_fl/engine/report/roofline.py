@@ -35,11 +35,11 @@ class RoundCost:
         whole = run.totals.round_seconds
         if not whole > 0:
             return None
-        rounds, phases = run.totals.rounds, run.totals.phase_seconds
+        rounds, phases, sums = run.totals.rounds, run.totals.phase_seconds, run.history.sums
         communicate = phases.get("communicate", 0.0)
         # Records of earlier versions do not tell waiting from exchanging.
-        exchange = sum(record.get("exchange_seconds", 0.0) for record in run.records) or communicate
-        wait = min(sum(record.get("wait_seconds", 0.0) for record in run.records), phases.get("train", 0.0))
+        exchange = sums["exchange_seconds"] or communicate
+        wait = min(sums["wait_seconds"], phases.get("train", 0.0))
         parts = {
             "training": phases.get("train", 0.0) - wait,
             "waiting": wait,
@@ -50,10 +50,10 @@ class RoundCost:
         }
         parts[_REST] = max(0.0, whole - sum(parts.values()))
         most = max(1, len(run.totals.bytes_by_rank))
-        ranks = sum(record.get("world_size") or most for record in run.records) / rounds  # It can change.
-        dense = sum(record.get("bytes_dense", 0) for record in run.records)
+        # The number of ranks can change, and records of earlier versions lack it.
+        ranks = (sums["world_size"] + most * (rounds - run.history.counts["world_size"])) / rounds
         means = {name: seconds / rounds for name, seconds in parts.items()}
-        return cls(means, run.totals.bytes_total / rounds / ranks, dense / rounds / ranks)
+        return cls(means, run.totals.bytes_total / rounds / ranks, sums["bytes_dense"] / rounds / ranks)
 
     @property
     def round(self) -> float:

@@ -1,8 +1,12 @@
 """Plots of an asynchronous run: when each party trained, and how stale the updates were."""
 
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain, islice, pairwise
 from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpc_fl.core.telemetry.units import time_unit
 from hpc_fl.engine.report.canvas import BLUE, GREY, VERMILION, Figure, grid, integer_ticks
@@ -17,10 +21,10 @@ def training_timeline(run: RunRecords) -> Figure | None:
 
     Return None if the run did not record training intervals.
     """
-    bars, staleness = _bars(run), _staleness(run)
+    bars = list(islice(_bars(run), _MOST_BARS + 1))
     if not bars:
         return None
-    complete, virtual = len(bars) <= _MOST_BARS, "virtual_seconds" in run.records[0]
+    complete, virtual = len(bars) <= _MOST_BARS, "virtual_seconds" in run.history.first
     bars = bars[:_MOST_BARS]
     figure, [[timeline, histogram]] = grid(1, 2, height=3.6)
     size, unit = time_unit(max(end for _, _, end, _ in bars))
@@ -35,8 +39,8 @@ def training_timeline(run: RunRecords) -> Figure | None:
     clock, part = "virtual" if virtual else "wall", "" if complete else ", the beginning"
     timeline.set(xlabel=f"{clock} time [{unit}]{part}", ylabel="party")
     timeline.legend(loc="upper center", bbox_to_anchor=(0.5, 1.16), ncols=2)
-    counts = np.bincount(staleness)
-    histogram.bar(range(len(counts)), 100 * counts / len(staleness), color=GREY)
+    counts = _staleness_counts(run)
+    histogram.bar(range(len(counts)), 100 * counts / counts.sum(), color=GREY)
     integer_ticks(histogram)
     histogram.set(xlabel="staleness [model versions]", ylabel="share of all updates [%]")
     return figure
@@ -44,34 +48,36 @@ def training_timeline(run: RunRecords) -> Figure | None:
 
 def advice(run: RunRecords) -> str:
     """Summarise the staleness of updates and the utilisation of parties and servers, as a caption."""
-    staleness, bars = _staleness(run), _bars(run)
-    seconds, parties = sum(end - begin for _, begin, end, _ in bars), len({bar[0] for bar in bars})
-    trained = 100 * seconds / (parties * max(end for _, _, end, _ in bars))
+    seconds, last, parties = 0.0, 0.0, set[int]()
+    for party, begin, end, _ in _bars(run):
+        seconds, last = seconds + end - begin, max(last, end)
+        parties.add(party)
+    counts, history = _staleness_counts(run), run.history
+    most = np.searchsorted(counts.cumsum(), 0.95 * counts.sum())
     summary = (
-        f"Updates were {np.mean(staleness):.1f} versions old on average, 95% of them at most "
-        f"{np.percentile(staleness, 95):.0f}. Parties trained {trained:.0f}% of the time."
+        f"Updates were {np.average(range(len(counts)), weights=counts):.1f} versions old on average, 95% of "
+        f"them at most {most}. Parties trained {100 * seconds / (len(parties) * last):.0f}% of the time."
     )
-    loads = [record["server_load"] for record in run.records if "server_load" in record]
-    return summary + (f" The busiest server worked {100 * np.mean(loads):.0f}% of it." if loads else "")
+    if loads := history.counts["server_load"]:
+        summary += f" The busiest server worked {100 * history.sums['server_load'] / loads:.0f}% of it."
+    return summary
 
 
-def _staleness(run: RunRecords) -> list[int]:
-    """Return the staleness of every update, in model versions."""
-    return [age for record in run.records for age in record.get("ages", ())]
+def _staleness_counts(run: RunRecords) -> NDArray[np.int64]:
+    """Return the number of updates that were 0, 1, ... model versions old."""
+    counts = Counter(age for record in run.records for age in record.get("ages", ()))
+    return np.array([counts[age] for age in range(max(counts) + 1)], np.int64)
 
 
-def _bars(run: RunRecords) -> list[tuple[int, float, float, int]]:
-    """Return (party, start, end, staleness) of each update, offsetting the clock that restarts on resume."""
-    bars, last, offset = [], 0.0, 0.0
-    for previous, record in zip([{}, *run.records], run.records, strict=False):
+def _bars(run: RunRecords) -> Iterator[tuple[int, float, float, int]]:
+    """Yield (party, start, end, staleness) of each update, offsetting the clock that restarts on resume."""
+    last, offset = 0.0, 0.0
+    for previous, record in pairwise(chain([{}], run.records if run.history.counts["spans"] else ())):
         if not (spans := record.get("spans")):
             continue
         end = max(span[1] for span in spans)
         if end < last:
             offset = previous["elapsed"]
         last = end
-        bars += [
-            (party, offset + span[0], offset + span[1], age)
-            for party, span, age in zip(record["cohort"], spans, record["ages"], strict=True)
-        ]
-    return bars
+        for party, span, age in zip(record["cohort"], spans, record["ages"], strict=True):
+            yield party, offset + span[0], offset + span[1], age

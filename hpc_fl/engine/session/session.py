@@ -20,7 +20,7 @@ from hpc_fl.comm.transport import Transport
 from hpc_fl.config import Config
 from hpc_fl.core.flat import tensors_of
 from hpc_fl.core.telemetry.events import Notice, Recorder, RunFinished, RunStarted, StagesRan
-from hpc_fl.core.telemetry.jsonl import read_jsonl
+from hpc_fl.core.telemetry.jsonl import JsonlFile
 from hpc_fl.core.telemetry.spans import Spans, Trace
 from hpc_fl.core.telemetry.units import format_bytes, format_seconds
 from hpc_fl.data import DataLike
@@ -218,7 +218,7 @@ class Session:
         if SENT in snapshot.meta:
             self.federation.records.sent = snapshot.meta[SENT]
         elif self.site.world.rank == 0:
-            before = read_jsonl(self._folder.metrics)
+            before = JsonlFile(self._folder.metrics)
             self.federation.records.sent = sum(record.get("bytes_total", 0) for record in before)
 
     @property

@@ -7,10 +7,9 @@ from typing import Any, Final
 
 from pydantic import BaseModel, TypeAdapter
 
-from hpc_fl.core.telemetry.jsonl import read_jsonl
 from hpc_fl.engine.report import SITE_FILE, canvas
 from hpc_fl.engine.report.canvas import INK, Axes, Figure, curve, grid, integer_ticks, legend
-from hpc_fl.engine.report.folder import RunRecords, ScoreFields, read_events, validate_lines
+from hpc_fl.engine.report.folder import RunRecords, ScoreFields, read_events, validated
 
 _PANELS: Final = {"auroc": "AUROC, with its 95% interval", "accuracy": "accuracy", "loss": "loss"}
 
@@ -24,8 +23,7 @@ class _SiteRecord(BaseModel):
 
 def read_site(folder: Path) -> RunRecords:
     """Read a site's records, of which there may be none yet. Raise HpcFlError if a file is damaged."""
-    records = read_jsonl(folder / SITE_FILE)
-    validate_lines(folder / SITE_FILE, records, TypeAdapter(_SiteRecord))
+    records = list(validated(folder / SITE_FILE, TypeAdapter(_SiteRecord)))
     return RunRecords(folder, records, read_events(folder))
 
 

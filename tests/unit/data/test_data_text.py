@@ -212,7 +212,7 @@ def test_parties_count_by_their_tokens_that_have_a_label(tmp_path: Path) -> None
     for weighting in ("samples", "tokens", "equal"):
         strategy = {"name": "fedavg", "weighting": weighting}
         session = train(tmp_path / weighting, {"train": own, "test": other}, strategy=strategy, **changes)
-        found[weighting] = read_run(tmp_path / weighting).records[0]["weight"], params_of(session)
+        found[weighting] = read_run(tmp_path / weighting).history.first["weight"], params_of(session)
     assert found["tokens"][0] == pytest.approx(98 + 6)
     assert found["equal"][0] == 2
     torch.testing.assert_close(found["tokens"][1], found["samples"][1])

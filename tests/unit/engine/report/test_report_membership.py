@@ -11,7 +11,7 @@ from hpc_fl.core.telemetry.progress import ProgressSink
 from hpc_fl.core.telemetry.tensorboard import scalars
 from hpc_fl.engine.report import html, membership, roofline
 from hpc_fl.engine.report.canvas import plotting
-from hpc_fl.engine.report.folder import read_run
+from hpc_fl.engine.report.folder import RunRecords, read_run
 from hpc_fl.errors import HpcFlError
 
 GROUPS = ["abc", "abc", "bc", "bc", "bcd", "bcda"]
@@ -56,7 +56,7 @@ def test_the_page_lists_who_was_lost_and_who_joined(folder, monkeypatch):
     ]
     monkeypatch.setattr(html, "_PLOTS", {})
     assert "<td>5</td><td></td><td>worker@d</td>" in html.render(run)
-    run.records = run.records[:2]
+    run = RunRecords(folder, list(run.records)[:2])
     assert "Recoveries" not in html.render(run)
     assert membership.timeline(run) is None
 
@@ -73,7 +73,8 @@ def test_traffic_is_counted_for_the_ranks_that_each_round_had(folder):
     assert run.totals.bytes_total == 200 * len("".join(GROUPS))
     assert roofline.RoundCost.of(run).sent == pytest.approx(200)
     assert (
-        scalars(run.records[2]).items() >= {"bytes_sent/replication": 200, "recovery/lost_rounds": 0}.items()
+        scalars(list(run.records)[2]).items()
+        >= {"bytes_sent/replication": 200, "recovery/lost_rounds": 0}.items()
     )
 
 
