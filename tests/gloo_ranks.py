@@ -1,4 +1,4 @@
-"""Run ranks as threads of this process, connected by real gloo groups on loopback."""
+"""Run ranks as threads of this process, connected by the torch transport or by gloo groups on loopback."""
 
 import threading
 import time

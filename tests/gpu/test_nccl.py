@@ -23,7 +23,6 @@ from standin import nccl
 from hpc_fl.collectives import reduction
 from hpc_fl.collectives.dense.algorithm import dense_bytes
 from hpc_fl.comm.torch import sums, transport
-from hpc_fl.comm.torch.mesh import sever
 from hpc_fl.core.telemetry.ledger import Ledger
 from hpc_fl.errors import DeadRanksError, TransportError
 from hpc_fl.gossip import DenseMixer, neighbor_allreduce
@@ -252,7 +251,7 @@ def test_survivors_of_a_crash_continue_on_new_communicators():
         t.allreduce(x := torch.ones(N, device="cuda"))
         t.agree(1)
         if t.rank == 1:
-            sever(t._mesh._backend)
+            t._mesh.links.sever()
             return
         with pytest.raises(DeadRanksError):
             t.allreduce(x)

@@ -7,6 +7,7 @@ an operation ends only when all its ranks run it. The ranks first compare their 
 import ctypes
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 
@@ -139,8 +140,6 @@ class ProcessGroupNCCL:
     def abort(self):
         wire, self._open, self._wire = self._wire, False, None
         if wire is not None:
-            from hpc_fl.comm.torch.mesh import sever
-
             sever(wire)
 
     def _point_to_point(self, name, counterpart, tensors, peer, tag):
@@ -241,3 +240,12 @@ def patch_distributed():
     vars(dist.distributed_c10d).update(ProcessGroupNCCL=UserProcessGroup, _NCCL_AVAILABLE=True)
     dist.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer.
     dist.distributed_c10d.default_pg_nccl_timeout = timedelta(minutes=10)
+
+
+def sever(backend):
+    """Close a gloo group's sockets, as a receive that times out does. gloo's `abort` does nothing."""
+    unused = torch.empty(1, device="cpu")
+    for peer in range(backend.size()):
+        if peer != backend.rank():
+            with suppress(RuntimeError):
+                backend.recv([unused], peer, 1).wait(timedelta(milliseconds=1))

@@ -109,4 +109,4 @@ def test_a_submitted_job_runs_under_an_srun_without_pmi(need, tmp_path_factory):
         job = Desk(cluster, desk_folder).submit("--nodes=2", *SMALL, "rounds=2", "comm.transport=torch")
         assert job.ended() == ("COMPLETED", "0:0"), job.output
     versions = json.loads((job.run / "versions.json").read_text())
-    assert (versions["transport"], versions["ranks"], job.rounds()) == ("torch.distributed (gloo)", 2, [1, 2])
+    assert (versions["transport"], versions["ranks"], job.rounds()) == ("torch.distributed (TCP)", 2, [1, 2])

@@ -17,7 +17,7 @@ from hpc_fl.core.telemetry import read_jsonl
 
 PROGRAM = ROOT / "tests" / "system" / "torch_runs.py"
 RANKS = 3
-GLOO = "torch.distributed (gloo)"
+NAME = "torch.distributed (TCP)"
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("mpi", "forked")]
 
@@ -52,7 +52,7 @@ def test_diloco_without_a_communicator_averages_over_all_ranks(jobs):
 @pytest.mark.parametrize("feature", FEATURES)
 def test_a_run_has_the_result_of_mpi(jobs, feature):
     for ours, theirs in zip(jobs.torch, jobs.mpi, strict=True):
-        assert ours["features"][feature]["transport"] == GLOO != theirs["features"][feature]["transport"]
+        assert ours["features"][feature]["transport"] == NAME != theirs["features"][feature]["transport"]
         assert ours["features"][feature]["weights"] == theirs["features"][feature]["weights"]
 
 
@@ -60,15 +60,15 @@ def test_a_run_has_the_result_of_mpi(jobs, feature):
 def test_the_modes_in_real_time_end_with_one_model(jobs, mode):
     runs = [seen["real time"][mode] for seen in jobs.torch]
     assert runs == [runs[0]] * RANKS
-    assert runs[0]["transport"] == GLOO
+    assert runs[0]["transport"] == NAME
 
 
 def test_a_run_of_mpirun_resumes_under_torchrun(jobs):
-    assert jobs.torch[0]["resumed"] == {"weights": jobs.mpi[0]["whole"]["weights"], "transport": GLOO}
+    assert jobs.torch[0]["resumed"] == {"weights": jobs.mpi[0]["whole"]["weights"], "transport": NAME}
 
 
 def test_a_run_of_torchrun_resumes_without_it(jobs):
-    assert jobs.torch[0]["groups"]["pair"]["transport"] == GLOO
+    assert jobs.torch[0]["groups"]["pair"]["transport"] == NAME
     model = hpc_fl.train(config(rounds=4), run_dir=jobs.folder / "pair", resume=True).model
     weights = [value for parameter in model.parameters() for value in parameter.flatten().tolist()]
     assert weights == pytest.approx(jobs.mpi[0]["whole"]["weights"], abs=1e-5)

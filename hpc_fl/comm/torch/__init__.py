@@ -1,1 +1,1 @@
-"""The transport over torch.distributed: gloo for host memory and control, NCCL for GPU tensors."""
+"""The transport for torch.distributed's stores: TCP for host memory and control, NCCL for GPU tensors."""

@@ -1,4 +1,4 @@
-"""Calls that cannot be interrupted, such as connecting a gloo group, but need not be waited for."""
+"""Calls that cannot be interrupted, such as connecting to the other ranks, but need not be waited for."""
 
 from __future__ import annotations
 

@@ -1,13 +1,11 @@
-"""Requests for the operations that gloo or NCCL run themselves."""
+"""Requests for the operations that NCCL runs itself."""
 
 import time
-from collections.abc import Callable, Sequence
-from datetime import timedelta
+from collections.abc import Sequence
 from math import inf
 from typing import Any, Final
 
 from hpc_fl.comm.torch.group import Group
-from hpc_fl.comm.torch.link import FOREVER
 from hpc_fl.comm.torch.mailbox import Pending
 from hpc_fl.comm.torch.mesh import first_line
 from hpc_fl.comm.transport import backoff_delays
@@ -20,27 +18,17 @@ _DIAGNOSIS_SECONDS: Final = 1.0
 
 
 class BackendRequest(Pending):
-    """A Request whose `future` gives the backend's launched works, which are then waited for.
+    """A Request whose `future` gives NCCL's launched works. They are polled, as their wait does not block.
 
     Args:
         what: The description of the operation.
         group: The group of the operation.
         peers: The other ranks that take part.
-        on_gpu: Whether the works may be NCCL's. They are polled, as NCCL's wait does not block the host.
-        on_error: Called if the backend reports an error.
     """
 
-    def __init__(
-        self,
-        what: str,
-        group: Group,
-        peers: Sequence[int],
-        *,
-        on_gpu: bool,
-        on_error: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, what: str, group: Group, peers: Sequence[int]) -> None:
         super().__init__(what, group.mesh.timeout, group.calls)
-        self._group, self._peers, self._on_gpu, self._on_error = group, peers, on_gpu, on_error
+        self._group, self._peers = group, peers
         self._give_up = inf
 
     def order_stream_after(self, work: Any) -> None:
@@ -55,32 +43,24 @@ class BackendRequest(Pending):
         while works and works[-1].is_completed():
             self._finish(works[-1])
             works.pop()
-        if works and self._on_gpu:
+        if works:
             self._check_peers()
         return not works
 
     def _block(self, limit: float | None) -> None:
         end = inf if limit is None else time.monotonic() + limit
-        works: list[Any] = self.future.result(limit)
+        self.future.result(limit)
         for delay in backoff_delays():
             if self.done():
                 return
-            left = end - time.monotonic()
-            if left <= 0:
+            if time.monotonic() >= end:
                 raise TimeoutError
-            if self._on_gpu:
-                time.sleep(delay)
-                continue
-            try:
-                works[-1].wait(timedelta(seconds=min(left + 1e-3, FOREVER.total_seconds())))
-            except RuntimeError:
-                continue  # The next turn tells a timeout from a failure.
+            time.sleep(delay)
 
     def _finish(self, work: Any) -> None:
         try:
             work.wait()
         except RuntimeError as error:
-            self._on_error()
             raise self._diagnose(error) from None
 
     def _exited_peer(self) -> TransportError | None:

@@ -6,9 +6,8 @@ Otherwise the receiver declines, and the sender sends a host copy. Each directio
 own communicator, so opposite transfers overlap.
 """
 
-from collections.abc import Generator
 from concurrent.futures import Future
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import numpy as np
 import torch
@@ -20,11 +19,9 @@ from hpc_fl.comm.torch.group import Group, as_bytes
 from hpc_fl.comm.torch.link import Kind
 from hpc_fl.comm.torch.mailbox import Bytes, Channel, Message
 from hpc_fl.comm.torch.nccl import Nccl, PostedTensor
+from hpc_fl.comm.torch.steps import Steps, advance
 from hpc_fl.comm.transport import Buffer, Request, Shorter
 from hpc_fl.errors import TransportError
-
-Steps: TypeAlias = Generator[Future[Any], Any, list[Any]]
-"""A negotiation. It yields the futures that it waits for, and returns the works that it has launched."""
 
 SHARED_GPU: Final = "two ranks share a GPU"
 MIXED_DEVICES: Final = "another rank's buffer is in host memory or is split differently"
@@ -32,7 +29,7 @@ _DECLINED: Final = -1
 
 
 class DeviceMessage:
-    """The negotiation of one message with rank `peer`. It advances in the threads that read the links."""
+    """The negotiation of one message with rank `peer`. It returns the works that it has launched."""
 
     def __init__(self, what: str, group: Group, nccl: Nccl, peer: int, channel: Channel, tag: int) -> None:
         self._what, self._group, self._nccl = what, group, nccl
@@ -51,8 +48,8 @@ class DeviceMessage:
         return self._start(self._receive_on_gpu(posted, shorter))
 
     def _start(self, steps: Steps) -> Request:
-        request = BackendRequest(self._what, self._group, [self._peer], on_gpu=True)
-        _advance(steps, request.future)
+        request = BackendRequest(self._what, self._group, [self._peer])
+        advance(steps, request.future)
         return request
 
     def _offer(self, posted: PostedTensor) -> Steps:
@@ -122,19 +119,6 @@ class DeviceMessage:
         return self._group.receive(
             self._what, target, self._peer, Channel.DEVICE, self._serial, shorter
         ).future
-
-
-def _advance(steps: Steps, outcome: Future[Any], finished: Future[Any] | None = None) -> None:
-    """Run `steps` to its next wait, and again whenever a wait ends, until `outcome` is complete."""
-    try:
-        error = None if finished is None else finished.exception()
-        awaited = steps.throw(error) if error else steps.send(None if finished is None else finished.result())
-    except StopIteration as end:
-        outcome.set_result(end.value)
-    except Exception as failure:
-        outcome.set_exception(failure)
-    else:
-        awaited.add_done_callback(lambda done: _advance(steps, outcome, done))
 
 
 def _flat_bytes(tensor: Tensor) -> Tensor:

@@ -1,21 +1,36 @@
 """Messages of host memory between the members of one group."""
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from itertools import accumulate, count
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from hpc_fl.comm.torch import algorithms
+from hpc_fl.comm.torch.algorithms import Relay
 from hpc_fl.comm.torch.link import FRAME_BYTES, Kind
 from hpc_fl.comm.torch.mailbox import Bytes, Channel, Key, Message, Pending, Receive, Scope
 from hpc_fl.comm.torch.mesh import Mesh
-from hpc_fl.comm.transport import CallCounters, RequestGroup, Shorter
-from hpc_fl.errors import TransportError
+from hpc_fl.comm.torch.steps import Steps, advance
+from hpc_fl.comm.transport import CallCounters, Request, RequestGroup, Shorter
+from hpc_fl.errors import DeadRanksError, TransportError
+
+FEW_RANKS: Final = 8
+"""Up to so many ranks send to each other in one step. More relay short messages in about log2 P steps."""
+_RELAYED_BYTES: Final = 16 << 20
+"""The largest result that is relayed, which takes a copy of it."""
 
 
 def as_bytes(array: NDArray[Any]) -> Bytes:
     """Return a flat byte view of a contiguous array."""
     return array.reshape(-1).view(np.uint8)
+
+
+def cut(flat: NDArray[Any], counts: Sequence[int]) -> dict[int, NDArray[Any]]:
+    """Return consecutive slices of a flat array by rank."""
+    return {rank: flat[end - counts[rank] : end] for rank, end in enumerate(accumulate(counts))}
 
 
 class Group:
@@ -26,6 +41,7 @@ class Group:
         self.rank, self.size = scope.members.index(mesh.rank), len(scope.members)
         self.others = [(self.rank + step) % self.size for step in range(1, self.size)]
         self.calls = CallCounters(f"{mesh.id}:{scope.context}")
+        self._tags = {channel: count(1) for channel in (Channel.COLLECTIVE, Channel.SUM)}
         mesh.open(scope)
 
     def _key(self, rank: int, channel: Channel, tag: int) -> Key:
@@ -45,7 +61,7 @@ class Group:
         if error is None and dest == self.rank:
             mesh.mailbox.deliver(key, Message(data.copy()))
         elif error is None:
-            receipt = mesh.links[key.peer].send(kind, key, data)
+            receipt = mesh.links.send(kind, key, data)
             if data.size > FRAME_BYTES:
                 return self.receive(what, None, dest, Channel.RECEIPT, receipt)
         sent = Pending(what, None, self.calls)
@@ -89,18 +105,68 @@ class Group:
         requests += [self.send(what, as_bytes(sends[rank]), rank, channel) for rank in ranks if rank in sends]
         return RequestGroup(requests)
 
+    def relay(
+        self, what: str, algorithm: Callable[[Relay], Steps], channel: Channel = Channel.COLLECTIVE
+    ) -> Pending:
+        """Start a collective whose messages pass through other ranks. It advances in the background."""
+        if error := self.failure(what):
+            raise error
+        self.calls.collectives += channel == Channel.COLLECTIVE
+        request = Pending(what, self.mesh.timeout, self.calls)
+        advance(_Relay(self, what, channel, next(self._tags[channel])).run(algorithm), request.future)
+        return request
+
     def start_allgather(
-        self, what: str, mine: NDArray[Any], channel: Channel = Channel.COLLECTIVE
-    ) -> tuple[NDArray[Any], RequestGroup]:
-        """Start gathering every rank's array into the rows of a new table."""
-        table = np.empty((self.size, mine.size), mine.dtype)
-        table[self.rank] = mine.reshape(-1)
-        rows = {rank: table[rank] for rank in self.others}
-        return table, self.exchange(what, dict.fromkeys(self.others, mine), rows, channel)
+        self,
+        what: str,
+        mine: NDArray[Any],
+        counts: Sequence[int],
+        out: NDArray[Any],
+        channel: Channel = Channel.COLLECTIVE,
+    ) -> Request:
+        """Start gathering the ranks' flat arrays, of ``counts`` elements, into the flat array ``out``."""
+        if self.size > FEW_RANKS and out.nbytes <= _RELAYED_BYTES:
+            return self.relay(what, lambda relay: algorithms.allgather(relay, mine, counts, out), channel)
+        return self.exchange(what, dict.fromkeys(range(self.size), mine), cut(out, counts), channel)
+
+    def start_gather(self, what: str, mine: NDArray[Any], out: NDArray[Any] | None, root: int) -> Request:
+        """Start gathering the ranks' flat arrays of one length into ``out``, which only ``root`` has."""
+        if self.size > FEW_RANKS and mine.nbytes * self.size <= _RELAYED_BYTES:
+            return self.relay(what, lambda relay: algorithms.gather(relay, mine, out, root))
+        return self.exchange(what, {root: mine}, {} if out is None else cut(out, [mine.size] * self.size))
 
     def allgather(self, what: str, *mine: int, channel: Channel = Channel.COLLECTIVE) -> list[list[int]]:
         """Return every rank's integers, in rank order."""
-        table, request = self.start_allgather(what, np.array(mine, np.int64), channel)
-        request.wait()
+        table, counts = np.empty((self.size, len(mine)), np.int64), [len(mine)] * self.size
+        self.start_allgather(what, np.array(mine, np.int64), counts, table.reshape(-1), channel).wait()
         rows: list[list[int]] = table.tolist()
         return rows
+
+
+class _Relay:
+    """The :class:`Relay` of one collective, whose messages have a ``tag`` of their own."""
+
+    def __init__(self, group: Group, what: str, channel: Channel, tag: int) -> None:
+        self.rank, self.size = group.rank, group.size
+        self._group, self._what, self._channel, self._tag = group, what, channel, tag
+        self._sends: list[Future[Any]] = []
+
+    def send(self, data: NDArray[Any], dest: int) -> None:
+        sent = self._group.send(self._what, as_bytes(data), dest % self.size, self._channel, self._tag)
+        self._sends.append(sent.future)
+
+    def receive(self, target: NDArray[Any], source: int) -> Future[Any]:
+        return self._group.receive(
+            self._what, as_bytes(target), source % self.size, self._channel, self._tag
+        ).future
+
+    def run(self, algorithm: Callable[[Relay], Steps]) -> Steps:
+        try:
+            yield from algorithm(self)
+            for sent in self._sends:  # noqa: UP028 - a list's iterator cannot be sent the results
+                yield sent
+        except DeadRanksError as error:
+            # Only its neighbours in the algorithm notice that a rank has exited in good order.
+            for rank in error.ranks:
+                self._group.mesh.report_missing(self._group.scope, self._group.scope.members[rank])
+            raise

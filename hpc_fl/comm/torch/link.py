@@ -1,179 +1,243 @@
-"""An ordered stream of messages to and from one peer, over gloo's send and recv.
+"""Ordered streams of messages to and from all peers, over one TCP connection each and one thread in all.
 
-gloo cannot poll a receive, does not report a message's length, aborts the process if a message is too long,
-and closes the group when a wait times out. A link therefore uses it in one safe way: a thread receives frames
-of bounded size, all with one tag, and never times out. Addresses and lengths are in the frames' headers.
+gloo cannot poll a receive, does not report a message's length, and aborts the process if a message is too
+long. It would also need a thread for each peer, and a new set of connections for each independent group.
 """
 
+import select
+import socket
 import struct
 import threading
+import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import timedelta
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 from typing import Any, Final
 
 import numpy as np
-import torch
 
-from hpc_fl.comm.torch.mailbox import Bytes, Channel, Key, Mailbox, Message
+from hpc_fl.comm.torch.mailbox import Bytes, Channel, Key, Mailbox, Message, Receive
 
-FOREVER: Final = timedelta(days=3650)
 FRAME_BYTES: Final = 264 << 10
-"""The most data in one frame: a collective's 256 KB segment and its envelope. Longer messages are "long"."""
+"""The longest message that is copied: a collective's 256 KB segment and its envelope. Others are "long"."""
 NOTHING: Final[Bytes] = np.empty(0, np.uint8)
 
 _HEADER: Final = struct.Struct("<6q")
-"""The frame's kind, the number of frames that its sender has read, the context, channel, tag and length."""
-_POSTED_FRAMES: Final = 4
-"""The receives that are posted ahead, so that a frame is sent without a handshake."""
-_ACKNOWLEDGE_AFTER: Final = 16
+"""The message's kind, its number on the link, the context, channel, tag and length."""
+_SCRATCH_BYTES: Final = 64 << 10
 
 
 class Kind(IntEnum):
-    """The kinds of frames."""
+    """The kinds of messages."""
 
     DATA = 0
     OFFER = 1
-    ACKNOWLEDGEMENT = 2
+    MISSING = 2
+    """A collective of the context has failed, because the peer that the tag names has exited."""
     REVOKE = 3
     GOODBYE = 4
 
 
-class Link:
-    """The connection to one peer, with the thread that reads it.
+@dataclass
+class _Arriving:
+    """A message of which ``filled`` bytes have been read, for a ``receive`` if one was posted in time."""
+
+    key: Key
+    message: Message
+    receive: Receive | None
+    filled: int
+
+
+class _Link:
+    """The connection to one peer. Any thread may send, and only the links' thread reads and closes."""
+
+    def __init__(self, peer: int, connection: socket.socket, poller: select.epoll) -> None:
+        self.peer, self.socket, self._poller = peer, connection, poller
+        self.lock = threading.Lock()
+        self.head = b""
+        """The bytes of an incomplete header."""
+        self.arriving: _Arriving | None = None
+        self._unsent: deque[Any] = deque()
+        self._serial = 0
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        poller.register(connection, select.EPOLLIN)
+
+    def send(self, kind: Kind, address: tuple[int, ...], data: Bytes) -> int:
+        with self.lock:
+            self._serial += 1
+            header, sent = _HEADER.pack(kind, self._serial, *address, data.size), 0
+            if not self._unsent:
+                try:
+                    sent = self.socket.sendmsg([header, data.data])
+                except BlockingIOError:
+                    pass
+                except OSError:  # The reader reports a broken connection.
+                    return self._serial
+                if sent == len(header) + data.size:
+                    return self._serial
+                self._poller.modify(self.socket, select.EPOLLIN | select.EPOLLOUT)
+            rest = data[max(0, sent - len(header)) :]
+            self._unsent += filter(len, (header[sent:], rest if data.size > FRAME_BYTES else rest.copy()))
+            return self._serial
+
+    def flush(self) -> None:
+        """Send as much as the socket takes."""
+        with self.lock:
+            try:
+                while self._unsent:
+                    if rest := memoryview(self._unsent[0])[self.socket.send(self._unsent[0]) :]:
+                        self._unsent[0] = rest
+                        return
+                    self._unsent.popleft()
+            except BlockingIOError:
+                return
+            except OSError:
+                self._unsent.clear()
+            self._poller.modify(self.socket, select.EPOLLIN)
+
+    def sever(self) -> None:
+        """End the connection, also for forked children that have inherited it."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        with self.lock:
+            self._poller.unregister(self.socket)
+            self.sever()
+            self.socket.close()
+            self._unsent.clear()
+
+
+class Links:
+    """The connections to the peers, with the thread that reads them and sends what did not fit at once.
 
     Args:
-        backend: The gloo group, which carries nothing but links.
-        peer: The peer's rank in that group.
-        mailbox: Receives the peer's messages.
-        on_failure: Called when the peer has gone or has revoked a group.
+        connections: The connected socket of each peer. They are closed when they end.
+        mailbox: Receives the peers' messages.
+        on_failure: Called when a peer has gone or has revoked a group.
     """
 
-    def __init__(self, backend: Any, peer: int, mailbox: Mailbox, on_failure: Callable[[], None]) -> None:
-        self._backend, self._peer, self._mailbox, self._on_failure = backend, peer, mailbox, on_failure
-        self._lock = threading.Lock()
-        self._in_flight: deque[Any] = deque()
-        """gloo's handles of the sent frames, which must live until the peer has read the frames."""
-        self._posted: deque[tuple[Any, Bytes, torch.Tensor]] = deque()
-        self._sent = self._read = self._acknowledged = 0
-        self._leaving = False
-        for _ in range(_POSTED_FRAMES):
-            frame = np.empty(_HEADER.size + FRAME_BYTES, np.uint8)
-            self._post(frame, torch.from_numpy(frame))
-        self.thread = threading.Thread(target=self._serve, name=f"hpc_fl link {peer}", daemon=True)
-        self.thread.start()
+    def __init__(
+        self, connections: Mapping[int, socket.socket], mailbox: Mailbox, on_failure: Callable[[], None]
+    ) -> None:
+        self._mailbox, self._on_failure, self._poller = mailbox, on_failure, select.epoll()
+        self._links = {peer: _Link(peer, one, self._poller) for peer, one in connections.items()}
+        self._scratch, self._leaving = np.empty(_SCRATCH_BYTES, np.uint8), False
+        self._thread = threading.Thread(target=self._serve, name="hpc_fl links", daemon=True)
+        self._thread.start()
 
-    def send(self, kind: Kind, key: Key | None = None, data: Bytes = NOTHING) -> int:
-        """Send a message without blocking, and return the tag of its receipt.
+    def send(self, kind: Kind, key: Key, data: Bytes = NOTHING) -> int:
+        """Send a message to ``key.peer`` without blocking, and return the tag of its receipt.
 
-        The first FRAME_BYTES are copied. The rest is read in place, until the peer sends the receipt. The
-        reading thread reports a broken connection.
+        A long message is read in place until the peer sends the receipt, and a short one has none.
         """
-        head = np.empty(_HEADER.size + min(data.size, FRAME_BYTES), np.uint8)
-        head[_HEADER.size :] = data[:FRAME_BYTES]
-        frames = [torch.from_numpy(head)]
-        if data.size > FRAME_BYTES:
-            rest = np.require(data[FRAME_BYTES:], requirements="W")  # torch warns of read-only arrays.
-            frames += [
-                torch.from_numpy(rest[at : at + FRAME_BYTES]) for at in range(0, rest.size, FRAME_BYTES)
-            ]
-        address = (0, 0, 0) if key is None else key[1:]
-        with self._lock:
-            self._acknowledged = self._read
-            _HEADER.pack_into(head.data, 0, kind, self._acknowledged, *address, data.size)
-            with suppress(RuntimeError):
-                for frame in frames if self._backend is not None else ():
-                    self._in_flight.append(self._backend.send([frame], self._peer, 0))
-                    self._sent += 1
-            return self._sent
+        return self._links[key.peer].send(kind, key[1:], data)
 
-    def say_goodbye(self) -> None:
-        """Announce that nothing more is sent. The thread ends once the peer has read everything."""
-        if not self._leaving:
-            self._leaving = True
-            self.send(Kind.GOODBYE)
+    def sever(self) -> None:
+        """End all connections at once. The peers take this rank for crashed."""
+        for link in self._links.values():
+            link.sever()
 
-    def release(self) -> None:
-        """Drop all of gloo's objects. The group must be severed and the thread ended."""
-        with self._lock:
-            self._backend = None
-            self._in_flight.clear()
-            self._posted.clear()
+    def close(self, seconds: float) -> None:
+        """Give the peers at most ``seconds`` to read the last messages, and end the thread."""
+        self._leaving = True
+        for link in self._links.values():
+            link.send(Kind.GOODBYE, (0, 0, 0), NOTHING)
+        if self._thread is not threading.current_thread():
+            self._thread.join(seconds)
+            self.sever()
+            self._thread.join()
 
-    def _post(self, frame: Bytes, tensor: torch.Tensor) -> None:
-        with suppress(RuntimeError):  # Frames that arrived before the connection broke are still read.
-            self._posted.append((self._backend.recv([tensor], self._peer, 0), frame, tensor))
-
-    def _next_frame(self) -> Bytes:
-        """Return the next frame, which is valid until `_recycle`. Raises RuntimeError if the peer is gone."""
-        if not self._posted:
-            raise RuntimeError("the connection is closed")
-        work, frame, _ = self._posted[0]
-        work.wait(FOREVER)
-        self._read += 1
-        return frame
-
-    def _recycle(self) -> None:
-        self._post(*self._posted.popleft()[1:])
+    def is_interrupted(self) -> bool:
+        """Return whether the calling thread may be inside this object's code, as a finalizer can be."""
+        end = time.monotonic() + 1
+        while any(link.lock.locked() for link in self._links.values()) and time.monotonic() < end:
+            time.sleep(1e-3)
+        return self._thread is threading.current_thread() or time.monotonic() >= end
 
     def _serve(self) -> None:
-        crashed = True
+        open_links = {link.socket.fileno(): link for link in self._links.values()}
         try:
-            with suppress(RuntimeError):
-                while self._read_message():
-                    if self._read - self._acknowledged >= _ACKNOWLEDGE_AFTER:
-                        self.send(Kind.ACKNOWLEDGEMENT)
-                crashed = False
-                self.say_goodbye()
+            while open_links:
+                for descriptor, events in self._poller.poll():
+                    link = open_links[descriptor]
+                    if events & select.EPOLLOUT:
+                        link.flush()
+                    try:
+                        if events != select.EPOLLOUT and not self._read(link):
+                            self._end(open_links.pop(descriptor), crashed=False)
+                    except BlockingIOError:
+                        pass
+                    except OSError:
+                        self._end(open_links.pop(descriptor), crashed=not self._leaving)
         finally:
-            self._mailbox.lose(self._peer, crashed=crashed)
-            self._on_failure()
+            for link in open_links.values():
+                self._end(link, crashed=True)
+            self._poller.close()
 
-    def _read_message(self) -> bool:
-        """Read and dispatch one message. Return False if it was the peer's last."""
-        frame = self._next_frame()
-        kind, read_by_peer, context, channel, tag, length = _HEADER.unpack_from(frame.data)
-        with self._lock:
-            while len(self._in_flight) > self._sent - read_by_peer:
-                self._in_flight.popleft()
-        key = Key(self._peer, context, channel, tag)
-        if kind == Kind.GOODBYE:
-            return False
-        if kind == Kind.REVOKE:
-            self._mailbox.revoke(context)
-            self._on_failure()
-        elif length > FRAME_BYTES:
-            self._read_long(key, frame[_HEADER.size :], length)
-        elif kind != Kind.ACKNOWLEDGEMENT:
-            data = frame[_HEADER.size : _HEADER.size + length]
-            self._mailbox.deliver(key, Message(data, kind == Kind.OFFER))
-        self._recycle()
+    def _end(self, link: _Link, *, crashed: bool) -> None:
+        link.close()
+        self._mailbox.lose(link.peer, crashed=crashed)
+        if (cut := link.arriving) is not None and cut.receive is not None:
+            cut.receive.future.set_exception(self._mailbox.failure(cut.key, cut.receive.what))
+        link.arriving = None
+        self._on_failure()
+
+    def _read(self, link: _Link) -> bool:
+        """Read what has arrived. Return False after the peer's last message. Raise OSError if it is gone."""
+        if (arriving := link.arriving) is not None:
+            arriving.filled += _receive_into(link.socket, arriving.message.data[arriving.filled :])
+            if arriving.filled == arriving.message.data.size:
+                link.arriving = None
+                self._complete(arriving)
+            return True
+        kept = len(link.head)
+        self._scratch.data[:kept] = link.head
+        data = self._scratch[: kept + _receive_into(link.socket, self._scratch[kept:])]
+        while data.size >= _HEADER.size:
+            kind, serial, context, channel, tag, length = _HEADER.unpack_from(data.data)
+            if kind == Kind.GOODBYE:
+                return False
+            key, end = Key(link.peer, context, channel, tag), _HEADER.size + length
+            message, data = Message(data[_HEADER.size : end], kind == Kind.OFFER), data[end:]
+            if message.data.size < length:
+                link.arriving = self._begin(key, message, length, serial)
+            else:
+                self._dispatch(kind, key, message)
+        link.head = data.tobytes()
         return True
 
-    def _read_long(self, key: Key, head: Bytes, length: int) -> None:
-        """Assemble a message of several frames, in its receive's buffer if that fits exactly."""
-        receive = self._mailbox.claim(key)
-        target = None if receive is None else receive.target
-        data = target if target is not None and target.size == length else np.empty(length, np.uint8)
-        data[:FRAME_BYTES] = head
-        try:
-            for start in range(FRAME_BYTES, length, FRAME_BYTES):
-                self._recycle()
-                data[start : start + FRAME_BYTES] = self._next_frame()[: min(FRAME_BYTES, length - start)]
-        except RuntimeError:
-            if receive is not None:
-                self._mailbox.lose(self._peer, crashed=True)
-                receive.future.set_exception(self._mailbox.failure(key, receive.what))
-            raise
-        receipt = key._replace(channel=Channel.RECEIPT, tag=self._read)
-        message = Message(data, confirm=partial(self._confirm, receipt))
-        if receive is None:
-            self._mailbox.deliver(key, message)
+    def _dispatch(self, kind: int, key: Key, message: Message) -> None:
+        if kind == Kind.REVOKE:
+            self._mailbox.revoke(key.context)
+            self._on_failure()
+        elif kind == Kind.MISSING:
+            self._mailbox.miss(key.context, key.tag)
         else:
-            receive.fill(message)
+            self._mailbox.deliver(key, message)
 
-    def _confirm(self, receipt: Key) -> None:
-        self.send(Kind.DATA, receipt)
+    def _begin(self, key: Key, start: Message, length: int, serial: int) -> _Arriving:
+        """Prepare for the rest of a message, in its receive's buffer if that fits exactly."""
+        receive = self._mailbox.claim(key)
+        target = None if receive is None or start.offer else receive.target
+        data = target if target is not None and target.size == length else np.empty(length, np.uint8)
+        data[: start.data.size] = start.data
+        receipt = partial(self.send, Kind.DATA, key._replace(channel=Channel.RECEIPT, tag=serial))
+        message = Message(data, start.offer, receipt if length > FRAME_BYTES else None)
+        return _Arriving(key, message, receive, start.data.size)
+
+    def _complete(self, arrived: _Arriving) -> None:
+        if arrived.receive is None:
+            self._mailbox.deliver(arrived.key, arrived.message)
+        else:
+            arrived.receive.fill(arrived.message)
+
+
+def _receive_into(connection: socket.socket, room: Bytes) -> int:
+    if count := connection.recv_into(room.data):
+        return count
+    raise ConnectionError("the connection has ended")

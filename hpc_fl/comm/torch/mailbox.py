@@ -60,11 +60,11 @@ class Message(NamedTuple):
 
     data: Bytes
     offer: bool = False
-    confirm: Callable[[], None] | None = None
+    confirm: Callable[[], object] | None = None
     """Tells the sender of a long message that a receive has taken it."""
 
     def kept(self) -> "Message":
-        """Return a message that owns its data, which may otherwise be in a frame that is reused."""
+        """Return a message that owns its data, which may otherwise be in memory that is reused."""
         return self if self.data.flags.owndata else self._replace(data=self.data.copy())
 
 
@@ -97,7 +97,7 @@ class Pending:
         if not self.future.done():
             self._polls += 1
             if self._polls > _FREE_POLLS:
-                time.sleep(0)  # A polling loop must not keep the GIL from the threads that read messages.
+                time.sleep(0)  # A polling loop must not keep the GIL from the thread that reads messages.
             return False
         self.future.result()
         return True
@@ -139,6 +139,8 @@ class Mailbox:
         self._revoked: set[int] = set()
         self._gone: dict[int, bool] = {}
         """The peers that send nothing more, and whether each crashed rather than said goodbye."""
+        self._missed: set[tuple[int, int]] = set()
+        """The contexts and the peers that have exited in the middle of one of their collectives."""
         self.scopes: dict[int, Scope] = {}
         """The open groups by context."""
 
@@ -174,14 +176,15 @@ class Mailbox:
         scope = self.scopes.get(key.context)
         if scope is None:
             return TransportError(f"{what}: the transport is closed")
-        if not (self._gone or self._revoked):
+        if not (self._gone or self._revoked or self._missed):
             return None
         # A collective may wait for a living rank that itself waits for the crashed one.
         shared = key.channel in (Channel.COLLECTIVE, Channel.SUM)
         dead = [
             rank
             for rank, peer in enumerate(scope.members)
-            if peer in self._gone and (peer == key.peer or (shared and self._gone[peer]))
+            if (peer == key.peer and peer in self._gone)
+            or (shared and (self._gone.get(peer) or (key.context, peer) in self._missed))
         ]
         if dead:
             return DeadRanksError(f"{what}: rank {', '.join(map(str, dead))} has died or exited", dead)
@@ -198,6 +201,19 @@ class Mailbox:
         with self._lock:
             self._gone.setdefault(peer, crashed)
         self._fail_hopeless()
+
+    def miss(self, context: int, peer: int) -> bool:
+        """Fail a group's collectives, which `peer` has left. Return whether the other ranks may not know."""
+        with self._lock:
+            is_news = (context, peer) not in self._missed and self._gone.get(peer) is False
+            self._missed.add((context, peer))
+        self._fail_hopeless()
+        return is_news
+
+    def awaited(self) -> set[int]:
+        """Return the peers from which a message is expected."""
+        with self._lock:
+            return {key.peer for key in self._posted}
 
     def revoke(self, context: int) -> None:
         """Fail all present and future operations of a group and its subgroups."""

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import cache
 from hashlib import blake2b
 from typing import Any, Final, TypeAlias
@@ -16,7 +17,6 @@ from hpc_fl.comm.buffers import is_device_buffer
 from hpc_fl.comm.mirror import device_tensor, gpus_of
 from hpc_fl.comm.torch.group import Group
 from hpc_fl.comm.torch.launch_order import LaunchOrder
-from hpc_fl.comm.torch.link import FOREVER
 from hpc_fl.comm.torch.mailbox import Channel, Scope
 from hpc_fl.comm.torch.mesh import Mesh, first_line
 from hpc_fl.errors import DeadRanksError, TransportError
@@ -26,6 +26,7 @@ logger = logging.getLogger("hpc_fl")
 Members: TypeAlias = Sequence[tuple[int, int]]
 """The mesh rank and the GPU's id of each rank of a communicator."""
 
+FOREVER: Final = timedelta(days=3650)
 CONTROL_BYTES: Final = 256
 """Buffers up to this size are control data. They go through the host, which is faster than negotiating."""
 

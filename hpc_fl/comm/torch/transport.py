@@ -1,13 +1,11 @@
-"""The transport over torch.distributed's backends."""
+"""The transport for torch.distributed's launchers and stores: TCP for host memory, and NCCL for GPUs."""
 
 import logging
 import os
 import sys
-import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import reduce
-from itertools import accumulate
 from operator import and_
 from typing import Any, Literal, NoReturn
 
@@ -22,7 +20,7 @@ from hpc_fl.comm.mirror import device_tensor
 from hpc_fl.comm.staging import Staged, StagedRequest, stages_device_buffers
 from hpc_fl.comm.torch.backend_requests import BackendRequest
 from hpc_fl.comm.torch.device_messages import SHARED_GPU, DeviceMessage
-from hpc_fl.comm.torch.group import Group, as_bytes
+from hpc_fl.comm.torch.group import Group, as_bytes, cut
 from hpc_fl.comm.torch.mailbox import Channel, Scope
 from hpc_fl.comm.torch.membership import gather_living
 from hpc_fl.comm.torch.mesh import Mesh
@@ -49,13 +47,13 @@ def connect(
     """Connect the ranks that share a store. Every rank must call it, and `init_process_group` is not needed.
 
     Args:
-        store: The rendezvous store. It must stay reachable, because backend groups connect on first use.
+        store: The rendezvous store. It must stay reachable, because NCCL connects on first use.
         rank: This process's number, 0 to size - 1.
         size: The number of ranks.
         timeout: The limit in seconds of connecting and of each wait. None waits for ever, but for at most
             30 minutes to connect.
-        address: The local address on which gloo listens.
-        interface: The network interface on which gloo listens, if there is no `address`. With neither, it is
+        address: The local address on which this rank listens.
+        interface: The network interface on which it listens, if there is no `address`. With neither, it is
             loopback if all ranks are on one host, else GLOO_SOCKET_IFNAME, else the route to MASTER_ADDR.
         nccl: Whether GPU tensors may go through NCCL. Otherwise they are staged through host memory.
         host: The name that the ranks of one machine share, for `local_rank`. By default it is the host name.
@@ -92,9 +90,9 @@ def connect(
 
 
 class TorchTransport(Transport):
-    """A Transport over gloo and NCCL. Create it with :func:`connect`.
+    """A Transport over TCP and NCCL. Create it with :func:`connect`.
 
-    Its backend groups are its own, so its traffic never mixes with that of a user's process group. Duplicates
+    Its connections are its own, so its traffic never mixes with that of a user's process group. Duplicates
     and subgroups share its connections, which are freed when the last of them is closed. Allreduces, messages
     and broadcasts of GPU tensors go through NCCL, as does :meth:`enqueue`. The other collectives stage them.
     It has no windows.
@@ -114,7 +112,7 @@ class TorchTransport(Transport):
         local = [peer for peer in scope.members if mesh.hosts[peer] == mesh.hosts[mesh.rank]]
         self.local_rank, self.local_size = local.index(mesh.rank), len(local)
         self.node = scope.members.index(local[0])
-        self.name = f"torch.distributed ({'gloo and NCCL' if mesh.nccl else 'gloo'})"
+        self.name = f"torch.distributed ({'TCP and NCCL' if mesh.nccl else 'TCP'})"
         self.nccl = mesh.nccl
 
     def send(self, buf: Buffer, dest: int, tag: int = 0) -> None:
@@ -161,18 +159,18 @@ class TorchTransport(Transport):
     @stages_device_buffers
     def allgatherv(self, send: Buffer, recv: Buffer, counts: Counts) -> None:
         buffers.gather_counts(send, recv, counts, self.rank, self.size)
-        sends = dict.fromkeys(range(self.size), buffers.host_array(send))
-        self._group.exchange("allgather", sends, _cut(recv, counts, written=True)).wait()
+        self._group.start_allgather("allgather", _flat(send), counts, _flat(recv, written=True)).wait()
 
     @stages_device_buffers
     def gather(self, send: Buffer, recv: Buffer | None, root: int = 0) -> None:
         buffers.check_rank(root, self.size, "root")
-        receives = {}
+        out = None
         if self.rank == root:
             if recv is None:
                 raise TransportError("gather: the root must pass a receive buffer")
-            receives = _cut(recv, buffers.gather_counts(send, recv, None, self.rank, self.size), written=True)
-        self._group.exchange(f"gather to rank {root}", {root: buffers.host_array(send)}, receives).wait()
+            buffers.gather_counts(send, recv, None, self.rank, self.size)
+            out = _flat(recv, written=True)
+        self._group.start_gather(f"gather to rank {root}", _flat(send), out, root).wait()
 
     @stages_device_buffers
     def alltoall(self, send: Buffer, recv: Buffer) -> None:
@@ -182,7 +180,7 @@ class TorchTransport(Transport):
     @stages_device_buffers
     def alltoallv(self, send: Buffer, send_counts: Counts, recv: Buffer, recv_counts: Counts) -> None:
         buffers.check_alltoall(send, send_counts, recv, recv_counts, self.size)
-        sends, receives = _cut(send, send_counts, written=False), _cut(recv, recv_counts, written=True)
+        sends, receives = cut(_flat(send), send_counts), cut(_flat(recv, written=True), recv_counts)
         self._group.exchange("alltoall", sends, receives).wait()
 
     def enqueue(self, kind: Literal["alltoall", "allgather"], send: Tensor, recv: Tensor) -> Request:
@@ -204,7 +202,7 @@ class TorchTransport(Transport):
             nccl.notice_staging(SHARED_GPU)
             getattr(self, kind)(send, recv)
             return RequestGroup([])
-        request = BackendRequest(kind, group, group.others, on_gpu=True)
+        request = BackendRequest(kind, group, group.others)
         request.order_stream_after(work)
         return request
 
@@ -270,15 +268,12 @@ class TorchTransport(Transport):
 
     def close_from_finalizer(self) -> None:
         """Close, unless the garbage collector has interrupted the mesh's own code. It then closes at exit."""
-        readers = [link.thread for link in self._mesh.links.values()]
-        if threading.current_thread() not in readers and not self._mesh.mailbox.is_stuck():
+        if not (self._mesh.links.is_interrupted() or self._mesh.mailbox.is_stuck()):
             self.close()
 
 
-def _cut(buf: Buffer, counts: Counts, *, written: bool) -> dict[int, NDArray[Any]]:
-    """Return consecutive slices of a host buffer by rank."""
-    flat = buffers.host_array(buf, written=written).reshape(-1)
-    return {rank: flat[end - counts[rank] : end] for rank, end in enumerate(accumulate(counts))}
+def _flat(buf: Buffer, *, written: bool = False) -> NDArray[Any]:
+    return buffers.host_array(buf, written=written).reshape(-1)
 
 
 def _is_bulk_on_one_gpu(buf: Any) -> bool:

@@ -23,7 +23,6 @@ from hpc_fl.collectives.reduction import transport_of
 from hpc_fl.comm.buffers import REDUCIBLE
 from hpc_fl.comm.torch.addresses import listening_sockets
 from hpc_fl.comm.torch.link import FRAME_BYTES
-from hpc_fl.comm.torch.mesh import sever
 from hpc_fl.comm.torch.transport import connect
 from hpc_fl.compression import TopK
 from hpc_fl.core.telemetry.ledger import Ledger
@@ -32,7 +31,7 @@ from hpc_fl.errors import DeadRanksError, TransportError, TransportTimeout
 from hpc_fl.gossip import NeighborWindow, PushSumWindow, mixing
 
 LONG = 100_003
-"""Elements of a float32 buffer that takes several frames, and gloo's own allreduce."""
+"""Elements of a float32 buffer that is a long message, and takes the ring."""
 
 
 def all_laws(transport):
@@ -42,7 +41,7 @@ def all_laws(transport):
 
 def crash(transport):
     """Close this rank's sockets without a goodbye, as the death of its process would."""
-    sever(transport._mesh._backend)
+    transport._mesh.links.sever()
 
 
 def resources():
@@ -182,7 +181,8 @@ def test_connecting_without_the_other_ranks_times_out():
 
 @pytest.mark.parametrize("leave", [crash, lambda t: t._mesh.close()], ids=["crash", "exit"])
 @pytest.mark.parametrize("call", ["allreduce", "barrier", "recv", "send"])
-def test_a_lost_rank_is_an_error_on_every_rank_that_waits(call, leave):
+@pytest.mark.parametrize("size", [4, 10])
+def test_a_lost_rank_is_an_error_on_every_rank_that_waits(size, call, leave):
     def rank(t):
         x = np.ones(LONG)
         t.allreduce(x)
@@ -195,7 +195,7 @@ def test_a_lost_rank_is_an_error_on_every_rank_that_waits(call, leave):
         assert 1 in lost.value.ranks
         return t.agree(1)  # No survivor leaves before all have noticed.
 
-    run_gloo_ranks(4, rank)
+    run_gloo_ranks(size, rank)
 
 
 def test_survivors_agree_shrink_and_continue():
@@ -248,7 +248,7 @@ def test_groups_cost_no_threads_or_descriptors_and_close_frees_all():
         transports = in_threads(3, lambda rank: connect(store, rank, 3, 30))
         on_all(sum_on_a_duplicate)
         connected = resources()
-        assert {address for address, _ in set(listening_sockets()) - earlier} == {"127.0.0.1"}
+        assert set(listening_sockets()) <= earlier
         groups = on_all(lambda t: [made for _ in range(10) for made in (t.dup(), t.split(t.rank % 2))])
         for _ in range(3):
             on_all(sum_on_a_duplicate)

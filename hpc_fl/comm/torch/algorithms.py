@@ -1,0 +1,114 @@
+"""Collectives of host memory whose messages pass through other ranks.
+
+The trees and the allgather take about log2 P messages per rank. Bruck, Ho, Kipnis, Upfal, Weathersby:
+Efficient Algorithms for All-to-All Communications in Multiport Message-Passing Systems, IEEE TPDS 1997.
+"""
+
+from collections.abc import Sequence
+from concurrent.futures import Future
+from itertools import accumulate
+from typing import Any, Final, Protocol, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from hpc_fl.comm.torch.steps import Steps
+
+Array: TypeAlias = NDArray[Any]
+
+_SEGMENT_BYTES: Final = 1 << 20
+
+
+class Relay(Protocol):
+    """The messages of one collective. A peer's number is taken modulo ``size``."""
+
+    rank: int
+    size: int
+
+    def send(self, data: Array, dest: int) -> None:
+        """Start a send. ``data`` must not change before the peer has read it, or the collective ends."""
+
+    def receive(self, target: Array, source: int) -> Future[Any]:
+        """Start receiving exactly ``target``."""
+
+
+def allgather(relay: Relay, mine: Array, counts: Sequence[int], out: Array) -> Steps:
+    """Write the ranks' arrays of ``counts`` elements to ``out``. Each step doubles what a rank holds."""
+    rank, size, held = relay.rank, relay.size, 1
+    ends = list(accumulate([*counts[rank:], *counts[:rank]], initial=0))
+    rotated = np.empty_like(out)
+    rotated[: mine.size] = mine
+    while held < size:
+        more = min(held, size - held)
+        arrival = relay.receive(rotated[ends[held] : ends[held + more]], rank + held)
+        relay.send(rotated[: ends[more]], rank - held)
+        yield arrival
+        held += more
+    wrap = ends[size - rank]
+    out[out.size - wrap :], out[: out.size - wrap] = rotated[:wrap], rotated[wrap:]
+
+
+def _children(place: int, size: int) -> list[int]:
+    """Return the distances to a place's children in a binomial tree. Each child's subtree follows it."""
+    span = min(place & -place or size, size - place)
+    return [1 << level for level in range((span - 1).bit_length())]
+
+
+def gather(relay: Relay, mine: Array, out: Array | None, root: int) -> Steps:
+    """Write the ranks' arrays of one length to ``out`` of ``root``, along a binomial tree."""
+    place = (relay.rank - root) % relay.size
+    rows = np.empty((min(place & -place or relay.size, relay.size - place), mine.size), mine.dtype)
+    rows[0] = mine
+    for step in _children(place, relay.size):
+        yield relay.receive(rows[step : 2 * step], relay.rank + step)
+    if out is None:
+        relay.send(rows, relay.rank - (place & -place))
+    else:
+        out[:] = np.roll(rows, root, 0).reshape(-1)
+
+
+def tree_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
+    """Reduce a short array in place, towards rank 0 along a binomial tree and back."""
+    rank, term = relay.rank, np.empty_like(array)
+    children = _children(rank, relay.size)
+    for step in children:
+        yield relay.receive(term, rank + step)
+        _combine(combine, array, term)
+    if rank:
+        relay.send(array, rank - (rank & -rank))
+        yield relay.receive(array, rank - (rank & -rank))
+    for step in reversed(children):
+        relay.send(array, rank + step)
+
+
+def ring_allreduce(relay: Relay, array: Array, combine: np.ufunc) -> Steps:
+    """Reduce a long array in place, in segments that are forwarded as they arrive.
+
+    The chunks and the direction are those of gloo's ring, so that a sum is bitwise that of plain DDP.
+    """
+    rank, size = relay.rank, relay.size
+    per_rank = max(2, -(-array.nbytes // (_SEGMENT_BYTES * size)))
+    length = -(-array.size // (per_rank * size))
+
+    def segments(chunk: int) -> list[Array]:
+        first = chunk % size * per_rank * length
+        stop = min(first + per_rank * length, array.size)
+        return [array[start : start + length] for start in range(first, stop, length)]
+
+    term = np.empty(length, array.dtype)
+    for segment in segments(rank + 1):
+        relay.send(segment, rank - 1)
+    for step in range(2 * (size - 1)):
+        for segment in segments(rank + 2 + step):
+            if step < size - 1:
+                yield relay.receive(term[: segment.size], rank + 1)
+                _combine(combine, segment, term[: segment.size])
+            else:
+                yield relay.receive(segment, rank + 1)
+            if step < 2 * size - 3:
+                relay.send(segment, rank - 1)
+
+
+def _combine(combine: np.ufunc, total: Array, term: Array) -> None:
+    with np.errstate(all="ignore"):  # Infinities and NaNs are ordinary values here.
+        combine(total, term, out=total)
